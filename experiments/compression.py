@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any, get_args
 
 from matplotlib.figure import Figure
@@ -18,14 +19,17 @@ from benchmarks.page import table
 from experiments.report import COLOURS, EVERY_ROUND, Experiment, Row, command, distinct, spread, tidy
 from paramserver.wire.job import WireSection
 
+METHODS = Path(__file__).parents[1] / "examples/methods"
 SHARDS, TARGET, RATE, MOST_ROUNDS = 4, 0.95, 0.2, 3000
 #: Number of parameters of a perceptron with one hidden layer of 128 for the digits.
 SIZE = 64 * 128 + 128 + 128 * 10 + 10
 
-#: All codecs with their default options, and topk with another one.
+#: The built-in codecs, and the compressors among the examples.
 CODECS: dict[str, dict[str, Any]] = {
     **{push: {"push": push} for push in get_args(WireSection.model_fields["push"].annotation)},
-    "topk, density 0.001": {"push": "topk", "density": 0.001},
+    "random 10 %": {"push": f"{METHODS}/random_k.py:RandomK"},
+    "signs": {"push": f"{METHODS}/sign.py:Sign"},
+    "largest 1 %": {"push": f"{METHODS}/top_k.py:TopK"},
 }
 
 
@@ -82,7 +86,10 @@ def draw(rows: Sequence[Row], figure: Figure) -> None:
     """Draw bytes and rounds to the target as bars, every run as a dot."""
     figure.set_size_inches(9.6, 3.8)
     codecs = distinct(rows, "codec")
-    panels = (("kB", f"kB pushed until {TARGET:.0%} test accuracy"), ("rounds", "rounds until then"))
+    panels = (
+        ("kB", f"kB pushed until {TARGET:.0%} test accuracy"),
+        ("rounds", f"rounds until {TARGET:.0%} test accuracy"),
+    )
     for number, (axes, (value, title)) in enumerate(zip(figure.subplots(1, 2, sharey=True), panels, strict=True)):
         finite = [float(row[value]) for row in rows if math.isfinite(float(row[value]))]
         for place, codec in enumerate(codecs):
@@ -93,13 +100,10 @@ def draw(rows: Sequence[Row], figure: Figure) -> None:
             axes.barh(place, found.median, 0.7, color=COLOURS[number], alpha=0.85)
             runs = [float(row[value]) for row in rows if row["codec"] == codec]
             axes.plot(runs, [place] * len(runs), "k.", markersize=4)
-            axes.text(found.high * 1.1, place, f"{found.median:,.0f}", va="center", fontsize=8)
-        if finite and value == "kB":
-            axes.set_xscale("log")
-            axes.set_xlim(min(finite) / 2, max(finite) * 3)
-        elif finite:
+            axes.text(found.high, place, f"  {found.median:,.0f}", va="center", fontsize=8)
+        if finite:
             axes.set_xlim(0, max(finite) * 1.2)
-        tidy(axes, title, value, "")
+        tidy(axes, title, f"{value} (bar: median, dots: single runs)", "")
         axes.grid(visible=False, axis="y")
     axes.set_yticks(range(len(codecs)), [str(codec) for codec in codecs])
     axes.invert_yaxis()

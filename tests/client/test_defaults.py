@@ -110,7 +110,7 @@ def test_a_step_has_a_row_of_every_shard() -> None:
 
 
 def test_an_option_of_another_optimizer_needs_its_name() -> None:
-    message = r"momentum = 0\.9 has no meaning for adam, the default optimizer of mlp: .* \(sgd, rmsprop, lars\)"
+    message = r"momentum = 0\.9 has no meaning for adam, the default optimizer of mlp: .* \(sgd, rmsprop\)"
     with pytest.raises(ps.JobError, match=message):
         ps.train(job(optimizer={"momentum": 0.9}))
     assert complete(job("linear_regression", optimizer={"momentum": 0.9}), HERE).optimizer.momentum == 0.9

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from compressors import SIGN, TOP_K
 from conformance.models import YESTERDAY
 from paramserver.wire.job import Job
 
@@ -139,13 +140,11 @@ FEATURES = [
     rounds("adagrad", optimizer={"name": "adagrad"}, data={"standardize": True}),
     rounds("rmsprop", optimizer={"name": "rmsprop", "momentum": 0.5}, data={"label_skew": 0.5}),
     rounds(
-        "yogi",
-        optimizer={"name": "yogi", "schedule": "step", "decay_steps": 2},
+        "uneven-shards",
+        optimizer={"name": "adam", "schedule": "step", "decay_steps": 2},
         data={"shard_weights": [1.0, 2.0, 4.0, 1.0]},
     ),
     rounds("ftrl", optimizer={"name": "ftrl", "l1": 0.01}),
-    rounds("lars", optimizer={"name": "lars", "trust_coefficient": 0.1}),
-    rounds("lamb", optimizer={"name": "lamb", "weight_decay": 0.01}),
     rounds("lbfgs", optimizer={"name": "lbfgs"}, data={"batch_size": 0}),
     rounds(
         "curvature",
@@ -171,15 +170,14 @@ FEATURES = [
     rounds("long-chunks", **LONG, optimizer={"momentum": 0.9}),
     rounds("long-chunks-int8", **LONG, wire={"push": "int8", "pull": "bf16"}),
     rounds("int8", wire={"push": "int8"}),
-    residuals("topk", wire={"push": "topk", "density": 0.2, "momentum": 0.5, **KEEPS_BACK}),
-    residuals("sign", wire={"push": "sign", **KEEPS_BACK}, optimizer={"learning_rate": 0.01}),
-    residuals("powersgd", wire={"push": "powersgd", "rank": 1, **KEEPS_BACK}),
+    residuals("topk", wire={"push": TOP_K, **KEEPS_BACK}),
+    residuals("sign", wire={"push": SIGN, **KEEPS_BACK}, optimizer={"learning_rate": 0.01}),
     in_order("async-int8-log", train={"mode": "async"}, wire={"push": "int8"}, server={"durability": "log"}),
-    residuals("async-topk", train={"mode": "async"}, wire={"push": "topk", "density": 0.2, **KEEPS_BACK}),
+    residuals("async-topk", train={"mode": "async"}, wire={"push": TOP_K, **KEEPS_BACK}),
     residuals(
         "async-sign-log",
         train={"mode": "async"},
-        wire={"push": "sign", **KEEPS_BACK},
+        wire={"push": SIGN, **KEEPS_BACK},
         server={"durability": "log"},
     ),
     # Local steps.
@@ -207,7 +205,7 @@ FEATURES = [
     rounds("tables-clipped", **WORDS, optimizer={"name": "rmsprop", "momentum": 0.5, "clip_norm": 0.05}),
     rounds("tables-int8", **WORDS, optimizer={"momentum": 0.9}, wire={"push": "int8", "pull": "bf16"}),
     in_order("async-tables", **WORDS, train={"mode": "async"}, optimizer={"name": "ftrl", "l1": 0.003}),
-    in_turns("tables-delays", 0, 0, 1, sections={**WORDS, "optimizer": {"name": "yogi"}}, staleness_scaling=True),
+    in_turns("tables-delays", 0, 0, 1, sections={**WORDS, "optimizer": {"name": "adam"}}, staleness_scaling=True),
     rounds("hashed-ftrl", **CLICKS, optimizer={"name": "ftrl", "l1": 0.003}),
     rounds(
         "factorization-machine",
@@ -257,17 +255,14 @@ FEATURES = [
 
 #: Features that several servers refuse, with the message.
 REFUSED: dict[str, str] = {
-    "lars": r"optimizer\.name = 'lars' needs whole gradients",
-    "lamb": r"optimizer\.name = 'lamb' needs whole gradients",
     "krum": r"train\.aggregate = 'krum' needs whole gradients",
     "multi-krum": r"train\.aggregate = 'multi_krum' needs whole gradients",
     "clip-contribution": r"train\.clip_contribution = 0\.1 needs whole gradients",
     "refuse-norm": r"train\.refuse_norm = 1e\+06 needs whole gradients",
-    "topk": r"wire\.push = 'topk' needs whole gradients",
-    "async-topk": r"wire\.push = 'topk' needs whole gradients",
-    "sign": r"wire\.push = 'sign' needs whole gradients",
-    "async-sign-log": r"wire\.push = 'sign' needs whole gradients",
-    "powersgd": r"wire\.push = 'powersgd' needs whole gradients",
+    "topk": r"wire\.push = '.*TopK' needs whole gradients",
+    "async-topk": r"wire\.push = '.*TopK' needs whole gradients",
+    "sign": r"wire\.push = '.*Sign' needs whole gradients",
+    "async-sign-log": r"wire\.push = '.*Sign' needs whole gradients",
 }
 
 

@@ -37,6 +37,7 @@ from paramserver.wire.layout import Array
 from paramserver.worker import process
 from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.identity import Identity
+from paramserver.worker.methods import load_own_methods
 
 Theta = dict[str, Array]
 
@@ -194,3 +195,8 @@ def assert_refused(loop: OneLoop, feature: Feature, partitions: int, message: st
     else:
         reason = asyncio.run(loop.train(job, [Identity("w")])).reason
     assert re.search(message, reason), f"{feature.name} is not refused as expected; it ended with: {reason!r}"
+
+
+@pytest.fixture(autouse=True)
+def _servers_load_methods(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("paramserver.wire.methods._load", lambda job: load_own_methods(job, None))

@@ -258,3 +258,21 @@ def test_a_server_loads_methods_only_from_the_folder_of_its_owner(tmp_path: Path
         (own / "geometric_median.py").write_text("class GeometricMedian: aggregate = max")
         with pytest.raises(ps.RequestError, match=r"_median\.py is not the file that was submitted"):
             ps.train(*job, server=server, **settings, **MEDIAN)
+
+
+class Overwriting:
+    """Uses its permission to overwrite the arrays that it receives."""
+
+    def encode(self, gradient: Any, _rng: np.random.Generator) -> Any:
+        return gradient / 2
+
+    def decode(self, numbers: Any, _size: int, _rng: np.random.Generator) -> Any:
+        numbers *= 2
+        return numbers
+
+
+def test_a_compressor_may_overwrite_the_numbers_that_it_decodes() -> None:
+    plain, halved = (
+        ps.simulate("linear_regression", (X, Y), workers=[1], push=push, **LINE) for push in ("full", Overwriting)
+    )
+    assert plain.theta_sha256 == halved.theta_sha256

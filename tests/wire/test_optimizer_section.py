@@ -69,7 +69,7 @@ def test_what_cannot_work_is_refused_by_name(options: dict[str, Any], named: str
         ("train", "refuse_norm", 1.0),
         ("train", "local_steps", 2),
         ("stop", "tolerance", 0.1),
-        ("wire", "push", "topk"),
+        ("wire", "push", "top_k.py:TopK"),
         ("wire", "pull", "bf16"),
         ("optimizer", "learning_rate", 0.2),
         ("optimizer", "clip_norm", 1.0),

@@ -8,7 +8,7 @@ import pytest
 
 from paramserver.wire.codecs import chunk_elements
 from paramserver.wire.errors import JobError
-from paramserver.wire.job import WIRE_OPTIONS, Job, WireSection
+from paramserver.wire.job import Job, WireSection
 
 
 def job(wire: dict[str, Any], **tables: Any) -> Job:
@@ -17,11 +17,10 @@ def job(wire: dict[str, Any], **tables: Any) -> Job:
 
 def test_every_codec_crosses_the_wire() -> None:
     pushes = WireSection.model_fields["push"].annotation.__args__  # type: ignore[union-attr]
-    assert set(WIRE_OPTIONS) < set(pushes)
     for push in pushes:
         found = job({"push": push, "pull": "bf16"})
         assert Job.from_json(found.to_json()) == found
-        assert found.wire.has_residual == (push in WIRE_OPTIONS)
+        assert not found.wire.has_residual
 
 
 @pytest.mark.parametrize(
@@ -31,13 +30,8 @@ def test_every_codec_crosses_the_wire() -> None:
         ({"pull": "fp16"}, {"train": {"dtype": "float64"}}, "wire.pull = 'fp16' needs train.dtype = 'float32', found"),
         ({"push": "int8"}, {"train": {"dtype": "float64"}}, "wire.push = 'int8' needs train.dtype = 'float32', found"),
         ({"pull": "int8"}, {}, "'wire.pull' is 'int8'"),
-        ({"push": "sign", "density": 0.1}, {}, "density = 0.1 has no meaning for push = 'sign', only for 'topk'"),
-        ({"push": "int8", "exact_every": 5}, {}, "only for 'topk', 'sign', 'powersgd'"),
-        (
-            {"push": "topk", "momentum": 0.9},
-            {"optimizer": {"momentum": 0.8}},
-            "wire.momentum = 0.9 replaces optimizer.momentum = 0.8",
-        ),
+        ({"push": "int8", "exact_every": 5}, {}, "only for your own compressor"),
+        ({"push": "topk"}, {}, "copy examples/methods/top_k.py to your folder and set wire.push = 'top_k.py:TopK'"),
     ],
 )
 def test_what_does_not_fit_is_refused(wire: dict[str, Any], tables: dict[str, Any], said: str) -> None:
@@ -47,7 +41,7 @@ def test_what_does_not_fit_is_refused(wire: dict[str, Any], tables: dict[str, An
 
 
 def test_the_last_step_of_a_window_is_exact() -> None:
-    wire = job({"push": "sign", "exact_every": 3}).wire
+    wire = job({"push": "sign.py:Sign", "exact_every": 3}).wire
     assert [step for step in range(8) if wire.flushes_residual(step)] == [2, 5]
 
 

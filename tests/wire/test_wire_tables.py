@@ -104,9 +104,9 @@ def test_names_must_differ_from_each_other_and_from_tensors() -> None:
         ("train", {"aggregate": "median"}, "train.aggregate"),
         ("train", {"clip_contribution": 1.0}, "train.clip_contribution"),
         ("train", {"refuse_norm": 1.0}, "train.refuse_norm"),
-        ("wire", {"push": "topk"}, "wire.push"),
+        ("wire", {"push": "top_k.py:TopK"}, "wire.push"),
         ("server", {"durability": "log"}, "server.durability"),
-        ("optimizer", {"name": "lamb"}, "optimizer.name"),
+        ("optimizer", {"name": "lamb.py:Lamb"}, "optimizer.name"),
     ],
 )
 def test_what_tables_cannot_have_is_named(section: str, options: dict[str, Any], named: str) -> None:

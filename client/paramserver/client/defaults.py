@@ -41,10 +41,7 @@ RATES: dict[str, dict[str, float]] = {
     "adamw": {"linear": 0.01, "layers": 0.003, "other": 0.001},
     "adagrad": {"linear": 0.5, "layers": 0.03, "other": 0.01},
     "rmsprop": {"linear": 0.01, "layers": 0.003, "other": 0.001},
-    "yogi": {"linear": 0.01, "layers": 0.003, "other": 0.001},
     "ftrl": {"linear": 0.1, "layers": 0.1, "other": 0.1},
-    "lars": {"linear": 1.0, "layers": 1.0, "other": 1.0},
-    "lamb": {"linear": 0.03, "layers": 0.003, "other": 0.001},
 }
 
 #: The weight decay of AdamW, as in PyTorch.
@@ -55,8 +52,6 @@ OF_OPTAX: dict[str, dict[str, float]] = {
     "adamw": {"weight_decay": 1e-4},
     "adagrad": {"initial_accumulator": 0.1, "epsilon": 1e-7},
     "rmsprop": {"rho": 0.9},
-    "yogi": {"initial_accumulator": 1e-6, "epsilon": 1e-3},
-    "lamb": {"epsilon": 1e-6},
 }
 
 #: Built-in models whose features can be standardised.

@@ -22,11 +22,11 @@ class Settings(TypedDict, total=False):
     Batches: batch_size, batch_of, shards, shard_weights, sites, label_skew, seed, dtype.
     Built-in models: hidden, activation, output, alpha, l2, classes, rank, scale, loss, quantile.
     Optimizer: optimizer, learning_rate, momentum, nesterov, weight_decay, beta1, beta2, epsilon, rho,
-        initial_accumulator, l1, l2, beta, trust_coefficient, curvature, clip_norm, groups.
+        initial_accumulator, l1, l2, beta, curvature, clip_norm, groups.
     Learning rate: schedule, warmup_steps, decay_steps, decay_rate, final_learning_rate.
     Workers: mode, quorum, staleness, max_delay, staleness_scaling, reduce, aggregate, trim, byzantine,
         clip_contribution, refuse_norm, local_steps, local_update, local_learning_rate.
-    Messages: push, pull, density, momentum, rank, exact_every.
+    Messages: push, pull, exact_every.
     Servers: partitions, durability, snapshot_every_s, hash_every, lease_s, stuck_s, absent_s, max_bad_pushes,
         table_max_rows, table_max_age.
     An earlier model to start from: start.
@@ -40,6 +40,7 @@ class Settings(TypedDict, total=False):
     output: Literal["auto", "classes", "value"]
     alpha: float
     classes: int
+    rank: int
     scale: float
     loss: Literal["auto", "logistic", "squared", "huber", "absolute", "quantile", "poisson"]
     quantile: float
@@ -83,7 +84,7 @@ class Settings(TypedDict, total=False):
     dtype: Literal["float32", "float64"]
 
     optimizer: (
-        Literal["sgd", "adam", "adamw", "adagrad", "rmsprop", "yogi", "ftrl", "lars", "lamb", "lbfgs"]
+        Literal["sgd", "adam", "adamw", "adagrad", "rmsprop", "ftrl", "lbfgs"]
         | str
         | Optimizer
         | type[Optimizer]
@@ -101,7 +102,6 @@ class Settings(TypedDict, total=False):
     l1: float
     l2: float
     beta: float
-    trust_coefficient: float
     curvature: bool
     clip_norm: float
     schedule: Literal["constant", "step", "cosine"]
@@ -131,8 +131,6 @@ class Settings(TypedDict, total=False):
     table_max_age: int
 
     wire: Mapping[str, Any]
-    push: Literal["full", "bf16", "fp16", "int8", "topk", "sign", "powersgd"] | str | Compressor | type[Compressor]
+    push: Literal["full", "bf16", "fp16", "int8"] | str | Compressor | type[Compressor]
     pull: Literal["full", "bf16", "fp16"]
-    density: float
-    rank: int
     exact_every: int

@@ -122,8 +122,8 @@ def _check(kind: type[Any]) -> None:
     if kind not in _NAMES:
         allowed = ", ".join(each.__name__ for each in _NAMES)
         raise JobError(
-            f"the optimizer {kind.__name__} has no equivalent here. Allowed: {allowed}, or a name such as "
-            "optimizer='lamb'"
+            f"the optimizer {kind.__name__} has no equivalent here. Allowed: {allowed}, or a class of your own, "
+            "see docs/extending.md"
         )
 
 

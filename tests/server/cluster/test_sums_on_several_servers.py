@@ -88,8 +88,11 @@ def test_a_contribution_of_too_large_a_norm_is_refused_and_changes_nothing(monke
         ({"train": {"aggregate": "krum"}}, "train.aggregate = 'krum' needs whole gradients"),
         ({"train": {"clip_contribution": 1.0}}, "use optimizer.clip_norm, or one server"),
         ({"train": {"refuse_norm": 1.0}}, "train.refuse_norm = 1 needs whole gradients"),
-        ({"optimizer": {"name": "lamb"}}, "with server.partitions = 2 each server holds a part of them: use 'adamw'"),
-        ({"wire": {"push": "topk"}}, "use 'int8', or one server"),
+        (
+            {"optimizer": {"name": "lamb.py:Lamb"}},
+            "with server.partitions = 2 each server holds a part of them: use 'sgd'",
+        ),
+        ({"wire": {"push": "top_k.py:TopK"}}, "use 'int8', or one server"),
     ],
 )
 def test_several_servers_refuse_by_name_what_needs_whole_gradients(feature: dict[str, Any], message: str) -> None:

@@ -8,16 +8,15 @@ from typing import Any
 import numpy as np
 import pytest
 
+from compressors import SIGN, TOP_K
 from paramserver.client.local.in_process import Training, at_once
 from paramserver.server.engine import events as ev
 from paramserver.wire.job import Job
 from training import DEADLINE_S
 
 WIRES: list[dict[str, Any]] = [
-    {"push": "topk", "density": 0.1, "exact_every": 8},
-    {"push": "topk", "density": 0.1, "momentum": 0.9, "exact_every": 8},
-    {"push": "sign", "exact_every": 5},
-    {"push": "powersgd", "rank": 1, "exact_every": 8},
+    {"push": TOP_K, "exact_every": 8},
+    {"push": SIGN, "exact_every": 5},
     {"push": "int8", "pull": "bf16"},
 ]
 
@@ -96,9 +95,8 @@ def test_a_worker_that_dies_takes_its_residuals_along_and_no_step(wire: dict[str
     assert all(np.isfinite(value).all() for value in training.theta.values())
 
 
-#: Of the 12 × 5 weights and 5 biases: 7 values with places; a scale and bits; factors of 12 + 5 and the biases; a scale
-#: and levels.
-PUSH_BYTES = {"topk": 7 * 6, "sign": 4 + 9, "powersgd": 4 * (12 + 5 + 5), "int8": 4 + 65}
+#: For 65 parameters: a value and its position; a scale and three numbers with signs; a scale and 65 levels.
+PUSH_BYTES = {TOP_K: 4 + 4, SIGN: 4 + 3 * 4, "int8": 4 + 65}
 
 
 @pytest.mark.parametrize("wire", WIRES, ids=str)

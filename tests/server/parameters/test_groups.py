@@ -58,9 +58,8 @@ def test_each_group_has_the_bits_of_an_optimizer_of_its_own(optimizer: dict[str,
 @pytest.mark.parametrize(
     ("optimizer", "message"),
     [
-        ({"name": "lars", "groups": GROUPS[:1]}, "groups cannot be combined with lars"),
-        ({"name": "lamb", "groups": GROUPS}, "groups, such as .* normalisation, cannot be combined with lamb"),
-        ({"name": "yogi", "groups": GROUPS}, r"weight_decay = 0\.0 in groups has no meaning for yogi"),
+        ({"name": "ftrl", "groups": GROUPS[:1]}, "groups cannot be combined with ftrl"),
+        ({"name": "lamb.py:Lamb", "groups": GROUPS}, "groups, such as .* normalisation, cannot be combined with lamb"),
         (
             {"groups": [{"tensors": ["a"], "average": True, "learning_rate": 1.0}]},
             "average = true has no learning_rate",

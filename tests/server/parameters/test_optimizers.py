@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paramserver.server.parameters.optimizers import Optimizer, StepInfo, make_optimizer, norms, slice_state
+from paramserver.server.parameters.optimizers import Optimizer, StepInfo, make_optimizer, slice_state
 from paramserver.wire.optimizer_section import OptimizerSection
 
 Array = npt.NDArray[Any]
@@ -34,11 +34,7 @@ CASES: dict[str, dict[str, Any]] = {
     "adagrad": {"name": "adagrad", "weight_decay": 0.02, "initial_accumulator": 0.1},
     "rmsprop": {"name": "rmsprop", "learning_rate": 0.01},
     "rmsprop-momentum": {"name": "rmsprop", "learning_rate": 0.01, "momentum": 0.9, "weight_decay": 0.01},
-    "yogi": {"name": "yogi", "learning_rate": 0.01, "epsilon": 1e-3, "initial_accumulator": 1e-6},
     "ftrl": {"name": "ftrl", "l1": 0.5, "l2": 0.1},
-    "lars": {"name": "lars", "momentum": 0.9, "weight_decay": 0.01, "trust_coefficient": 0.02},
-    "lars-nesterov": {"name": "lars", "momentum": 0.7, "nesterov": True, "learning_rate": 5.0},
-    "lamb": {"name": "lamb", "learning_rate": 0.01, "weight_decay": 0.05, "epsilon": 1e-6},
 }
 
 
@@ -64,15 +60,6 @@ def scalar_adam(theta: float, s: OptimizerSection, gradients: Floats, rates: Flo
             theta -= rate * s.weight_decay * theta
         mean = s.beta1 * mean + (1 - s.beta1) * gradient
         square = s.beta2 * square + (1 - s.beta2) * gradient**2
-        theta -= rate * (mean / (1 - s.beta1**t)) / (math.sqrt(square / (1 - s.beta2**t)) + s.epsilon)
-    return theta
-
-
-def scalar_yogi(theta: float, s: OptimizerSection, gradients: Floats, rates: Floats, numbers: Numbers = ALL) -> float:
-    mean, square = 0.0, s.initial_accumulator
-    for t, gradient, rate in zip(numbers, gradients, rates, strict=True):
-        mean = s.beta1 * mean + (1 - s.beta1) * gradient
-        square -= (1 - s.beta2) * sign(square - gradient**2) * gradient**2
         theta -= rate * (mean / (1 - s.beta1**t)) / (math.sqrt(square / (1 - s.beta2**t)) + s.epsilon)
     return theta
 
@@ -110,48 +97,14 @@ def scalar_ftrl(theta: float, s: OptimizerSection, gradients: Floats, rates: Flo
     return theta
 
 
-def norm(values: Floats) -> float:
-    return math.sqrt(math.fsum(value**2 for value in values))
-
-
-def tensor_lars(theta: Floats, s: OptimizerSection, gradients: list[Floats], rates: Floats) -> Floats:
-    velocity = [0.0] * len(theta)
-    for gradient, rate in zip(gradients, rates, strict=True):
-        step = [g + s.weight_decay * w for g, w in zip(gradient, theta, strict=True)]
-        ratio = s.trust_coefficient * norm(theta) / norm(step)
-        step = [rate * ratio * u for u in step]
-        velocity = [s.momentum * v + u for v, u in zip(velocity, step, strict=True)]
-        ahead = [u + s.momentum * v for u, v in zip(step, velocity, strict=True)]
-        step = ahead if s.nesterov else velocity
-        theta = [w - u for w, u in zip(theta, step, strict=True)]
-    return theta
-
-
-def tensor_lamb(theta: Floats, s: OptimizerSection, gradients: list[Floats], rates: Floats) -> Floats:
-    mean = [0.0] * len(theta)
-    square = [0.0] * len(theta)
-    for t, (gradient, rate) in enumerate(zip(gradients, rates, strict=True), 1):
-        mean = [s.beta1 * m + (1 - s.beta1) * g for m, g in zip(mean, gradient, strict=True)]
-        square = [s.beta2 * v + (1 - s.beta2) * g**2 for v, g in zip(square, gradient, strict=True)]
-        step = [
-            m / (1 - s.beta1**t) / (math.sqrt(v / (1 - s.beta2**t)) + s.epsilon) + s.weight_decay * w
-            for m, v, w in zip(mean, square, theta, strict=True)
-        ]
-        ratio = norm(theta) / norm(step)
-        theta = [w - rate * ratio * u for w, u in zip(theta, step, strict=True)]
-    return theta
-
-
 SCALAR: dict[str, Callable[..., float]] = {
     "sgd": scalar_sgd,
     "adam": scalar_adam,
     "adamw": scalar_adam,
     "adagrad": scalar_adagrad,
     "rmsprop": scalar_rmsprop,
-    "yogi": scalar_yogi,
     "ftrl": scalar_ftrl,
 }
-TENSOR = {"lars": tensor_lars, "lamb": tensor_lamb}
 
 
 def run(
@@ -175,15 +128,6 @@ def run(
         for low, high in pairwise(bounds):
             step = StepInfo(number, rate)
             cuts = [(start, min(start + block, high)) for start in range(low, high, block)]
-            if optimizer.layerwise:
-                for a, b in cuts:
-                    old, new = slice_state(state, a, b), slice_state(new_state, a, b)
-                    optimizer.layerwise.direction(theta[a:b], gradient[a:b], old, step, new, scratch)
-                ratio = optimizer.layerwise.ratio(
-                    norms.norm(norms.block_squares(theta[low:high])),
-                    norms.norm(norms.block_squares(gradient[low:high])),
-                )
-                step = StepInfo(number, rate * ratio)
             for a, b in cuts:
                 old, new = slice_state(state, a, b), slice_state(new_state, a, b)
                 optimizer.update(theta[a:b], gradient[a:b], old, step, new_theta[a:b], new, scratch)
@@ -202,12 +146,7 @@ def test_a_hundred_steps_agree_with_the_scalar_formulas(case: str) -> None:
     fall = 0.0 if section.name == "ftrl" else 0.01
     rates = [section.learning_rate / (1 + fall * step) for step in range(100)]
     found, _ = run(make_optimizer(section), theta, gradients, rates, tensors, 4, in_place=True)
-    if section.name in TENSOR:
-        cuts = [slice(0, 5), slice(5, 6), slice(6, 9)]
-        parts = [TENSOR[section.name](theta[cut].tolist(), section, gradients[:, cut].tolist(), rates) for cut in cuts]
-        expected = [value for part in parts for value in part]
-    else:
-        expected = [SCALAR[section.name](float(theta[i]), section, gradients[:, i].tolist(), rates) for i in range(9)]
+    expected = [SCALAR[section.name](float(theta[i]), section, gradients[:, i].tolist(), rates) for i in range(9)]
     np.testing.assert_allclose(found, expected, rtol=1e-11, atol=1e-13)
 
 
@@ -240,8 +179,6 @@ def test_an_update_allocates_no_array(case: str) -> None:
     scratch = np.empty((optimizer.scratch_rows, size), np.float32)
     tracemalloc.start()
     try:
-        if optimizer.layerwise:
-            optimizer.layerwise.direction(theta, gradient, state, StepInfo(1, 0.1), state, scratch)
         optimizer.update(theta, gradient, state, StepInfo(1, 0.1), theta, state, scratch)
         _, peak = tracemalloc.get_traced_memory()
     finally:
@@ -267,13 +204,6 @@ def test_ftrl_goes_on_from_the_parameters_of_an_earlier_training() -> None:
     found, _ = run(optimizer, theta, gradients, [0.1] * 5, [20], 20, in_place=True)
     assert found[10:].tobytes() == theta[10:].tobytes()
     np.testing.assert_allclose(found[:10], theta[:10], atol=1e-6)
-
-
-def test_a_tensor_of_zeros_can_leave_zero_under_a_trust_ratio() -> None:
-    for name in ("lars", "lamb"):
-        optimizer = make_optimizer(OptimizerSection.model_validate({"name": name}))
-        theta, _ = run(optimizer, np.zeros(4), np.ones((1, 4)), [0.1], [4], 4, in_place=True)
-        assert np.all(theta < 0)
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])

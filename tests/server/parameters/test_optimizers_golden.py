@@ -8,16 +8,25 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from compressors import METHODS
+from paramserver.data.user.user_code import load_object
+from paramserver.server.engine.events import Contribution
 from paramserver.server.parameters.optimizers import StepInfo, make_optimizer, slice_state
-from paramserver.server.parameters.optimizers.norms import block_squares, norm
+from paramserver.server.parameters.store import Store
+from paramserver.wire.errors import JobError
+from paramserver.wire.job import Job
+from paramserver.wire.job_faults import EXAMPLES
+from paramserver.wire.layout import Layout
+from paramserver.wire.methods import make_known
 from paramserver.wire.optimizer_section import OptimizerSection
 
 with np.load(Path(__file__).parent / "golden" / "optimizers.npz") as _archive:
     GOLDEN = dict(_archive)
 ABOUT = json.loads(str(GOLDEN["about"]))
+BUILT_IN = [case for case, options in ABOUT["cases"].items() if ("optimizer.name", options["name"]) not in EXAMPLES]
 
 
-@pytest.mark.parametrize("case", ABOUT["cases"])
+@pytest.mark.parametrize("case", BUILT_IN)
 def test_a_hundred_steps_agree_with_another_library(case: str) -> None:
     section = OptimizerSection(**ABOUT["cases"][case])
     optimizer = make_optimizer(section)
@@ -30,12 +39,23 @@ def test_a_hundred_steps_agree_with_another_library(case: str) -> None:
         for cut in (slice(0, first), slice(first, theta.size)):
             step = StepInfo(number, section.learning_rate)
             part = slice_state(state, cut.start, cut.stop)
-            if optimizer.layerwise:
-                optimizer.layerwise.direction(theta[cut], gradient[cut], part, step, part, scratch)
-                norms = [norm(block_squares(vector[cut])) for vector in (theta, gradient)]
-                ratio = optimizer.layerwise.ratio(*norms)
-                step = step._replace(learning_rate=step.learning_rate * ratio)
             optimizer.update(theta[cut], gradient[cut], part, step, theta[cut], part, scratch)
         path.append(theta.copy())
     found = np.stack(path)[np.array(ABOUT["after_steps"]) - 1]
     np.testing.assert_allclose(found, GOLDEN[f"path/{case}"], rtol=1e-10, atol=1e-12)
+
+
+@pytest.mark.parametrize("case", [case for case in ABOUT["cases"] if case not in BUILT_IN])
+def test_the_examples_agree_with_optax_when_a_server_runs_them(case: str) -> None:
+    options = ABOUT["cases"][case]
+    method = load_object(EXAMPLES["optimizer.name", options["name"]], METHODS, JobError)()
+    vars(method).update(options)
+    make_known({"golden:Example": method})
+    optimizer = {"name": "golden:Example", "learning_rate": options["learning_rate"]}
+    job = Job.from_dict({"task": {"use": "m"}, "data": {"source": "d", "shards": 1}, "optimizer": optimizer})
+    layout = Layout([(name, (size,)) for name, size in zip("ab", ABOUT["sizes"], strict=True)], "float64")
+    store = Store(job, layout, [GOLDEN["theta"]], total_steps=100)
+    for step, gradient in enumerate(GOLDEN["gradients"]):
+        store.hold(0, store.cut(gradient))
+        store.apply(step + 1, step + 1, [Contribution("w", 0, 1, step, step, 1, 1.0)])
+    np.testing.assert_allclose(store.theta, GOLDEN[f"path/{case}"][-1], rtol=1e-10, atol=1e-12)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import Any
 
 import numpy as np
@@ -17,59 +16,8 @@ from paramserver.wire.job import Job
 from paramserver.wire.layout import Layout
 
 
-def contributions(version: int, shards: int, samples: int = 4) -> list[Contribution]:
-    return [Contribution("w", s, 1, version - 1, version - 1, samples, 1.0) for s in range(shards)]
-
-
-SHAPES = [("weight", (300, 7)), ("empty", (0, 3)), ("zeros", (5,)), ("bias", (7,))]
-
-
 def make_job(shards: int = 2, **tables: Any) -> Job:
     return Job.from_dict({"task": {"use": "m"}, "data": {"source": "d", "shards": shards}, **tables})
-
-
-@pytest.mark.parametrize("chunk", [64, 1 << 18])
-@pytest.mark.parametrize(
-    "options",
-    [
-        {"name": "lars", "momentum": 0.9, "weight_decay": 0.01, "trust_coefficient": 0.1},
-        {"name": "lars", "momentum": 0.9, "nesterov": True},
-        {"name": "lamb", "weight_decay": 0.1, "epsilon": 1e-6},
-    ],
-)
-def test_a_served_layerwise_step_equals_the_direct_calls(
-    options: dict[str, Any], chunk: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("paramserver.server.parameters.store.CHUNK_BYTES", 4 * chunk)
-    rng = np.random.default_rng(5)
-    job = make_job(optimizer=options)
-    layout = Layout(SHAPES, "float32")
-    theta = rng.normal(size=layout.size).astype(np.float32)
-    layout.views(theta)["zeros"][...] = 0
-    store = Store(job, layout, [theta], total_steps=10)
-
-    optimizer = make_optimizer(job.optimizer)
-    assert optimizer.layerwise is not None
-    tensors = {name: view.copy().ravel() for name, view in layout.views(theta).items()}
-    states = {name: optimizer.init(values.size, "float32") for name, values in tensors.items()}
-    for number in range(1, 5):
-        sums = rng.normal(size=(2, layout.size)).astype(np.float32)
-        for shard in (1, 0):
-            store.incoming.hold(shard, store.cut(sums[shard]))
-        store.apply(number, number, contributions(number, 2))
-
-        gradients = layout.views((sums[0] + sums[1]) * np.float32(1 / 8))
-        for name, values in tensors.items():
-            step = StepInfo(number, 0.1)
-            direction, state = gradients[name].ravel(), states[name]
-            scratch = np.empty((optimizer.scratch_rows, values.size), np.float32)
-            optimizer.layerwise.direction(values, direction, state, step, state, scratch)
-            ratio = optimizer.layerwise.ratio(*(math.sqrt(sum(float(v) ** 2 for v in x)) for x in (values, direction)))
-            step = StepInfo(number, 0.1 * ratio)
-            optimizer.update(values, direction, state, step, values, state, scratch)
-    for name, view in layout.views(store.theta).items():
-        np.testing.assert_allclose(view.ravel(), tensors[name], rtol=2e-6, atol=1e-9, err_msg=name)
-    assert not np.array_equal(layout.views(store.theta)["zeros"], np.zeros(5))
 
 
 def late(shard: int, step: int, version: int, samples: int = 2) -> Contribution:
@@ -78,7 +26,7 @@ def late(shard: int, step: int, version: int, samples: int = 2) -> Contribution:
 
 @pytest.mark.parametrize(
     "options",
-    [{"name": "sgd"}, {"name": "ftrl", "l1": 0.01}, {"name": "adam"}, {"name": "lamb"}],
+    [{"name": "sgd"}, {"name": "ftrl", "l1": 0.01}, {"name": "adam"}],
     ids=lambda options: options["name"],
 )
 def test_staleness_scaling_divides_the_rate_by_one_plus_the_delay(options: dict[str, Any]) -> None:
@@ -98,9 +46,6 @@ def test_staleness_scaling_divides_the_rate_by_one_plus_the_delay(options: dict[
         else:
             rate *= freshness
         scratch = np.empty((optimizer.scratch_rows, 4))
-        if optimizer.layerwise:
-            optimizer.layerwise.direction(theta, gradient, state, StepInfo(version, rate), state, scratch)
-            rate *= optimizer.layerwise.ratio(float(np.linalg.norm(theta)), float(np.linalg.norm(gradient)))
         optimizer.update(theta, gradient, state, StepInfo(version, rate), theta, state, scratch)
     np.testing.assert_allclose(store.theta, theta, rtol=1e-12)
 

@@ -40,7 +40,6 @@ OPTIMIZERS: dict[str, dict[str, Any]] = {
     "momentum": {"name": "sgd", "momentum": 0.5},
     "adam": {"name": "adam", "beta1": 0.5, "beta2": 0.5},
     "rmsprop": {"name": "rmsprop", "rho": 0.5},
-    "lars": {"name": "lars", "momentum": 0.5},
 }
 
 

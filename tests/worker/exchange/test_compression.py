@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from compressors import SIGN, TOP_K
 from paramserver.server.parameters.decoder import Decoder
-from paramserver.wire.codecs.topk import largest
 from paramserver.wire.errors import ModelError, TensorError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Layout
@@ -52,10 +52,8 @@ ALL = [
     {"push": "bf16"},
     {"push": "fp16", "pull": "bf16"},
     {"push": "int8"},
-    {"push": "topk", "exact_every": 4},
-    {"push": "topk", "momentum": 0.5, "exact_every": 4},
-    {"push": "sign", "exact_every": 3},
-    {"push": "powersgd", "exact_every": 5},
+    {"push": TOP_K, "exact_every": 4},
+    {"push": SIGN, "exact_every": 3},
 ]
 
 
@@ -83,7 +81,7 @@ def test_pieces_made_when_they_are_asked_for_are_the_same(wire: dict[str, Any]) 
             np.testing.assert_array_equal(piece, same)
 
 
-@pytest.mark.parametrize("wire", [{"push": "bf16"}, {"push": "sign", "exact_every": 3}], ids=str)
+@pytest.mark.parametrize("wire", [{"push": "bf16"}, {"push": SIGN, "exact_every": 1}], ids=str)
 def test_the_last_piece_is_sent_as_the_last(wire: dict[str, Any]) -> None:
     sent: list[list[bytes]] = []
 
@@ -119,7 +117,7 @@ def test_what_cannot_be_encoded_is_found_before_any_of_several_servers_has_its_p
         Encoder(asked, LAYOUT, [CHUNK, CHUNK]).pieces(gradient, 2, 9)
 
 
-@pytest.mark.parametrize("wire", [w for w in ALL if "exact_every" in w and "momentum" not in w], ids=str)
+@pytest.mark.parametrize("wire", [w for w in ALL if "exact_every" in w], ids=str)
 def test_what_arrives_over_a_window_is_the_sum_of_its_gradients(wire: dict[str, Any]) -> None:
     asked = job(**wire)
     encoder, every = Encoder(asked, LAYOUT, [CHUNK]), wire["exact_every"]
@@ -130,45 +128,30 @@ def test_what_arrives_over_a_window_is_the_sum_of_its_gradients(wire: dict[str, 
             step = window * every + number
             total += received(asked, encoder.encode(gradient.copy(), 0, step)[0], step)
         np.testing.assert_allclose(total, np.sum(taken, axis=0, dtype=np.float64), atol=1e-4)
-        assert not encoder._kept
+        assert not encoder._residuals
 
 
-@pytest.mark.parametrize("momentum", [0.0, 0.5])
-def test_topk_is_deep_gradient_compression(momentum: float) -> None:
-    layout, every = Layout([("w", (40,))], "float32"), 4
-    asked = job(push="topk", density=0.1, momentum=momentum, exact_every=every)
-    encoder = Encoder(asked, layout, [CHUNK])
-    u, v = [0.0] * 40, [0.0] * 40
-    for step, gradient in enumerate(gradients(11, layout)):
-        found = received(asked, encoder.encode(gradient.copy(), 0, step)[0], step, layout)
-        for i in range(40):
-            u[i] = momentum * u[i] + float(gradient[i])
-            v[i] += u[i]
-        sent = range(40) if step % every == every - 1 else largest(np.array(v), 4)
-        expected = np.zeros(40)
-        for i in sent:
-            expected[i], u[i], v[i] = v[i], 0.0, 0.0
-        np.testing.assert_allclose(found, expected, atol=1e-5)
+def largest_of(values: Array) -> Array:
+    return np.where(np.abs(values) >= np.sort(np.abs(values))[-values.size // 100], values, 0)
 
 
-def test_sign_and_powersgd_feed_the_error_back() -> None:
-    for wire in ({"push": "sign"}, {"push": "powersgd"}):
-        asked = job(**wire)
-        encoder, error = Encoder(asked, LAYOUT, [CHUNK]), np.zeros(LAYOUT.size, np.float32)
-        for step, gradient in enumerate(gradients(5)):
-            fresh = Encoder(asked, LAYOUT, [CHUNK])
-            if encoder._kept:
-                fresh._kept[0] = type(encoder._kept[0])(LAYOUT.size, 0.0, encoder._kept[0].qs)
-                fresh._kept[0].next_step = step
-            error += gradient
-            expected = received(asked, fresh.encode(error.copy(), 0, step)[0], step)
-            found = received(asked, encoder.encode(gradient.copy(), 0, step)[0], step)
-            np.testing.assert_array_equal(found, expected)
-            error -= found
+def signs_of(values: Array) -> Array:
+    return np.sign(values) * np.float32(np.abs(values).mean(dtype=float))
+
+
+@pytest.mark.parametrize(("push", "compressed"), [(TOP_K, largest_of), (SIGN, signs_of)], ids=["top-k", SIGN])
+def test_what_is_not_sent_is_added_to_the_next_gradient(push: str, compressed: Any) -> None:
+    asked = job(push=push, exact_every=4)
+    encoder, error = Encoder(asked, LAYOUT, [CHUNK]), np.zeros(LAYOUT.size, np.float32)
+    for step, gradient in enumerate(gradients(11)):
+        error += gradient
+        found = received(asked, encoder.encode(gradient.copy(), 0, step)[0], step)
+        np.testing.assert_array_equal(found, error if step % 4 == 3 else compressed(error))
+        error -= found
 
 
 def test_a_shard_that_comes_from_elsewhere_begins_with_nothing() -> None:
-    asked = job(push="topk", exact_every=4)
+    asked = job(push=TOP_K, exact_every=4)
     first, *others = gradients(4)
     encoder = Encoder(asked, LAYOUT, [CHUNK])
     for step in (0, 1):
@@ -181,10 +164,10 @@ def test_a_shard_that_comes_from_elsewhere_begins_with_nothing() -> None:
 
 
 def test_in_rounds_the_memory_of_shards_that_others_compute_is_freed() -> None:
-    encoder = Encoder(job(push="sign", exact_every=4), LAYOUT, [CHUNK])
+    encoder = Encoder(job(push=SIGN, exact_every=4), LAYOUT, [CHUNK])
     for shard, step in ((0, 0), (1, 0), (1, 1), (1, 2), (1, 3), (1, 4)):
         encoder.encode(gradients(1)[0], shard, step)
-    assert set(encoder._kept) == {1}
+    assert set(encoder._residuals) == {1}
 
 
 @pytest.mark.parametrize("wire", ALL, ids=str)
@@ -206,10 +189,9 @@ def test_what_a_codec_cannot_hold_is_refused_with_its_place() -> None:
         Encoder(job(push="fp16"), LAYOUT, [CHUNK]).encode(gradient, 2, 9)
 
 
-@pytest.mark.parametrize("wire", [{"push": "topk", "momentum": 0.9, "exact_every": 4}, {"push": "powersgd"}], ids=str)
-def test_what_grows_too_large_in_what_is_kept_back_is_refused(wire: dict[str, Any]) -> None:
+def test_what_grows_too_large_in_what_is_kept_back_is_refused() -> None:
     gradient = np.full(LAYOUT.size, 3e38, np.float32)
-    encoder = Encoder(job(**wire), LAYOUT, [CHUNK])
+    encoder = Encoder(job(push=TOP_K), LAYOUT, [CHUNK])
 
     def push_three() -> None:
         for step in (8, 9, 10):

@@ -269,44 +269,28 @@ class ServerSection(Section):
     table_max_age: int = Field(default=0, ge=0, le=MAX_STEPS)
 
 
-#: The codecs with error feedback, and their options.
-WIRE_OPTIONS: dict[str, tuple[str, ...]] = {
-    "topk": ("density", "momentum", "exact_every"),
-    "sign": ("exact_every",),
-    "powersgd": ("rank", "exact_every"),
-}
-
-
 class WireSection(Section):
     """Compression of float32 tensors in messages. The server always computes in float32."""
 
     #: Gradients, from workers to the server; or the name of a `methods.Compressor`.
-    push: Annotated[Literal["full", "bf16", "fp16", "int8", "topk", "sign", "powersgd"], *OR_OWN] = "full"
+    push: Annotated[Literal["full", "bf16", "fp16", "int8"], *OR_OWN] = "full"
     #: Parameters, from the server to the workers.
     pull: Literal["full", "bf16", "fp16"] = "full"
-    #: topk: fraction of the values that is sent.
-    density: float = Field(default=0.01, gt=0, le=0.5)
-    #: topk: momentum, applied by the workers and corrected for the residual; 0: none.
-    momentum: float = Field(default=0.0, ge=0, lt=1)
-    #: powersgd: columns of the factors.
-    rank: int = Field(default=2, ge=1, le=1024)
-    #: topk, sign, powersgd: the residual is sent in full every `exact_every` steps.
+    #: With a compressor of the user, the residual is sent in full every `exact_every` steps.
     exact_every: int = Field(default=64, ge=1, le=10**6)
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
-        taken = WIRE_OPTIONS.get(self.push, ("exact_every",) if is_own(self.push) else ())
-        for option in ("density", "momentum", "rank", "exact_every"):
-            value = getattr(self, option)
-            if option not in taken and value != type(self).model_fields[option].default:
-                takers = ", ".join(repr(push) for push, options in WIRE_OPTIONS.items() if option in options)
-                raise ValueError(f"{option} = {value} has no meaning for push = {self.push!r}, only for {takers}")
+        if not self.has_residual and self.exact_every != type(self).model_fields["exact_every"].default:
+            raise ValueError(
+                f"exact_every = {self.exact_every} is only for your own compressor, found push = {self.push!r}"
+            )
         return self
 
     @property
     def has_residual(self) -> bool:
         """Whether a push leaves a residual, which is added to the next push of the shard (error feedback)."""
-        return self.push in WIRE_OPTIONS or is_own(self.push)
+        return is_own(self.push)
 
     def flushes_residual(self, step: int) -> bool:
         """Return whether the push of this step sends the residual in full."""
@@ -381,11 +365,6 @@ class Job(Section):
                 raise ValueError(
                     f"wire.{key} = {value!r} needs train.dtype = 'float32', found {self.train.dtype!r}: use 'full'"
                 )
-        if self.wire.momentum and self.optimizer.momentum:
-            raise ValueError(
-                f"wire.momentum = {self.wire.momentum} replaces optimizer.momentum ="
-                f" {self.optimizer.momentum}: set only one of them"
-            )
         return self
 
     @model_validator(mode="after")
@@ -451,8 +430,6 @@ class Job(Section):
             (is_own(train.aggregate), f"train.aggregate = {train.aggregate!r}", "'trimmed_mean'"),
             (train.clip_contribution, f"train.clip_contribution = {train.clip_contribution:g}", "optimizer.clip_norm"),
             (train.refuse_norm, f"train.refuse_norm = {train.refuse_norm:g}", "train.aggregate = 'trimmed_mean'"),
-            (name == "lars", f"optimizer.name = {name!r}", "'sgd'"),
-            (name == "lamb", f"optimizer.name = {name!r}", "'adamw'"),
             (is_own(name), f"optimizer.name = {name!r}", "'sgd'"),
             (self.wire.has_residual, f"wire.push = {push!r}", "'int8'"),
         ):

@@ -14,6 +14,15 @@ from paramserver.wire.errors import nearest
 NAME_A_CLASS = "save the class in a file, such as model.py, and name it as 'model.py:Name'"
 NAME_ARRAYS = "save the arrays with numpy.savez('data.npz', x=x, y=y) and name the file as 'data.npz'"
 
+#: Well-known methods that are not built in, and their classes in `examples/methods`.
+EXAMPLES = {
+    ("optimizer.name", "lars"): "lars.py:Lars",
+    ("optimizer.name", "lamb"): "lamb.py:Lamb",
+    ("optimizer.name", "yogi"): "yogi.py:Yogi",
+    ("wire.push", "topk"): "top_k.py:TopK",
+    ("wire.push", "sign"): "sign.py:Sign",
+}
+
 #: Maximum number of faults that are explained. While the server explains them, it does nothing else.
 MAX_EXPLAINED = 10
 #: If there are more faults than this, the message only gives their number. pydantic describes either all of them or
@@ -60,6 +69,11 @@ def explain(detail: ErrorDetails, job: type[BaseModel]) -> str:
             return (
                 f"{key!r} is of type {type(found).__name__}; a name is expected. Give the data to train() itself, or "
                 f"{NAME_ARRAYS}"
+            )
+        case "literal_error" if isinstance(found, str) and (example := EXAMPLES.get((key, found))):
+            file = f"examples/methods/{example.partition(':')[0]}"
+            return (
+                f"{key!r} is {found!r}, which is not built in: copy {file} to your folder and set {key} = {example!r}"
             )
         case "literal_error":
             hint = nearest(found[: _shown.maxstring], _literals(detail)) if isinstance(found, str) else ""

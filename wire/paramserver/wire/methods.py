@@ -62,6 +62,8 @@ class Step(NamedTuple):
     learning_rate: float
     #: How many updates there were since the θ at which the gradient was computed. In mode `sync`, this is 0.
     delay: int
+    #: The range of each tensor in the flat vectors, for optimizers that treat each layer separately.
+    tensors: tuple[slice, ...] = (slice(None),)
 
 
 class Optimizer(Protocol):

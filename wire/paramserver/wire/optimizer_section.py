@@ -18,10 +18,7 @@ OPTIMIZER_OPTIONS: dict[str, tuple[str, ...]] = {
     "adamw": ("beta1", "beta2", "epsilon", "weight_decay"),
     "adagrad": ("epsilon", "initial_accumulator", "weight_decay"),
     "rmsprop": ("rho", "epsilon", "momentum", "weight_decay"),
-    "yogi": ("beta1", "beta2", "epsilon", "initial_accumulator"),
     "ftrl": ("l1", "l2", "beta"),
-    "lars": ("momentum", "nesterov", "weight_decay", "trust_coefficient"),
-    "lamb": ("beta1", "beta2", "epsilon", "weight_decay"),
     "lbfgs": ("curvature",),
 }
 
@@ -58,32 +55,28 @@ class OptimizerSection(Section):
     """The optimizer on the server, its learning-rate schedule and gradient clipping.
 
     Options that the optimizer does not have must keep their defaults. For `ftrl`, `learning_rate` is the
-    paper's α. For all but `adamw` and `lamb`, `weight_decay` is added to the gradient (L2).
+    paper's α. For all but `adamw`, `weight_decay` is added to the gradient (L2).
     """
 
     #: Or the name of a `methods.Optimizer`.
-    name: Annotated[
-        Literal["sgd", "adam", "adamw", "adagrad", "rmsprop", "yogi", "ftrl", "lars", "lamb", "lbfgs"], *OR_OWN
-    ] = "sgd"
+    name: Annotated[Literal["sgd", "adam", "adamw", "adagrad", "rmsprop", "ftrl", "lbfgs"], *OR_OWN] = "sgd"
     learning_rate: float = Field(default=0.1, gt=0)
     momentum: float = Field(default=0.0, ge=0, lt=1)
     nesterov: bool = False
     weight_decay: float = Field(default=0.0, ge=0)
-    #: Decay of the mean gradient (beta1) and of the mean squared gradient (beta2) in Adam and similar optimizers.
+    #: Decay of the mean gradient (beta1) and of the mean squared gradient (beta2) in Adam.
     beta1: float = Field(default=0.9, ge=0, lt=1)
     beta2: float = Field(default=0.999, ge=0, lt=1)
     #: Must be above zero in float32 too: a gradient of zero would give 0/0.
     epsilon: float = Field(default=1e-8, ge=1e-30)
     #: rmsprop: decay of the mean squared gradient.
     rho: float = Field(default=0.99, ge=0, lt=1)
-    #: adagrad, yogi: the accumulated squared gradient before the first update.
+    #: adagrad: the accumulated squared gradient before the first update.
     initial_accumulator: float = Field(default=0.0, ge=0)
     #: ftrl: weights of |θ| and θ²/2, and the β that limits the first learning rates.
     l1: float = Field(default=0.0, ge=0)
     l2: float = Field(default=0.0, ge=0)
     beta: float = Field(default=1.0, ge=1e-30)
-    #: lars: length of a step with learning rate 1, relative to the norm of the tensor.
-    trust_coefficient: float = Field(default=0.001, gt=0)
     #: lbfgs: first ask the model for the curvature of the loss in the direction of each parameter. Features of very
     #: different frequency or scale then take far fewer steps.
     curvature: bool = False
@@ -141,12 +134,9 @@ class OptimizerSection(Section):
 
     @model_validator(mode="after")
     def _groups_fit(self) -> Self:
-        if self.groups and (self.name in ("lars", "lamb", "ftrl", "lbfgs") or is_own(self.name)):
+        if self.groups and (self.name in ("ftrl", "lbfgs") or is_own(self.name)):
             # The client adds the group for these statistics.
             averages = any(group.average for group in self.groups)
             such = ", such as that for the running statistics of a batch normalisation," if averages else ""
             raise ValueError(f"groups{such} cannot be combined with {self.name}: use 'sgd' or 'adamw'")
-        for group in self.groups:
-            if group.weight_decay is not None and "weight_decay" not in OPTIMIZER_OPTIONS[self.name]:
-                raise ValueError(f"weight_decay = {group.weight_decay} in groups has no meaning for {self.name}")
         return self

@@ -94,7 +94,7 @@ def check_job(job: Job, tables: Iterable[str]) -> None:
         f"server.durability = {job.server.durability!r}": job.server.durability == "log",
         f"wire.push = {job.wire.push!r}, which uses error feedback": job.wire.has_residual,
         f"optimizer.name = {optimizer.name!r}, which needs whole tensors": (
-            optimizer.name in ("lars", "lamb", "lbfgs") or is_own(optimizer.name)
+            optimizer.searches or is_own(optimizer.name)
         ),
     }
     for what, found in wrong.items():

@@ -39,7 +39,7 @@ class Decoder:
     def nbytes(self, step: int) -> int:
         """Return the number of bytes of a push, in one message or in chunks."""
         size = self.size(step)
-        if self._codec is None or self._in_full(step):
+        if self._codec is None:
             return size * self._layout.dtype.itemsize
         return self._codec.nbytes(size)
 
@@ -50,12 +50,12 @@ class Decoder:
             TensorError: if there is no such chunk, or its bytes are invalid.
         """
         size = self.size(step)
-        if self._codec is None or self._in_full(step):
+        if self._codec is None:
             values = read_values(payload, self._layout.dtype, offset, size)
             finite = is_finite(values)
             if not finite and not self._in_full(step):
-                # The elements of factors belong to no tensor that could be named.
-                raise TensorError("a factor is not finite")
+                # Compressed numbers belong to no tensor that could be named.
+                raise TensorError("a compressed number is not finite")
             return values, finite
         return decode_chunk(self._codec, payload, min(chunk, size - offset))
 
@@ -77,8 +77,6 @@ class Decoder:
         except ModelError as error:
             # The compressor of a user accepts its own numbers, which the worker has checked.
             raise TensorError(str(error)) from None
-        if not is_finite(flat):
-            raise TensorError("the product of the factors is not finite")
         return [flat]
 
     def _in_full(self, step: int) -> bool:

@@ -17,8 +17,8 @@ from paramserver.server.parameters.aggregation import aggregate
 from paramserver.server.parameters.global_norms import needs_norm, partial_squares, sum_of_squares
 from paramserver.server.parameters.optimizers import StepInfo, fused, make_optimizer, slice_state
 from paramserver.server.parameters.optimizers.groups import parts_of, ranges_without
-from paramserver.server.parameters.optimizers.norms import block_squares, clip_factor, norm
-from paramserver.server.parameters.optimizers.optimizer import Layerwise, State, drop_subnormal
+from paramserver.server.parameters.optimizers.norms import clip_factor
+from paramserver.server.parameters.optimizers.optimizer import State, drop_subnormal
 from paramserver.server.parameters.optimizers.schedule import learning_rate
 from paramserver.server.parameters.round_sum import Terms, sum_up
 from paramserver.wire import kernels
@@ -114,8 +114,8 @@ class Update:
             whole = self.gradient(blocks, contributions)
             self._optimizer.update(theta, whole, self.state, info, theta, self.state, self._work[0][1])
             return None
-        layerwise, gradient_norm, takes_whole = self._optimizer.layerwise, None, self._optimizer.takes_whole
-        needs_whole = self._needs_norm or layerwise is not None or takes_whole or self._job.train.is_robust
+        gradient_norm, takes_whole = None, self._optimizer.takes_whole
+        needs_whole = self._needs_norm or takes_whole or self._job.train.is_robust
         if gradient is None and needs_whole:
             # Norms need the whole gradient before the first block is applied.
             gradient = self.gradient(blocks, contributions)
@@ -128,10 +128,8 @@ class Update:
                 factor = clip_factor(gradient_norm, self._job.optimizer.clip_norm)
                 for place in self._clipped if factor != 1.0 else ():
                     gradient[place] *= factor
-            if layerwise is not None:
-                self._update_by_tensor(theta, layerwise, gradient, info)
-                return gradient_norm
             if takes_whole:
+                info = info._replace(tensors=tuple(slice(t.offset, t.offset + t.size) for t in self._layout.tensors))
                 self._optimizer.update(theta, gradient, self.state, info, theta, self.state, self._work[0][1])
                 return gradient_norm
             blocks, scale = [[gradient[place]] for place in self._places], 1.0
@@ -202,22 +200,6 @@ class Update:
             wait(others)
         for other in others:
             other.result()
-
-    def _update_by_tensor(self, theta: Array, layerwise: Layerwise, gradient: Array, info: StepInfo) -> None:
-        """Update θ with a learning rate for each tensor, scaled by the norms of the tensor and of its direction."""
-        scratch = self._work[0][1]
-        for block in self._places:
-            state = slice_state(self.state, block.start, block.stop)
-            layerwise.direction(theta[block], gradient[block], state, info, state, scratch)
-        for tensor in self._layout.tensors:
-            end = tensor.offset + tensor.size
-            norms = (norm(block_squares(vector[tensor.offset : end])) for vector in (theta, gradient))
-            scaled = info._replace(learning_rate=info.learning_rate * layerwise.ratio(*norms))
-            for start in range(tensor.offset, end, self._block):
-                block = slice(start, min(start + self._block, end))
-                part, state = theta[block], slice_state(self.state, block.start, block.stop)
-                self._optimizer.update(part, gradient[block], state, scaled, part, state, scratch)
-                _sweep(info, state, gradient[block])
 
 
 def update_scalars(

@@ -24,7 +24,6 @@ OPTIMIZERS: list[dict[str, Any]] = [
     {"name": "adamw", "weight_decay": 0.01},
     {"name": "adagrad", "initial_accumulator": 0.1},
     {"name": "rmsprop", "momentum": 0.5},
-    {"name": "yogi", "initial_accumulator": 0.01},
     {"name": "ftrl", "l1": 0.05, "l2": 0.1},
 ]
 DTYPE = np.dtype(np.float32)
@@ -97,7 +96,7 @@ def test_updates_give_the_bits_of_rows_updated_one_at_a_time(
 
 @pytest.mark.parametrize("case", [case for case, section in CASES.items() if section["name"] in SCALAR])
 def test_a_row_follows_the_scalar_formulas_over_the_updates_that_name_it(case: str) -> None:
-    """A hundred updates, of which each names about half of the rows; Adam and Yogi count those that do not as well."""
+    """A hundred updates, of which each names about half of the rows; Adam counts those that do not as well."""
     section, table = OptimizerSection(**CASES[case]), Table(2, 0.5)
     rows = Rows("t", table, 7, np.dtype(np.float64), make_optimizer(section))
     keys, rng = np.arange(-3, 9), np.random.default_rng(4)
@@ -110,7 +109,7 @@ def test_a_row_follows_the_scalar_formulas_over_the_updates_that_name_it(case: s
     found = rows.read(keys)
     for place, column in np.ndindex(found.shape):
         own = named[:, place]
-        numbers = {"numbers": (np.flatnonzero(own) + 1).tolist()} if section.name in ("adam", "adamw", "yogi") else {}
+        numbers = {"numbers": (np.flatnonzero(own) + 1).tolist()} if section.name in ("adam", "adamw") else {}
         start, own_gradients = float(first[place, column]), gradients[own, place, column].tolist()
         expected = SCALAR[section.name](start, section, own_gradients, rates[own].tolist(), **numbers)
         assert found[place, column] == pytest.approx(expected, rel=1e-10, abs=1e-13)

@@ -129,8 +129,8 @@ def test_a_wrong_request_for_rows_is_named() -> None:
 
 
 def test_a_job_that_tables_cannot_have_is_refused() -> None:
-    with pytest.raises(JobError, match=r"optimizer.name = 'lars'"):
-        TableStore(make_job(optimizer={"name": "lars"}), {"t": TABLE}, 9)
+    with pytest.raises(JobError, match=r"optimizer.name = 'lars.py:Lars'"):
+        TableStore(make_job(optimizer={"name": "lars.py:Lars"}), {"t": TABLE}, 9)
 
 
 @pytest.mark.parametrize("partitions", [2, 5])

@@ -11,9 +11,6 @@ from paramserver.wire.codecs.codec import Codec, Origin
 from paramserver.wire.codecs.float16 import Float16
 from paramserver.wire.codecs.int8 import Int8
 from paramserver.wire.codecs.own import OwnCompressor
-from paramserver.wire.codecs.powersgd import PowerSGD
-from paramserver.wire.codecs.sign import Sign
-from paramserver.wire.codecs.topk import TopK
 from paramserver.wire.errors import TensorError
 from paramserver.wire.job import Job, WireSection
 from paramserver.wire.layout import Array, Layout
@@ -38,18 +35,8 @@ def pull_codec(wire: WireSection) -> Codec | None:
 
 
 def push_codec(wire: WireSection) -> Codec | None:
-    """Return the codec of gradients; None if they are not encoded, or by a `vector_codec`.
-
-    With error feedback, a push that sends the residual in full is not encoded.
-    """
-    match wire.push:
-        case "int8":
-            return Int8()
-        case "topk":
-            return TopK(wire.density)
-        case "sign":
-            return Sign()
-    return halves(wire.push)
+    """Return the codec of gradients; None if they are not encoded, or by a `vector_codec`."""
+    return Int8() if wire.push == "int8" else halves(wire.push)
 
 
 @lru_cache
@@ -63,10 +50,8 @@ def halves(name: str) -> Codec | None:
     return None
 
 
-def vector_codec(job: Job, layout: Layout) -> PowerSGD | OwnCompressor | None:
+def vector_codec(job: Job, layout: Layout) -> OwnCompressor | None:
     """Return the codec that encodes the whole vector of a gradient at once; None if the job has another one."""
-    if job.wire.push == "powersgd":
-        return PowerSGD(layout, job.wire.rank)
     return OwnCompressor(layout, job.wire.push) if is_own(job.wire.push) else None
 
 

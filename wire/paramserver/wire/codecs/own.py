@@ -11,7 +11,7 @@ from paramserver.wire.methods import checked, explained, generator, new
 
 
 class OwnCompressor:
-    """Encodes and decodes the whole flat vector of a layout, as `PowerSGD` does.
+    """Encodes and decodes the whole flat vector of a layout.
 
     Both ends get the same random numbers, so positions that were drawn need not be sent.
     """
@@ -23,18 +23,10 @@ class OwnCompressor:
         if not 0 < self.size <= max(1, layout.size):
             raise ModelError(f"{name}.encode returned {self.size} numbers; allowed are 1 to {layout.size}")
 
-    def needed(self) -> slice:
-        """Return the range of the encoded vector that `decode` needs."""
-        return slice(0, self.size)
-
-    def first_q(self, _seed: int) -> list[Array]:
-        """Return nothing: only `PowerSGD` has matrices that it keeps for the next step."""
-        return []
-
-    def encode(self, flat: Array, qs: list[Array], origin: Origin) -> tuple[Array, list[Array]]:
+    def encode(self, flat: Array, origin: Origin) -> Array:
         """Return the encoded vector."""
         coded = self._encoded(flat.copy(), origin)
-        return checked(coded, (self.size,), coded.dtype, f"{self._name}.encode"), qs
+        return checked(coded, (self.size,), coded.dtype, f"{self._name}.encode")
 
     def decode(self, coded: Array, out: Array, origin: Origin) -> None:
         """Decode a vector to `out`."""

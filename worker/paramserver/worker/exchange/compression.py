@@ -12,7 +12,6 @@ from paramserver.wire.errors import ModelError, NotFinite
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout, is_finite
 from paramserver.wire.partitioning import parts_of
-from paramserver.worker.exchange.error_feedback import ErrorFeedback
 from paramserver.worker.models.model import check_flat
 
 #: A piece of an encoded gradient: its offset in elements, and its bytes.
@@ -66,9 +65,8 @@ class Encoder:
         #: For each server: its range of the vector, and the range that it needs to decode it.
         self._own = [slice(part.start, part.start + part.size) for part in parts]
         self._covering = [covering(part, self._codec) for part in parts]
-        #: For each server: the range of the vector of factors that it needs.
-        self._needed = [codec.needed() for part in parts if (codec := vector_codec(job, part))]
-        self._kept: dict[int, ErrorFeedback] = {}
+        #: By shard: its next step, and the residual for that step.
+        self._residuals: dict[int, tuple[int, Array]] = {}
 
     def encode(self, flat: Array, shard: int, step: int, in_place: bool = False) -> list[list[Piece]]:
         """Return the pieces of a gradient for each server.
@@ -99,7 +97,7 @@ class Encoder:
             ModelError: as `encode`, now or when a piece is encoded.
         """
         codec, what = self._codec, f"shard {shard}, step {step}"
-        if codec is None or self._wire.has_residual or len(self._own) > 1:
+        if codec is None or len(self._own) > 1:
             return [*self.encode(flat, shard, step)]
 
         def code(start: int, chunk: Array, room: Array) -> Array:
@@ -112,37 +110,27 @@ class Encoder:
 
     @np.errstate(over="ignore", invalid="ignore")  # `_check` reports it.
     def _encode_some(self, flat: Array, shard: int, step: int, what: str) -> list[list[Piece]]:
-        """Encode the sum of residual and gradient, and keep what is not sent as the new residual."""
-        kept = self._kept_for(shard, step)
-        kept.add(flat)
-        if self._wire.flushes_residual(step):
-            np.copyto(flat, kept.rest)
-            del self._kept[shard]
-            self._check(flat, flat, 0, what)
-            return self._pieces(flat, self._own)
-        if self._vector_codec is not None:
-            origin = Origin(self._seed, shard, step, 0)
-            coded, kept.qs = self._vector_codec.encode(kept.rest, kept.qs, origin)
-            self._vector_codec.decode(coded, flat, origin)
-            self._check(kept.rest, flat, 0, what)
-            pieces = self._pieces(coded, self._needed)
-        else:
-            pieces = self._code(kept.rest, shard, step, what)
-            self._decode(pieces, flat)
-        kept.remove(flat)
-        return pieces
+        """Encode the sum of residual and gradient, and keep what is not sent as the new residual.
 
-    def _kept_for(self, shard: int, step: int) -> ErrorFeedback:
-        """Return the residual of the last push; zeros if another process computed that."""
-        kept = self._kept.get(shard)
-        if kept is None or kept.next_step != step or step % self._wire.exact_every == 0:
-            if self._in_rounds:
-                # All shards are at the same step, so older residuals belong to shards of other workers.
-                self._kept = {s: k for s, k in self._kept.items() if k.next_step >= step}
-            qs = [] if self._vector_codec is None else self._vector_codec.first_q(self._seed)
-            kept = self._kept[shard] = ErrorFeedback(self._layout.size, self._wire.momentum, qs)
-        kept.next_step = step + 1
-        return kept
+        Source: Karimireddy et al., "Error Feedback Fixes SignSGD and other Gradient Compression Schemes", 2019,
+        algorithm 2.
+        """
+        assert self._vector_codec is not None
+        for_step, residual = self._residuals.pop(shard, (None, 0.0))
+        if for_step == step:
+            flat += residual
+        elif self._in_rounds:
+            # All shards are at the same step, so older residuals belong to shards of other workers.
+            self._residuals = {other: kept for other, kept in self._residuals.items() if kept[0] >= step}
+        self._check(flat, flat, 0, what)
+        if self._wire.flushes_residual(step):
+            return self._pieces(flat, self._own)
+        origin, whole = Origin(self._seed, shard, step, 0), flat.copy()
+        coded = self._vector_codec.encode(whole, origin)
+        # A copy, because the user's method may overwrite its argument.
+        self._vector_codec.decode(coded.copy(), flat, origin)
+        self._residuals[shard] = step + 1, whole - flat
+        return self._pieces(coded, [slice(None)])
 
     def _code(self, values: Array, shard: int, step: int, what: str) -> list[list[Piece]]:
         codec = self._codec
@@ -164,8 +152,7 @@ class Encoder:
         assert codec is not None
         if codec.encode(chunk, piece, origin):
             return
-        if not self._wire.has_residual:
-            check_flat(values, self._layout, f"{what}: ")
+        check_flat(values, self._layout, f"{what}: ")
         decoded = np.empty_like(chunk)
         codec.decode(piece.data, decoded)
         self._check(chunk, decoded, origin.offset, what)

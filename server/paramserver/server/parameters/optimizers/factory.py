@@ -9,13 +9,11 @@ from paramserver.server.parameters.optimizers import fused
 from paramserver.server.parameters.optimizers.adagrad import adagrad
 from paramserver.server.parameters.optimizers.adam import adam
 from paramserver.server.parameters.optimizers.ftrl import ftrl
-from paramserver.server.parameters.optimizers.layerwise import lamb, lars
 from paramserver.server.parameters.optimizers.lbfgs import lbfgs
 from paramserver.server.parameters.optimizers.optimizer import Optimizer
 from paramserver.server.parameters.optimizers.own import own_optimizer
 from paramserver.server.parameters.optimizers.rmsprop import rmsprop
 from paramserver.server.parameters.optimizers.sgd import sgd
-from paramserver.server.parameters.optimizers.yogi import yogi
 from paramserver.wire import kernels
 from paramserver.wire.methods import is_own
 from paramserver.wire.optimizer_section import OptimizerSection
@@ -45,13 +43,7 @@ def make_optimizer(section: OptimizerSection, fuse: bool = kernels.AVAILABLE) ->
             return adagrad(s.epsilon, s.initial_accumulator, s.weight_decay)
         case "rmsprop":
             return rmsprop(s.rho, s.epsilon, s.momentum, s.weight_decay)
-        case "yogi":
-            return yogi(s.beta1, s.beta2, s.epsilon, s.initial_accumulator)
         case "ftrl":
             return ftrl(s.l1, s.l2, s.beta)
-        case "lars":
-            return lars(s.momentum, s.nesterov, s.weight_decay, s.trust_coefficient)
-        case "lamb":
-            return lamb(s.beta1, s.beta2, s.epsilon, s.weight_decay)
         case "lbfgs":
             return lbfgs(s.curvature)

@@ -36,6 +36,8 @@ class StepInfo(NamedTuple):
     delay: int = 0
     #: Seed of the job.
     seed: int = 0
+    #: The range of each tensor in θ. Empty unless the optimizer `takes_whole`.
+    tensors: tuple[slice, ...] = ()
 
 
 class Update(Protocol):
@@ -67,31 +69,6 @@ class UpdateByTerms(Protocol):
     def __call__(self, theta: Array, terms: Sequence[Array], scale: float, state: State, step: StepInfo) -> None: ...
 
 
-class Direction(Protocol):
-    """Overwrite `gradient` with a raw step, and write the state that it needs to `new_state`."""
-
-    def __call__(
-        self,
-        theta: Array,
-        gradient: Array,
-        state: State,
-        step: StepInfo,
-        new_state: State,
-        scratch: Array,
-    ) -> None: ...
-
-
-class Layerwise(NamedTuple):
-    """The phase before `update` of an optimizer whose rate depends on norms of whole tensors.
-
-    First `direction` runs over all blocks. Then, for each tensor, `ratio(‖θ‖, ‖direction‖)` scales the
-    learning rate, and `update` gets the direction instead of the gradient.
-    """
-
-    direction: Direction
-    ratio: Callable[[float, float], float]
-
-
 class Search(NamedTuple):
     """What an optimizer knows that looks for the minimum by the loss.
 
@@ -106,17 +83,15 @@ class Search(NamedTuple):
 
 
 class Optimizer(NamedTuple):
-    """An `(init, update)` pair, with a phase before `update` if the rate depends on whole tensors.
+    """An `(init, update)` pair.
 
     `init(size, dtype)` returns the state before the first update, with arrays of length `size`.
     """
 
     init: Callable[[int, npt.DTypeLike], State]
     update: Update
-    #: Number of rows of scratch that `update` and `direction` need.
+    #: Number of rows of scratch that `update` needs.
     scratch_rows: int
-    #: None: elementwise, so a block can be updated without the rest of the gradient.
-    layerwise: Layerwise | None = None
     #: None: `update` gets the summed and scaled gradient.
     update_by_terms: UpdateByTerms | None = None
     #: Whether numba is available.

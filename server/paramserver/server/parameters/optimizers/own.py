@@ -34,7 +34,7 @@ def own_optimizer(name: str) -> Optimizer:
                 theta.copy(),
                 gradient,
                 arrays,
-                Step(step.number, step.learning_rate, step.delay),
+                Step(step.number, step.learning_rate, step.delay, step.tensors),
                 generator(step.seed, step.number),
             )
         # Only when all values are known to be valid.
