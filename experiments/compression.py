@@ -100,9 +100,9 @@ def draw(rows: Sequence[Row], figure: Figure) -> None:
             axes.barh(place, found.median, 0.7, color=COLOURS[number], alpha=0.85)
             runs = [float(row[value]) for row in rows if row["codec"] == codec]
             axes.plot(runs, [place] * len(runs), "k.", markersize=4)
-            axes.text(found.high, place, f"  {found.median:,.0f}", va="center", fontsize=8)
+            axes.text(found.high, place, f"  median {found.median:,.0f}", va="center", fontsize=8)
         if finite:
-            axes.set_xlim(0, max(finite) * 1.2)
+            axes.set_xlim(0, max(finite) * 1.35)
         tidy(axes, title, f"{value} (bar: median, dots: single runs)", "")
         axes.grid(visible=False, axis="y")
     axes.set_yticks(range(len(codecs)), [str(codec) for codec in codecs])

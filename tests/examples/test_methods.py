@@ -276,3 +276,8 @@ def test_a_compressor_may_overwrite_the_numbers_that_it_decodes() -> None:
         ps.simulate("linear_regression", (X, Y), workers=[1], push=push, **LINE) for push in ("full", Overwriting)
     )
     assert plain.theta_sha256 == halved.theta_sha256
+
+
+def test_an_option_that_would_not_reach_the_class_is_refused_even_with_its_default_value() -> None:
+    with pytest.raises(ps.JobError, match=r"momentum=0\.0 has no meaning .* set it in the class"):
+        ps.train("linear_regression", (X, Y), optimizer="lars.py:Lars", momentum=0.0, base=METHODS)

@@ -21,6 +21,7 @@ from paramserver.data.tables.columns import EVERY
 from paramserver.wire.errors import JobError, ParamserverError
 from paramserver.wire.job import NEEDED_BY_SEARCH, DataSection, Job, TrainSection
 from paramserver.wire.labels import MAX_CATEGORIES
+from paramserver.wire.methods import is_own
 from paramserver.wire.optimizer_section import OPTIMIZER_OPTIONS, OptimizerSection
 from paramserver.wire.section import Section
 from paramserver.worker.models import load_model, reads_examples
@@ -306,6 +307,10 @@ def _choose_optimizer(tables: Tables, use: str, own: Any) -> None:
         has_own_unit = use == "linear_regression" and options.get("loss", "squared") != "squared"
         optimizer["name"] = "adam" if reads_examples(own) or has_own_unit else OPTIMIZERS.get(use, "sgd")
         _check_options(use, optimizer)
+    elif is_own(str(optimizer["name"])) and optimizer.keys() < OptimizerSection.model_fields.keys():
+        # The job itself cannot tell an option that is set to its default from one that is left out.
+        for option in sorted({*optimizer} & {each for taken in OPTIMIZER_OPTIONS.values() for each in taken}):
+            raise JobError(f"{option} = {optimizer[option]} has no meaning for your own optimizer: set it in the class")
     _choose_rate(optimizer, {"own": "other", "mlp": "layers"}.get(use, "linear"))
 
 

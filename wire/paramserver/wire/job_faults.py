@@ -21,7 +21,10 @@ EXAMPLES = {
     ("optimizer.name", "yogi"): "yogi.py:Yogi",
     ("wire.push", "topk"): "top_k.py:TopK",
     ("wire.push", "sign"): "sign.py:Sign",
+    ("wire.push", "randomk"): "random_k.py:RandomK",
 }
+#: The default learning rate does not suit these optimizers.
+_RATES = {"lars": 1, "lamb": 0.003, "yogi": 0.01}
 
 #: Maximum number of faults that are explained. While the server explains them, it does nothing else.
 MAX_EXPLAINED = 10
@@ -70,10 +73,12 @@ def explain(detail: ErrorDetails, job: type[BaseModel]) -> str:
                 f"{key!r} is of type {type(found).__name__}; a name is expected. Give the data to train() itself, or "
                 f"{NAME_ARRAYS}"
             )
-        case "literal_error" if isinstance(found, str) and (example := EXAMPLES.get((key, found))):
-            file = f"examples/methods/{example.partition(':')[0]}"
+        case "literal_error" if (key, short := str(found)[:20].lower().replace("_", "")) in EXAMPLES:
+            example = EXAMPLES[key, short]
+            rate = f" with learning_rate = {_RATES[short]}" if short in _RATES else ""
             return (
-                f"{key!r} is {found!r}, which is not built in: copy {file} to your folder and set {key} = {example!r}"
+                f"{key!r} is {found!r}, which is not built in: copy examples/methods/{example.partition(':')[0]} to "
+                f"your folder and set {key} = {example!r}{rate}"
             )
         case "literal_error":
             hint = nearest(found[: _shown.maxstring], _literals(detail)) if isinstance(found, str) else ""
