@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from paramserver.client.pictures.figure import plot
     from paramserver.client.planner.planning import Plan, plan
     from paramserver.client.planner.speed import Network
+    from paramserver.client.privacy import Privacy, noise_for
     from paramserver.client.ray_cluster import RayCluster
     from paramserver.client.result import Result
     from paramserver.client.simulation import SimulatedWorker, simulate
@@ -79,6 +80,7 @@ __all__ = [
     "ParamserverError",
     "Plan",
     "Point",
+    "Privacy",
     "ProtocolError",
     "RayCluster",
     "Regressor",
@@ -98,6 +100,7 @@ __all__ = [
     "__version__",
     "compare",
     "load",
+    "noise_for",
     "plan",
     "plot",
     "resume",
@@ -117,6 +120,7 @@ _MODULES = (
     "paramserver.worker.models.model",
     "paramserver.worker.worker",
     "paramserver.client.client",
+    "paramserver.client.privacy",
     "paramserver.client.loggers",
     "paramserver.client.local.cluster",
     "paramserver.client.ray_cluster",

@@ -28,14 +28,16 @@ WIDER = {
 }
 #: Besides the built-in methods, these take a class of the caller, an object of it, or its name.
 METHODS: dict[str, Any] = {"aggregate": Aggregation, "mode": Consistency, "push": Compressor}
-SECTIONS = {name: field.annotation for name, field in ps.Job.model_fields.items() if name != "versions"}
+SECTIONS = {
+    name: field.annotation for name, field in ps.Job.model_fields.items() if name not in ("versions", "privacy")
+}
 KEYS = {key: field.annotation for kind in SECTIONS.values() for key, field in kind.model_fields.items()}  # type: ignore[union-attr]
 OPTIONS = {name: each for model in BUILT_IN.values() for name, each in inspect.signature(model).parameters.items()}
 
 
 def test_there_is_a_setting_for_each_key_and_option_and_no_other() -> None:
     # `data` and `server` are arguments of `train`.
-    assert HINTS.keys() == (KEYS.keys() - OWN) | OPTIONS.keys() | (SECTIONS.keys() - {"data", "server"})
+    assert HINTS.keys() == (KEYS.keys() - OWN) | OPTIONS.keys() | (SECTIONS.keys() - {"data", "server"}) | {"privacy"}
     assert not HINTS.keys() & inspect.signature(ps.train).parameters.keys()
 
 

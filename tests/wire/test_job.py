@@ -72,7 +72,7 @@ def test_toml_and_json_say_the_same(tmp_path: Path) -> None:
 
 def test_a_default_never_changes_since_it_is_not_sent() -> None:
     """A process of another version would train with the other value, without a word: add a new key instead."""
-    found = Job.from_dict(LEAST).model_dump(mode="json", exclude={"task", "versions"})
+    found = Job.from_dict(LEAST | {"privacy": {"noise": 1.0}}).model_dump(mode="json", exclude={"task", "versions"})
     known = json.loads(Path(__file__).with_name("job_defaults.json").read_text(encoding="utf-8"))
     for section, defaults in known.items():
         assert defaults == {key: found[section][key] for key in defaults}
@@ -132,7 +132,7 @@ WRONG: list[tuple[str, Any, list[str]]] = [
     (
         "sever",
         {},
-        ["unknown key 'sever', did you mean 'server'?", "Allowed: data, optimizer, server, stop, task, train"],
+        ["unknown key 'sever', did you mean 'server'?", "Allowed: data, optimizer, privacy, server, stop, task, train"],
     ),
 ]
 

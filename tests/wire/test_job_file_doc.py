@@ -16,6 +16,7 @@ from pydantic.fields import FieldInfo
 from paramserver.client.defaults import RATES, complete
 from paramserver.wire.job import Job
 from paramserver.wire.optimizer_section import OPTIMIZER_OPTIONS
+from paramserver.wire.privacy import PrivacySection
 
 #: Models that get different defaults.
 MODELS = ("logistic_regression", "mlp", "my.py:Own")
@@ -28,7 +29,8 @@ UPPER_BOUNDS = ((annotated_types.Le, "le", "≤"), (annotated_types.Lt, "lt", "<
 
 
 def sections() -> dict[str, type[BaseModel]]:
-    return {name: field.annotation for name, field in Job.model_fields.items() if name != "versions"}  # type: ignore[misc]
+    found = {name: field.annotation for name, field in Job.model_fields.items() if name != "versions"}
+    return found | {"privacy": PrivacySection}
 
 
 def documented(section: str) -> list[list[str]]:
@@ -59,7 +61,8 @@ def default(section: type[BaseModel], name: str, field: FieldInfo) -> str:
     """What a user gets without this key."""
     if field.is_required():
         return "required"
-    jobs = [Job.from_dict({"task": {"use": use}, "data": {"source": "somewhere"}}) for use in MODELS]
+    private = {"privacy": {"noise": 1.0}} if section is PrivacySection else {}
+    jobs = [Job.from_dict({"task": {"use": use}, "data": {"source": "somewhere"}} | private) for use in MODELS]
     parts = [part for job in jobs for _, part in complete(job, Path()) if type(part) is section]
     found = {literal(getattr(part, name)) for part in parts}
     return "by model" if len(found) > 1 else "none" if found == {"null"} else f"`{found.pop()}`"

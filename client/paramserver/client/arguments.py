@@ -97,6 +97,8 @@ class Arguments:
                 "patience belongs to tolerance, which is not set: to stop when the validation loss no longer falls, "
                 f"use early_stopping={settings['patience']}"
             )
+        if self._tables.get("privacy") is not None:
+            self._check_scored_data(shares)
         if shares:
             self._hold_out(shares)
             source = self._objects["data", "source"]
@@ -219,7 +221,10 @@ class Arguments:
         return {_PARTS[key]: value for (_, key), value in self._objects.items() if key in _PARTS}
 
     def _table(self, section: str) -> dict[str, Any]:
-        return self._tables.setdefault(section, {})
+        # A job without privacy has None for this section.
+        if self._tables.get(section) is None:
+            self._tables[section] = {}
+        return self._tables[section]
 
     def _set(self, section: str, key: str, value: Any) -> None:
         """Set a key to a name or to an object of this program."""
@@ -230,6 +235,18 @@ class Arguments:
         self._objects[section, key] = value
         # Replaced by a name before the job is used.
         self._table(section)[key] = "?:?"
+
+    def _check_scored_data(self, shares: Collection[str]) -> None:
+        """Refuse exact scores on the rows of a private training."""
+        names = self._table("data")
+        source = self._objects.get(("data", "source"), names["source"])
+        for key in ("validation", "test"):
+            scored = self._objects.get(("data", key), names.get(key))
+            if key in shares or _is_same(scored, source):
+                raise JobError(
+                    f"{key} rows from the training data cannot be combined with privacy, because their scores are "
+                    f"exact: give separate {key} data, which ε does not cover"
+                )
 
     def _hold_out(self, shares: Mapping[str, float]) -> None:
         """Move a random share of the rows of the training data to each of the test and validation data."""
@@ -260,6 +277,8 @@ class Arguments:
             self._tables["optimizer"] = kept
 
     def _add_setting(self, key: str, value: Any) -> None:
+        if key == "privacy" and value is None:
+            return
         if key == "label" and not isinstance(value, str | int):
             raise JobError(
                 f"label is of type {type(value).__name__}; the name of a column is expected: give labels as (X, y)"
@@ -328,10 +347,17 @@ class Arguments:
         self._table(allowed[key])[key] = value
 
     def _with_names(self, names: Mapping[tuple[str, str], str]) -> Job:
-        tables = {section: dict(table) for section, table in self._tables.items()}
+        tables = {section: dict(table) for section, table in self._tables.items() if table is not None}
         for (section, key), name in names.items():
             tables[section][key] = name
         return Job.from_dict(tables, origin="train()").with_all_set()
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    """Return whether two data arguments are the same name, the same object, or pairs with the same features."""
+    if isinstance(one, tuple) and isinstance(other, tuple) and one and other:
+        return one[0] is other[0]
+    return one == other if isinstance(one, str) and isinstance(other, str) else one is other
 
 
 def _options_of(model: Any) -> Collection[str]:

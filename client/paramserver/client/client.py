@@ -47,7 +47,7 @@ class Point(NamedTuple):
         step: number of steps that every shard has finished.
         version: number of updates of θ.
         seconds: time since training began.
-        loss: mean over the examples of this step, of all shards.
+        loss: mean over the examples of this step, of all shards; NaN in a private training.
         samples: examples in all gradients applied so far.
         epoch: passes over the data so far.
     """

@@ -142,6 +142,10 @@ def fill_in(
         # The same model for features without number, or beyond memory.
         use = tables["task"]["use"] = "sparse_logistic_regression"
     data.setdefault("batch_of", "step")
+    if tables.get("privacy") is not None:
+        if use in _SPARSE:
+            raise JobError(f"{use} cannot be combined with privacy, which must hide the rows that a batch looks up")
+        data.setdefault("standardize", False)
     if _is_linear(use, tables) and not data.get("hash") and find_spec("scipy"):
         # Rows with many categories are sparse, so they take no more time or memory.
         data.setdefault("max_categories", MAX_CATEGORIES)
@@ -196,7 +200,7 @@ def _has_minimum(model: Any, tables: Tables, base: Path) -> bool:
     if name is not None:
         return bool(name == "lbfgs")
     train = tables.get("train", {})
-    if not _is_linear(model, tables):
+    if not _is_linear(model, tables) or tables.get("privacy") is not None:
         return False
     if tables["optimizer"] or tables["data"].get("hash") or "steps" in train:
         return False

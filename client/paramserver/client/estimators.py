@@ -104,6 +104,11 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         settings |= {key: value for key, value in given.items() if value is not None}
         if {"test", "validation"} & {*(self.settings or {})}:
             raise ValueError("settings cannot have data: give validation data to fit, as eval_set=(X_val, y_val)")
+        if (self.settings or {}).get("privacy") is not None:
+            raise ValueError(
+                "estimators cannot be combined with privacy, because they keep exact statistics of the labels: use "
+                "paramserver.train"
+            )
         return {**settings, **(self.settings or {})}
 
     def _fit(self, rows: _Rows, validation: _Rows | None, start: TrainedModel | None, epochs: float | None) -> None:

@@ -36,6 +36,12 @@ FAMILIAR_NAMES = {
     "device": "models compute with numpy on CPUs, and those of paramserver.torch.train take a device",
     "loss": "only linear_regression and mlp have several losses, such as loss='huber', and only for values",
     "shuffle": "every epoch visits the rows in a new random order",
+    **dict.fromkeys(
+        ("noise", "noise_multiplier", "delta", "target_epsilon"), "use privacy={'noise': 1.1, 'delta': 1e-5}"
+    ),
+    **dict.fromkeys(
+        ("clip", "max_grad_norm"), "use clip_norm, or privacy={'noise': 1.1, 'clip': 1.0} for each example"
+    ),
     "warm_start": "use start, such as start=result",
 }
 

@@ -45,7 +45,7 @@ def not_converged(job: Job, status: pb.StatusResponse) -> str:
 
 def loss_has_risen(job: Job, census: pb.Census, history: Sequence[Point]) -> str:
     """Warn if the loss is higher at the end than at the start."""
-    if len(history) < 2:
+    if len(history) < 2 or job.privacy is not None:
         return ""
     first, last = history[0].loss, history[-min(LAST, len(history) // 2) :]
     # After an earlier training, the first loss is low, and that of other batches may be a little higher. After a few

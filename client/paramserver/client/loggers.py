@@ -85,7 +85,7 @@ class MLflowLogger:
 
 def _scalars(update: Update) -> Iterator[tuple[str, float, int]]:
     """Yield the name, value and step of everything new."""
-    for point in update.points:
+    for point in update.points if update.loss is not None else ():
         yield "loss/training", point.loss, point.step
     for validation in update.validations:
         for name, value in validation.scores.items():

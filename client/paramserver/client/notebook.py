@@ -59,6 +59,8 @@ def result_html(result: Result) -> str:
         rows["data"] = str(result.data)
     if result.loss is not None:
         rows["training loss"] = f"{result.loss:.6g}"
+    if result.privacy is not None:
+        rows["privacy"] = str(result.privacy).replace("\n", ". ")
     if result.best is not None:
         rows["best validation"] = f"{_scores(result.best)}, after epoch {result.best.epoch:.4g}"
     rows |= {name: f"{value:.6g}" for name, value in result.metrics.items()}

@@ -19,7 +19,7 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 #: Keys with another name as an argument.
 _RENAMED = {"task.use": "model", "data.source": "data", "optimizer.name": "optimizer", "server.partitions": "servers"}
 
-_SECTIONS = {name: field.annotation for name, field in Job.model_fields.items() if name != "versions"}
+_SECTIONS = {name: field.annotation for name, field in Job.model_fields.items() if name not in ("versions", "privacy")}
 _KEYS = "|".join(f"{name}\\.{key}" for name, kind in _SECTIONS.items() for key in kind.model_fields)  # type: ignore[union-attr]
 _VALUE = r"""\[\{.*?\}\]|\[[^\]]*\]|"[^"]*"|'[^']*'|true|false|-?\d+(?:\.\d+)?(?:e[+-]?\d+)?"""
 #: A key with its section, or a key or an option with a value. Texts in quotes can be names of columns or files.

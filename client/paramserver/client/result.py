@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from paramserver.client import notebook
 from paramserver.client.client import Point, Validation
 from paramserver.client.pictures.trace import chrome_trace
+from paramserver.client.privacy import Privacy, privacy_of
 from paramserver.client.trained_model import TrainedModel
 from paramserver.client.training_data import TrainingData
 from paramserver.server.job.timeline import Span
@@ -73,8 +74,13 @@ class Result:
 
     @property
     def loss(self) -> float | None:
-        """The last training loss; None if no step was finished."""
-        return self.history[-1].loss if self.history else None
+        """The last training loss; None if no step was finished, or if the training was private."""
+        return self.history[-1].loss if self.history and self.job.privacy is None else None
+
+    @property
+    def privacy(self) -> Privacy | None:
+        """ε and what it covers; None if the training was not private."""
+        return None if self.data is None else privacy_of(self.job, self.data.rows)
 
     @property
     def bytes_saved(self) -> int:
@@ -131,6 +137,7 @@ class Result:
             "bytes_exchanged": self.bytes_exchanged,
             "bytes_saved": self.bytes_saved,
             "metrics": self.metrics,
+            **({} if self.privacy is None else {"privacy": asdict(self.privacy)}),
             "best": None if self.best is None else self.best.record(),
             "theta_sha256": self.theta_sha256,
             "scaling": {"file": SCALING, "features": "(x - mean) / deviation"} if is_scaled else None,
@@ -147,4 +154,5 @@ class Result:
         if self.best is not None:
             found |= {f"validation_{name}": value for name, value in self.best.scores.items()}
         scores = "".join(f", {name} {value:.6g}" for name, value in (found | self.metrics).items())
+        scores += "" if self.privacy is None else f", {self.privacy.bound}"
         return f"Result({self.status}: {self.steps} steps in {self.seconds:.3g} s in {where}{scores})"

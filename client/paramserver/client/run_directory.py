@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import os
 import re
 import shutil
@@ -336,7 +337,9 @@ def _names(folder: Path) -> set[str]:
 
 
 def _record(entry: Point | Validation) -> dict[str, Any]:
-    return entry._asdict() if isinstance(entry, Point) else entry.record()
+    if isinstance(entry, Validation):
+        return entry.record()
+    return entry._asdict() | {"loss": None if math.isnan(entry.loss) else entry.loss}
 
 
 class Unrecorded:

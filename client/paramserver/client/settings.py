@@ -29,6 +29,7 @@ class Settings(TypedDict, total=False):
     Messages: push, pull, exact_every.
     Servers: partitions, durability, snapshot_every_s, hash_every, lease_s, stuck_s, absent_s, max_bad_pushes,
         table_max_rows, table_max_age.
+    Differential privacy, as a dict with noise, clip, delta and classes: privacy.
     An earlier model to start from: start.
     Whole sections of a job file, as dicts: task, train, stop, wire.
     """
@@ -134,3 +135,5 @@ class Settings(TypedDict, total=False):
     push: Literal["full", "bf16", "fp16", "int8"] | str | Compressor | type[Compressor]
     pull: Literal["full", "bf16", "fp16"]
     exact_every: int
+
+    privacy: Mapping[str, Any] | None

@@ -8,7 +8,7 @@ import re
 import shutil
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from paramserver.client.evaluate import score
 from paramserver.client.files import write_theta
+from paramserver.client.privacy import Privacy, privacy_of, publishable
 from paramserver.client.run_directory import ORIGIN, Origin, own_record, write_signed
 from paramserver.client.training_data import predicts_classes
 from paramserver.data import Source, open_source
@@ -46,8 +47,12 @@ from paramserver.worker.shards.shard import features_of, known_columns, read_tes
 BLOCK_ROWS = 1 << 14
 #: See `TrainedModel.recommend`.
 USUAL_RATINGS = 20
+#: The guarantee of a private model, for readers without paramserver.
+PRIVACY = "privacy.json"
 #: The files of a saved model. Its own code is in `model-HASH.pickle`, or in `model.pickle`.
-_FILE = re.compile("|".join([*map(re.escape, (JOB, DATA, SCALING, THETA, ORIGIN)), r"model(-[0-9a-f]{32})?\.pickle"]))
+_FILE = re.compile(
+    "|".join([*map(re.escape, (JOB, DATA, SCALING, THETA, ORIGIN, PRIVACY)), r"model(-[0-9a-f]{32})?\.pickle"])
+)
 
 
 class TrainedModel:
@@ -58,11 +63,18 @@ class TrainedModel:
     """
 
     def __init__(self, model: Model, job: Job, encoding: Encoding, theta: dict[str, Array]) -> None:
+        if job.privacy is not None:
+            job, encoding, theta = publishable(SavedModel(job, encoding, theta))
         self.model = model
         self.job = job
         #: The parameters by name.
         self.theta = theta
         self._encoding = encoding
+
+    @property
+    def privacy(self) -> Privacy | None:
+        """ε and what it covers; None if the training was not private."""
+        return privacy_of(self.job, self._encoding.census.rows)
 
     @property
     def saved(self) -> SavedModel:
@@ -278,6 +290,8 @@ class TrainedModel:
             task = {"use": f"{file.name}:{type(self.model).__name__}", "options": self.job.task.options}
             saved = saved._replace(job=Job.from_dict(json.loads(self.job.to_json()) | {"task": task}))
         write_saved(folder, saved)
+        if self.privacy is not None:
+            write_text(folder / PRIVACY, json.dumps(asdict(self.privacy), indent=2) + "\n")
         if self.job.task.use not in BUILT_IN:
             # Training in this process needs no key, so there may be none yet.
             ensure_key()

@@ -22,6 +22,7 @@ from paramserver.client.files import is_full
 from paramserver.client.local.cluster import START_S, LocalCluster, Others, check_counts, check_transport
 from paramserver.client.local.in_process import InProcessClient
 from paramserver.client.local.supervisor import MAX_RESTARTS
+from paramserver.client.privacy import check_accountant
 from paramserver.client.progress import Progress, ProgressArgument, asks_to_stop, progress_function
 from paramserver.client.python_words import in_python
 from paramserver.client.result import Result
@@ -353,6 +354,8 @@ class Training:
     def run(self, client: Client | InProcessClient, progress: Progress | None, wait: bool = False) -> Result:
         """Submit the job, follow it to its end, evaluate the parameters and write the results."""
         job = self._job
+        if job.privacy is not None:
+            check_accountant()
         # Before the training, so that a file that is edited meanwhile changes neither the scores nor the predictions.
         check_code(job, job.task.use, self._base)
         self._model = load_model(job.task.use, job.task.options, self._base)

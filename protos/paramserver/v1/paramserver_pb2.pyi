@@ -155,14 +155,16 @@ class Slot(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., memory: _Optional[_Union[SharedMemory, _Mapping]] = ...) -> None: ...
 
 class JobStarted(_message.Message):
-    __slots__ = ("job_id", "job_json", "heartbeat_s")
+    __slots__ = ("job_id", "job_json", "heartbeat_s", "sampling_key")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     JOB_JSON_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_S_FIELD_NUMBER: _ClassVar[int]
+    SAMPLING_KEY_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     job_json: str
     heartbeat_s: float
-    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., heartbeat_s: _Optional[float] = ...) -> None: ...
+    sampling_key: bytes
+    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., heartbeat_s: _Optional[float] = ..., sampling_key: _Optional[bytes] = ...) -> None: ...
 
 class Census(_message.Message):
     __slots__ = ("rows", "features", "classes", "columns", "label", "notes", "labels", "sparse", "texts", "names", "weight", "source_version", "dates", "label_type")

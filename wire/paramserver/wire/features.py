@@ -24,11 +24,12 @@ FEATURES = (
     "wire.push=own",
     "wire.pull=bf16",
     "wire.pull=fp16",
+    "privacy",
     TABLES,
 )
 
-#: The features of `Worker`, whose user would have to take the local steps.
-WITHOUT_LOCAL_STEPS = tuple(feature for feature in FEATURES if not feature.startswith("train.local_"))
+#: The features of `Worker`, whose user would have to take the local steps, or clip each example.
+OF_OWN_LOOP = tuple(feature for feature in FEATURES if not feature.startswith(("train.local_", "privacy")))
 
 
 def needed(job: Job, has_tables: bool = False) -> list[str]:
@@ -40,6 +41,8 @@ def _needs(job: Job, feature: str) -> bool:
     key, _, value = feature.partition("=")
     section, _, name = key.partition(".")
     table = getattr(job, section)
+    if not name:
+        return table is not None
     found = getattr(table, name)
     if value == "own":
         return is_own(found)

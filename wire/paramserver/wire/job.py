@@ -21,6 +21,7 @@ from paramserver.wire.job_faults import explain_all
 from paramserver.wire.labels import FEW_CATEGORIES, MAX_CATEGORIES
 from paramserver.wire.methods import is_own
 from paramserver.wire.optimizer_section import OptimizerSection
+from paramserver.wire.privacy import PrivacySection, check_private
 from paramserver.wire.section import OR_OWN, Section
 from paramserver.wire.watched import Watched
 
@@ -328,6 +329,8 @@ class Job(Section):
     stop: StopSection = StopSection()
     server: ServerSection = ServerSection()
     wire: WireSection = WireSection()
+    #: None: the training is not private.
+    privacy: PrivacySection | None = None
     #: SHA-256 of the files that the job names, and of those that its code imports, by name. The client fills it in.
     versions: dict[str, str] = Field(default_factory=dict)
     #: See `folder`. It is not part of the job, and does not travel.
@@ -343,6 +346,12 @@ class Job(Section):
         found = self.model_copy()
         found._folder = folder.absolute()
         return found
+
+    @model_validator(mode="after")
+    def _privacy_fits(self) -> Self:
+        if self.privacy is not None:
+            check_private(self)
+        return self
 
     @model_validator(mode="after")
     def _validation_fits(self) -> Self:

@@ -85,6 +85,7 @@ def check_job(job: Job, tables: Iterable[str]) -> None:
     """
     train, optimizer = job.train, job.optimizer
     wrong = {
+        "privacy, which must hide the rows that a batch looks up,": job.privacy is not None,
         f"train.local_steps = {train.local_steps} with local_update = 'gradient': 'difference' is expected; this": (
             train.local_steps > 1 and train.local_update == "gradient"
         ),

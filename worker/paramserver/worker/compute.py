@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -26,7 +27,9 @@ from paramserver.wire.errors import ModelError, NotFinite
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array
 from paramserver.wire.moments import Moments
+from paramserver.wire.privacy import expected_batch_size
 from paramserver.wire.tables import Keys, Table, check_job
+from paramserver.worker import privacy
 from paramserver.worker.methods import load_own_methods
 from paramserver.worker.models import (
     Model,
@@ -84,6 +87,8 @@ class GradientComputation:
     def __init__(self, job: Job, base: Path | None = None) -> None:
         self.job = job
         self._base = base
+        #: See `JobStarted.sampling_key`.
+        self.sampling_key = b""
         #: The shards in memory.
         self._shards: dict[int, Shard | ExampleShard] = {}
         #: Shard, step and batch of the last call of `keys`: its gradient is computed next.
@@ -161,6 +166,8 @@ class GradientComputation:
         """Take in the data statistics of all shards. The server repeats them on every stream."""
         if self._encoding is not None:
             return
+        if self.job.privacy is not None:
+            privacy.check_delta(self.job.privacy.delta, census.rows)
         scaling = None if moments is None else Standardizer.from_moments(moments)
         self._encoding = Encoding(self.job.data, census, scaling)
         # These shards were opened for the survey, before the statistics were known.
@@ -173,6 +180,8 @@ class GradientComputation:
         opened = self._shards[shard] = self._open(shard)
         found = opened.survey(reads_examples(self.model)) if isinstance(opened, Shard) else opened.survey()
         survey = replace(found, source_version=self._source_version)
+        if self.job.privacy is not None:
+            survey = privacy.public_survey(self.job, survey, self.model)
         if self._start is not None:
             survey = self._start.survey(survey, self.model)
         if self._encoding is not None:
@@ -216,6 +225,8 @@ class GradientComputation:
             _ = self.validation
         rng = np.random.Generator(np.random.Philox(self.job.train.seed))
         batch = self.batch(shard, 0)
+        if self.job.privacy is not None:
+            batch = privacy.blank(batch)
         try:
             initial = initial_parameters(self.model, rng, batch)
         except ModelError as error:
@@ -265,15 +276,18 @@ class GradientComputation:
         if self._batch is not None and self._batch[:2] == (shard, step):
             batch, self._batch = self._batch[2], None
             return batch
+        if self.learns:
+            return self._shard(shard).batch_to_learn(step, self.job.train.local_steps)
+        return self._shard(shard).batch(step)
+
+    def _shard(self, shard: int) -> Shard | ExampleShard:
         if shard not in self._shards:
             opened = self._open(shard)
             opened.prepare(self._encoding or Encoding(self.job.data, pb.Census()))
             self._shards[shard] = opened
         # A loop of your own computes its gradients itself.
         self._check_file(shard)
-        if self.learns:
-            return self._shards[shard].batch_to_learn(step, self.job.train.local_steps)
-        return self._shards[shard].batch(step)
+        return self._shards[shard]
 
     @cached_property
     def _source(self) -> Source | Examples:
@@ -317,12 +331,21 @@ class GradientComputation:
         Raises:
             ModelError: with the shard and the step, if the model fails or returns something wrong.
         """
-        try:
-            found = loss_and_gradient(self.model, theta, batch, out if self._takes_out else None)
-        except ModelError as error:
-            raise type(error)(f"shard {shard}, step {step}: {error}") from error
-        self._check_file(shard)
-        return found
+        with self._computing(shard, step):
+            return loss_and_gradient(self.model, theta, batch, out if self._takes_out else None)
+
+    def private_gradient(self, theta: dict[str, Array], shard: int, step: int, clip: float) -> Gradient:
+        """Return the clipped gradient of a secret batch, with a loss of 0 and the expected number of samples."""
+        assert self._encoding is not None
+        opened, all_rows = self._shard(shard), self._encoding.census.rows
+        rate = expected_batch_size(self.job.data.batch_size, all_rows) / all_rows
+        rows = privacy.poisson_sample(self.sampling_key, shard, step, opened.rows, rate)
+        samples = max(1, round(rate * opened.rows))
+        if not rows.size:
+            return Gradient(0.0, {name: np.zeros_like(values) for name, values in theta.items()}, samples)
+        with self._computing(shard, step):
+            total = privacy.clipped_sum(self.model, theta, opened.batch_of(rows, step), rows, clip)
+        return Gradient(0.0, {name: np.asarray(total[name] / samples, theta[name].dtype) for name in theta}, samples)
 
     def curvature(self, theta: dict[str, Array], batch: Batch, shard: int, step: int) -> dict[str, Array]:
         """Return the checked second derivative of the loss by each parameter.
@@ -330,10 +353,8 @@ class GradientComputation:
         Raises:
             ModelError: with the shard and the step, if the model fails or returns something wrong.
         """
-        try:
+        with self._computing(shard, step):
             return curvature(self.model, theta, batch)
-        except ModelError as error:
-            raise type(error)(f"shard {shard}, step {step}: {error}") from error
 
     def own_steps(
         self, theta: dict[str, Array], batches: Iterator[Batch], shard: int, step: int, rate: float
@@ -343,12 +364,17 @@ class GradientComputation:
         Raises:
             ModelError: with the shard and the step, if the model fails or returns something wrong.
         """
+        with self._computing(shard, step):
+            return own_steps(self.model, theta, batches, rate)
+
+    @contextmanager
+    def _computing(self, shard: int, step: int) -> Iterator[None]:
+        """Name the shard and the step in errors of the model, and check the data file afterwards."""
         try:
-            found = own_steps(self.model, theta, batches, rate)
+            yield
         except ModelError as error:
             raise type(error)(f"shard {shard}, step {step}: {error}") from error
         self._check_file(shard)
-        return found
 
     def _check_file(self, shard: int) -> None:
         """Check that the data of a gradient did not change while it was computed."""
@@ -367,10 +393,8 @@ class GradientComputation:
         assert rate is not None
         assert known == step
         new = {name: values.copy() for name, values in theta.items()}
-        try:
+        with self._computing(shard, step):
             loss = learn(self.model, new, piece.places, piece.batch, rate)
-        except ModelError as error:
-            raise type(error)(f"shard {shard}, step {step}: {error}") from error
         # Read the next examples while the server applies this step.
         self._ahead[shard] = step + 1, self._reader.submit(self._read_ahead, shard, step + 1)
         return Gradient(loss, {name: theta[name] - new[name] for name in theta}, piece.batch.n)
@@ -390,6 +414,8 @@ def contribute(
 
     Every computation of a contribution must use this function: another order of operations changes the last bits.
     """
+    if computation.job.privacy is not None:
+        return computation.private_gradient(theta, shard, step, computation.job.privacy.clip)
     if computation.learns:
         return computation.learn(theta, shard, step)
     if computation.job.train.uses_local_steps:

@@ -259,6 +259,7 @@ class WorkerSession:
             self._computation = computation
         else:
             self._computation, self._last_steps = GradientComputation(job, self._base), {}
+        self._computation.sampling_key = started.sampling_key
         log.info("job %s: %s on %s", started.job_id, job.task.use, job.data.source)
 
     @property

@@ -16,7 +16,7 @@ from paramserver.data.user.access import Access, restricted
 from paramserver.data.user.user_code import check_may_start
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, ParamserverError
-from paramserver.wire.features import WITHOUT_LOCAL_STEPS
+from paramserver.wire.features import OF_OWN_LOOP
 from paramserver.wire.layout import Array
 from paramserver.wire.transport.address import Server, addresses_of, check_addresses
 from paramserver.worker.compute import Gradient, GradientComputation
@@ -166,7 +166,7 @@ class Worker:
         self._base = Path(base or ".").resolve()
         self._acknowledgements = Acknowledgements()
         self._session = WorkerSession(
-            Identity(name or new_name(), shards, acknowledge=True, features=WITHOUT_LOCAL_STEPS),
+            Identity(name or new_name(), shards, acknowledge=True, features=OF_OWN_LOOP),
             None if base is None else Path(base),
             self._compute,
             self._events.put,

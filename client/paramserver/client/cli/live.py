@@ -18,6 +18,7 @@ from paramserver.client.cli.status import (
     missing_workers,
     mode,
     model,
+    privacy,
     slowest_first,
     step,
     validation,
@@ -100,6 +101,8 @@ def render(
         parts.append(Text(f"submitted by {status.submitted_by}"))
     if scores := validation(status):
         parts.append(Text(scores))
+    if private := privacy(status):
+        parts.append(Text(f"privacy: {private}"))
     if status.durability:
         parts.append(Text(f"durability: {status.durability}"))
     if status.workers or status.left:

@@ -45,6 +45,8 @@ def print_result(result: Result) -> None:
         scores = ", ".join(f"{name} {value:.6g}" for name, value in result.best.scores.items())
         print(f"parameters after epoch {result.best.epoch:.4g}, with the best validation score: {scores}")
     print_metrics(result.metrics)
+    if result.privacy is not None:
+        print(f"privacy: {result.privacy}")
     print(f"θ sha256 {result.theta_sha256 or '–'}")
     print(f"run {result.run}")
 

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+from dataclasses import asdict
 from typing import Any, Literal
 
 from paramserver.client.client import as_validation
+from paramserver.client.privacy import Privacy, privacy_of
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.job import TrainSection
+from paramserver.wire.errors import RequestError
+from paramserver.wire.job import Job, TrainSection
 from paramserver.wire.printable import printable
 from paramserver.wire.transport.address import reached_at
 
@@ -44,6 +47,7 @@ def summary(status: pb.StatusResponse) -> dict[str, Any]:
         "samples": status.samples,
         "validation": validation_record(status, "validation"),
         "best": validation_record(status, "best"),
+        "privacy": asdict(private) if isinstance(private := privacy(status), Privacy) else private,
         "clock": list(status.clock),
         "workers": [
             {
@@ -113,6 +117,19 @@ def summary(status: pb.StatusResponse) -> dict[str, Any]:
             for partition in status.partitions
         ],
     }
+
+
+def privacy(status: pb.StatusResponse) -> Privacy | str | None:
+    """Return the guarantee of a private job, or why it is not known; None for other jobs."""
+    if "privacy" not in json.loads(status.job_json or "{}"):
+        return None
+    if not status.total_steps:
+        return "ε is known once the workers have counted the rows"
+    rows = status.census.rows or sum(shard.rows for shard in status.shards)
+    try:
+        return privacy_of(Job.from_json(status.job_json), rows)
+    except RequestError as error:
+        return str(error)
 
 
 def validation_record(status: pb.StatusResponse, field: Literal["validation", "best"]) -> dict[str, Any] | None:

@@ -13,6 +13,7 @@ from paramserver.client import notebook
 from paramserver.client.comparing.comparison import Comparison
 from paramserver.client.comparing.processes import Case, run_all
 from paramserver.client.moment import Moment
+from paramserver.client.privacy import refuse_repeats
 from paramserver.client.settings import Settings
 from paramserver.client.simulation import Duration, SimulatedWorker
 from paramserver.data.user.user_code import check_may_start
@@ -85,6 +86,7 @@ def compare(
     }  # fmt: skip
     complete = {name: {**common, **own} for name, own in methods.items()}
     for arguments in complete.values():
+        refuse_repeats(arguments.get("privacy") or getattr(arguments["model"], "privacy", None), "compare")
         if not isinstance(arguments["model"], Job) and "max_seconds" in arguments and "epochs" not in arguments:
             # The usual number of epochs would end fast methods earlier.
             arguments.setdefault("steps", MAX_STEPS)

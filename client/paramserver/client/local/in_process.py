@@ -339,7 +339,7 @@ class InProcessClient:
             total_steps=engine.total_steps,
             samples=engine.samples,
             seconds=last.seconds,
-            loss=last.loss if last.step else None,
+            loss=last.loss if last.step and run.job.privacy is None else None,
             steps_per_epoch=engine.steps_per_epoch,
             validation=run.last_validation,
             best=run.best_validation,

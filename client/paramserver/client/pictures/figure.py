@@ -207,5 +207,6 @@ def _draw_losses(axes: Axes, named: Mapping[str, Result], colours: Mapping[str, 
 
 def _curve(points: Sequence[Point | Validation]) -> tuple[NDArray[Any], NDArray[Any]]:
     """Return seconds and losses."""
+    points = [point for point in points if not math.isnan(point.loss)]
     losses = np.clip([point.loss for point in points], -FURTHEST, FURTHEST)
     return np.array([point.seconds for point in points]), losses

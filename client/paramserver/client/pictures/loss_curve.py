@@ -74,7 +74,9 @@ def loss_curve(
     scored = np.clip([each.loss for each in validated], -FURTHEST, FURTHEST)
     title = _title(job, history[-1], validated, modes)
     left, top, right, bottom = MARGINS
-    low, high = (float(limit(np.append(losses, scored))) for limit in (np.min, np.max))
+    is_known = job.privacy is None
+    shown = np.append(losses, scored) if is_known else scored if validated else np.ones(1)
+    low, high = (float(limit(shown)) for limit in (np.min, np.max))
     is_log = is_wide(low, high)
     if low == high:
         low, high = low - abs(low or 1) / 2, high + abs(high or 1) / 2
@@ -85,7 +87,7 @@ def loss_curve(
         *_text_lines(title),
         *_axes(across, up),
         *_changes(across, up, history, modes),
-        *_training(across.place(epochs), up.place(losses)),
+        *(_training(across.place(epochs), up.place(losses)) if is_known else ()),
         *_curve(across.place([each.epoch for each in validated]), up.place(scored), _VALIDATION),
         *_legend(["training", "validation"] if validated else [], up.stop + LINE),
     ]
@@ -175,9 +177,10 @@ def _text(text: str, x: float, y: float, anchor: str) -> str:
 
 
 def _title(job: Job, last: Point, validated: Sequence[Validation], modes: Mapping[int, str]) -> list[str]:
+    loss = f"{last.loss:.6g}" if job.privacy is None else "hidden for privacy"
     lines = [
         f"{job.task.name} · {', then '.join(modes.values())}, {job.data.shards} shards",
-        f"training loss {last.loss:.6g} after {last.step} steps and {last.seconds:.3g} s",
+        f"training loss {loss} after {last.step} steps and {last.seconds:.3g} s",
     ]
     if validated:
         best = min(validated, key=lambda each: each.loss)

@@ -21,6 +21,7 @@ from paramserver.client.planner.losses import Target, relative_steps, target_of
 from paramserver.client.planner.recipes import Changes, changed, for_workers, with_batch, without_waiting
 from paramserver.client.planner.speed import Network, Speed, fixed_part
 from paramserver.client.planner.trials import Trial
+from paramserver.client.privacy import refuse_repeats
 from paramserver.client.simulation import SimulatedWorker
 from paramserver.data.user.user_code import check_may_start
 from paramserver.wire.errors import NotFinite, RequestError
@@ -125,6 +126,7 @@ def plan(
         ParamserverError: if the job fails.
     """
     check_may_start("plan()")
+    refuse_repeats(job.privacy, "plan")
     if server is not None and (workers is not None or network is not None):
         raise RequestError("server= measures the workers and the network of a server: leave out workers= and network=")
     job = complete(job, job.folder).in_folder(job.folder)

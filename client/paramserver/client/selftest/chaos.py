@@ -14,6 +14,7 @@ from typing import Any
 
 from paramserver.client.client import Update
 from paramserver.client.local.cluster import LocalCluster
+from paramserver.client.privacy import refuse_repeats
 from paramserver.client.progress import Progress
 from paramserver.client.result import Result
 from paramserver.client.run_directory import RunDirectory
@@ -163,6 +164,7 @@ def run_chaos(
         RequestError: if the job has no snapshots; also for the reasons that `train` has.
         JobFailed: if a run fails.
     """
+    refuse_repeats(job.privacy, "chaos")
     if job.server.durability == "none":
         raise RequestError("the job cannot survive a killed server with server.durability = 'none'; use 'snapshot'")
     if kills < 1:

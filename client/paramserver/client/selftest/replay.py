@@ -17,6 +17,7 @@ import numpy as np
 
 from paramserver.client.client import AppliedContribution, Origin, check_version
 from paramserver.client.local.in_process import initialise
+from paramserver.client.privacy import refuse_repeats
 from paramserver.client.run_directory import own_record
 from paramserver.data.user.access import Access, restricted
 from paramserver.server.engine.events import Apply, Contribution
@@ -93,6 +94,7 @@ def verify(
     path = Path(run)
     folder = state_of(path)
     with closing(Origins(folder)) as origins, single_threaded_blas():
+        refuse_repeats(origins.job.privacy, "verify")
         wire = origins.job.wire
         if (wire.push, wire.pull) != ("full", "full"):
             raise RequestError(

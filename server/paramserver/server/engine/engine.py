@@ -389,7 +389,8 @@ class Engine:
 
     def _finish_step(self, effects: list[Effect], now: float) -> None:
         """Report that every shard has completed one more step, and end the job if it was the last."""
-        before, self.loss = self.loss, self.leases.mean_loss()
+        # The workers of a private job do not report their loss.
+        before, self.loss = self.loss, math.nan if self._job.privacy else self.leases.mean_loss()
         if self._job.optimizer.searches and before < self.loss:
             self.loss = before
         elapsed_s = now - self.train_started

@@ -83,7 +83,7 @@ def explain_divergence(job: Job, version: int, reason: str) -> str:
     train, rate = job.train, f"optimizer.learning_rate = {job.optimizer.learning_rate:g}"
     if train.local_learning_rate is not None:
         rate = f"train.local_learning_rate = {train.local_learning_rate:g}"
-    can_standardize = not (job.data.standardize or job.data.hash)
+    can_standardize = not (job.data.standardize or job.data.hash or job.privacy)
     standardize = ", or set data.standardize = true" if can_standardize else ""
     if job.optimizer.searches:
         return f"{reason}; check the data and the model{standardize}"

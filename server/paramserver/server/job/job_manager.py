@@ -16,7 +16,7 @@ from paramserver.server.job.delivery import send_end
 from paramserver.server.job.earlier_jobs import EarlierJobs, End
 from paramserver.server.job.readers import Readers
 from paramserver.server.job.recovery import replayed
-from paramserver.server.job.run import Run
+from paramserver.server.job.run import Run, new_secret
 from paramserver.server.job.worker_session import Session
 from paramserver.server.storage.provenance import Provenance, origin_of, remove
 from paramserver.server.storage.snapshot import Snapshot
@@ -104,13 +104,14 @@ class JobManager:
                     "`paramserver stop`. If it is yours, follow it with --run and its run directory"
                 )
             load_methods(job)
+            first = Snapshot(job_id, job, submitted_by=user, secret=new_secret(job))
             # The last snapshot of the previous job must not overwrite the first of this one.
             previous, self._checkpointer = self._checkpointer, None
             try:
                 if previous is not None:
                     await previous.make_room()
                 await self._prepare(job_id, job)
-                self._keep(job_id, job, user)
+                self._keep(first)
             except BaseException:
                 # The previous job stays the current one. With several servers, the others may have left it already.
                 if previous is not None and self.place.partitions == 1:
@@ -124,7 +125,7 @@ class JobManager:
             replaces = self.run is not None
             if self.run is not None:
                 self.earlier.add(self.run)
-            self._start(job_id, job, user)
+            self._start(first)
             if replaces:
                 # The parts of a job refer to each other, so only the collector frees the previous one.
                 gc.collect()
@@ -160,7 +161,7 @@ class JobManager:
     async def _prepare(self, job_id: str, job: Job) -> None:
         """Prepare for a new job. `Coordinator` overrides this."""
 
-    def _keep(self, job_id: str, job: Job, user: str) -> None:
+    def _keep(self, first: Snapshot) -> None:
         """Write a new job to the state directory. It replaces the previous job there.
 
         Raises:
@@ -170,18 +171,18 @@ class JobManager:
             return
         # No job is running, so no worker waits for the disk.
         try:
-            if job.server.durability == "none":
+            if first.job.server.durability == "none":
                 self._directory.clear()
                 remove_segments(self._directory.path)
                 remove(self._directory.path)
             else:
-                self._directory.begin(Snapshot(job_id, job, submitted_by=user))
+                self._directory.begin(first)
         except StateError as error:
             raise StateError(f"the server takes no new job, because it cannot save one: {error}") from None
 
-    def _start(self, job_id: str, job: Job, user: str) -> None:
-        run = self._new_run(job_id, job)
-        run.submitted_by = user
+    def _start(self, first: Snapshot) -> None:
+        run = self._new_run(first.job_id, first.job)
+        run.submitted_by, run.secret = first.submitted_by, first.secret
         self._begin(run)
         # Starts the time limit of shards without a worker.
         run.feed(ev.Tick())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import secrets
 from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
@@ -18,6 +19,7 @@ from paramserver.server.job.intake import Received, open_slot, receive_push, rec
 from paramserver.server.job.result_check import why_unusable
 from paramserver.server.job.timeline import Timeline
 from paramserver.server.job.worker_session import Session
+from paramserver.server.parameters.noise import Noise
 from paramserver.server.parameters.store import Store
 from paramserver.server.storage.provenance import Provenance
 from paramserver.server.storage.snapshot import Parameters, Snapshot, hash_parameters
@@ -30,6 +32,7 @@ from paramserver.wire.job import Job, TrainSection
 from paramserver.wire.message_size import MAX_REASON
 from paramserver.wire.methods import load_methods
 from paramserver.wire.moments import Moments
+from paramserver.wire.privacy import derived_key, expected_batch_size
 from paramserver.wire.transport.framing import encode
 
 log = logging.getLogger(__name__)
@@ -52,6 +55,8 @@ class Run:
         #: User and host, as the client stated them; may be empty.
         self.submitted_by = ""
         self.job = job
+        #: The source of the batches and the noise of a private job. Only snapshots may contain it.
+        self.secret = new_secret(job)
         self.engine = Engine(job, epoch)
         #: None before the first parameters.
         self.store: Store | None = None
@@ -78,7 +83,9 @@ class Run:
         state, store = self.engine.state(self._clock()), self.store
         train = None if self.job is self.submitted else self.job.train
         if state is None or store is None:
-            return Snapshot(self.job_id, self.submitted, state, train=train, submitted_by=self.submitted_by)
+            return Snapshot(
+                self.job_id, self.submitted, state, train=train, submitted_by=self.submitted_by, secret=self.secret
+            )
         history = self.history.columns(state.finished_steps)
         return Snapshot(
             job_id=self.job_id,
@@ -91,6 +98,7 @@ class Run:
             validations=tuple(self.history.validations),
             train=train,
             submitted_by=self.submitted_by,
+            secret=self.secret,
         )
 
     def restore(self, snapshot: Snapshot) -> None:
@@ -99,7 +107,7 @@ class Run:
         Raises:
             StateError: if it is the snapshot of another server.
         """
-        self.submitted_by = snapshot.submitted_by
+        self.submitted_by, self.secret = snapshot.submitted_by, snapshot.secret
         if snapshot.train is not None:
             self.job = self.submitted.model_copy(update={"train": snapshot.train})
             self.engine = Engine(self.job, self.engine.epoch)
@@ -218,6 +226,8 @@ class Run:
         else:
             heartbeat_s = self.engine.longest_heartbeat_s
             started = pb.JobStarted(job_id=self.job_id, job_json=self.job.to_json(), heartbeat_s=heartbeat_s)
+            if self.job.privacy is not None:
+                started.sampling_key = derived_key(self.secret, "sampling")
             session.send(encode(pb.TrainResponse(job=started)))
         self.feed(ev.Joined(session.name, accepts, frozenset(join.pinned), failure))
 
@@ -416,7 +426,7 @@ class Run:
         assert self.store is not None
         if self.wal is not None:
             self.wal.append(update, self._now - self.engine.train_started, self.store)
-        norm = self.store.apply(update.version, update.step, update.contributions, update.squares)
+        norm = self.store.apply(update.version, update.step, update.contributions, update.squares, self._noise())
         if self.provenance is not None and self.provenance.applied(update):
             self.provenance.hashed(update.version, hash_parameters(self.store))
         for c in update.contributions:
@@ -426,6 +436,13 @@ class Run:
         if outcome := self.store.update.outcome:
             return ev.SearchEnded(outcome)
         return ev.Measured(update.version, norm) if norm is not None and self.job.stop.tolerance else None
+
+    def _noise(self) -> Noise | None:
+        if (privacy := self.job.privacy) is None:
+            return None
+        assert self.census is not None
+        batch_size = expected_batch_size(self.job.data.batch_size, self.census.rows)
+        return Noise(self.secret, privacy.noise * privacy.clip, batch_size)
 
     def _describe_data(self, session: Session) -> None:
         """Send the statistics of all shards, unless the worker has them."""
@@ -466,6 +483,11 @@ class Run:
         refusal = self.engine.check_contribution(contribution)
         if refusal is not None:
             delivery.send_refusal(session, refusal)
+
+
+def new_secret(job: Job) -> bytes:
+    """Return `Run.secret` for a job that starts now."""
+    return b"" if job.privacy is None else secrets.token_bytes(32)
 
 
 def hold_logged(store: Store | None, record: Record, shards: int) -> None:

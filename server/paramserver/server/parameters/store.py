@@ -13,6 +13,7 @@ import numpy as np
 from paramserver.server.engine.events import Contribution
 from paramserver.server.parameters.decoder import Decoder
 from paramserver.server.parameters.global_norms import partial_squares
+from paramserver.server.parameters.noise import Noise
 from paramserver.server.parameters.round_sum import Reduction, RoundSum, Separate
 from paramserver.server.parameters.update import Update
 from paramserver.v1 import paramserver_pb2 as pb
@@ -218,16 +219,24 @@ class Store:
         return partial_squares(self.layout, self._gradient, self.update.averaged), rows
 
     def apply(
-        self, version: int, step: int, contributions: Sequence[Contribution], squares: float | None = None
+        self,
+        version: int,
+        step: int,
+        contributions: Sequence[Contribution],
+        squares: float | None = None,
+        noise: Noise | None = None,
     ) -> float | None:
         """Update θ with contributions that are held here; return the gradient's norm if the job needs it.
 
         Args:
             step: number of the update in the learning-rate schedule.
             squares: the gradient's sum of squares over all servers, after `measure`.
+            noise: required for a private job.
         """
         blocks = self.incoming.take([c.shard for c in contributions])
         gradient, self._gradient = self._gradient, None
+        if noise is not None:
+            gradient = noise.noisy_mean(self.update.total(blocks), version)
         if squares is None:
             squares, self._replayed_squares = self._replayed_squares, None
         rows = self.tables.sum_up(contributions) if self.tables is not None and gradient is None else ()

@@ -81,7 +81,10 @@ class Update:
         if self._job.train.is_robust:
             samples, step = [c.samples for c in contributions], contributions[0].step
             return aggregate(self._job.train, blocks, samples, self._layout, step)
-        scale = mean_scale(self._job, contributions)
+        return self.total(blocks, mean_scale(self._job, contributions))
+
+    def total(self, blocks: list[Terms], scale: float = 1.0) -> Array:
+        """Return `scale` times the sum of the terms as one vector."""
         whole = np.empty(self._layout.size, self._layout.dtype)
         for place, terms in zip(self._places, blocks, strict=True):
             _add_up(terms, scale, whole[place])

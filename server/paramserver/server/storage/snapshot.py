@@ -97,6 +97,8 @@ class Snapshot:
     train: TrainSection | None = None
     #: User and host, as the client stated them; may be empty.
     submitted_by: str = ""
+    #: See `Run.secret`.
+    secret: bytes = field(default=b"", repr=False)
 
     @property
     def version(self) -> int:
@@ -158,6 +160,7 @@ class Snapshot:
         return {
             "job_id": self.job_id,
             "submitted_by": self.submitted_by,
+            "secret": self.secret.hex(),
             "job": json.loads(self.job.to_json()),
             "train": None if self.train is None else self.train.non_defaults(),
             "engine": None if self.engine is None else self.engine.model_dump(mode="json"),
@@ -259,6 +262,7 @@ def _from_record(record: dict[str, Any], header: dict[str, Any], data: memoryvie
     return Snapshot(
         job_id=record["job_id"],
         job=job,
+        secret=bytes.fromhex(record.get("secret", "")),
         engine=None if record["engine"] is None else EngineState.model_validate(record["engine"]),
         parameters=parameters,
         census=census,

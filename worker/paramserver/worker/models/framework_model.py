@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any, TypeGuard
 
 import numpy as np
@@ -47,6 +46,10 @@ class FrameworkModel(ABC):
         """What the model computes, in words that are the same in every process."""
         return ""
 
+    def example_gradients(self, _params: Any, _singles: list[Batch], /) -> dict[str, NDArray[Any]] | None:
+        """Return the stacked gradients of batches of one example; None if they must be computed one by one."""
+        return None
+
     def all_keys(self) -> dict[str, Keys]:
         """Return the keys of all rows that `evaluate` and `predict` need, by table."""
         return {}
@@ -67,11 +70,7 @@ def reads_examples(model: object) -> TypeGuard[FrameworkModel]:
 
 def blocks_of(batch: Batch) -> list[Batch]:
     """Return the examples of a batch in parts of at most `BLOCK`."""
-    parts = (slice(start, start + BLOCK) for start in range(0, batch.n, BLOCK))
-    return [
-        replace(batch, x=batch.x[part], y=batch.y[part], numbers=None if batch.numbers is None else batch.numbers[part])
-        for part in parts
-    ]
+    return [batch.part(slice(start, start + BLOCK)) for start in range(0, batch.n, BLOCK)]
 
 
 def scores_of(target: NDArray[Any], predicted: NDArray[Any], probabilities: NDArray[Any] | None) -> dict[str, float]:

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from paramserver.wire.errors import ModelError
 from paramserver.worker.models.losses import (
+    Layer,
     Loss,
     cross_entropy,
     linear_curvature,
@@ -44,6 +45,10 @@ def _mean_loss(loss: Loss, params: Params, batch: Batch, labels: NDArray[Any]) -
         grad["w"] += part.T @ delta
         grad["b"] += delta.sum(axis=0)
     return total, grad
+
+
+def _layers(loss: Loss, params: Params, batch: Batch, labels: NDArray[Any]) -> list[Layer]:
+    return [Layer("w", "b", batch.flat, loss(batch.flat @ params["w"] + params["b"], labels, None)[1])]
 
 
 @dataclass(frozen=True)
@@ -80,6 +85,10 @@ class LinearRegression:
         of_values, grad_of_loss = self.value_loss.of(params, batch.n)
         loss, grad = _mean_loss(of_values, params, batch, batch.y)
         return loss + penalise(self, batch, params["w"], grad["w"]), grad | grad_of_loss
+
+    def layers(self, params: Params, batch: Batch) -> list[Layer]:
+        """Return the only layer, without penalties."""
+        return _layers(self.value_loss.of(params, batch.n)[0], params, batch, batch.y)
 
     def curvature(self, params: Params, batch: Batch) -> Params:
         """Return the second derivative of the loss by each parameter."""
@@ -133,6 +142,10 @@ class SoftmaxRegression:
         """Return the loss and its gradient."""
         loss, grad = _mean_loss(cross_entropy, params, batch, batch.labels)
         return loss + penalise(self, batch, params["w"], grad["w"], of_two=grad["b"].size == 2), grad
+
+    def layers(self, params: Params, batch: Batch) -> list[Layer]:
+        """Return the only layer, without penalties."""
+        return _layers(cross_entropy, params, batch, batch.labels)
 
     def curvature(self, params: Params, batch: Batch) -> Params:
         """Return the second derivative of the loss by each parameter, where all classes are equally likely."""
@@ -202,6 +215,10 @@ class LogisticRegression:
             return self._of_many.loss_and_grad(params, batch)
         loss, grad = _mean_loss(log_loss, params, batch, batch.labels)
         return loss + penalise(self, batch, params["w"], grad["w"]), grad
+
+    def layers(self, params: Params, batch: Batch) -> list[Layer]:
+        """Return the only layer, without penalties."""
+        return _layers(cross_entropy if params["w"].ndim == 2 else log_loss, params, batch, batch.labels)
 
     def curvature(self, params: Params, batch: Batch) -> Params:
         """Return the second derivative of the loss by each parameter, where all classes are equally likely."""

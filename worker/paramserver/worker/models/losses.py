@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,6 +19,18 @@ _TINY = 1e-4
 
 #: From scores, labels and weights of examples to their mean loss, and its gradient with respect to the scores.
 Loss: TypeAlias = Callable[[NDArray[Any], NDArray[Any], NDArray[Any] | None], tuple[float, NDArray[Any]]]
+
+
+class Layer(NamedTuple):
+    """A fully connected layer, `inputs` · weight + bias, after back-propagation."""
+
+    #: Name of the tensor.
+    weight: str
+    bias: str
+    #: Shape (n, inputs).
+    inputs: Any
+    #: Gradient of the mean loss with respect to the outputs, shape (n, outputs), or (n,) for a single output.
+    delta: NDArray[Any]
 
 
 def cross_entropy(

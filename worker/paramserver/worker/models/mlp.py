@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.wire.errors import ModelError
-from paramserver.worker.models.losses import cross_entropy, linear_curvature, penalise, softmax
+from paramserver.worker.models.losses import Layer, cross_entropy, linear_curvature, penalise, softmax
 from paramserver.worker.models.model import Axes, Params
 from paramserver.worker.models.options import check_choice, check_count, check_l2, describe_classes
 from paramserver.worker.models.value_loss import ValueLoss
@@ -92,9 +92,21 @@ class Mlp:
 
     def loss_and_grad(self, params: Params, batch: Batch, out: Params | None = None) -> tuple[float, Params]:
         """Return the loss and its gradient, by back-propagation; the gradient is written to `out` if given."""
-        inputs = self._forward(params, batch)
-        output = inputs.pop()
         grad: Params = {} if out is None else out
+        loss, layers = self._backward(params, batch, grad)
+        for w, b, inputs, delta in layers:
+            grad[w] = _product(inputs.T, delta, grad.get(w))
+            grad[b] = np.add.reduce(delta, axis=0, out=grad.get(b))
+            loss += penalise(self, batch, params[w], grad[w], of_two=not self.hidden and delta.shape[1] == 2)
+        return loss, grad
+
+    def layers(self, params: Params, batch: Batch) -> list[Layer]:
+        """Return the layers, the last one first, without penalties."""
+        return self._backward(params, batch, {})[1]
+
+    def _backward(self, params: Params, batch: Batch, grad: Params) -> tuple[float, list[Layer]]:
+        """Return the loss and the layers. If the loss has parameters itself, their gradient is put in `grad`."""
+        *inputs, output = self._forward(params, batch)
         if self.classifies(batch):
             loss, delta = cross_entropy(output, batch.labels, batch.weights)
         else:
@@ -102,15 +114,13 @@ class Mlp:
             loss, delta = of_values(output[:, 0], batch.y, batch.weights)
             delta = delta[:, None]
             grad |= grad_of_loss
+        layers = []
         for layer in reversed(range(len(inputs))):
-            w, b = f"w{layer}", f"b{layer}"
-            grad[w] = _product(inputs[layer].T, delta, grad.get(w))
-            grad[b] = np.add.reduce(delta, axis=0, out=grad.get(b))
-            loss += penalise(self, batch, params[w], grad[w], of_two=not self.hidden and output.shape[1] == 2)
+            layers.append(Layer(f"w{layer}", f"b{layer}", inputs[layer], delta))
             if layer:
-                delta = delta @ params[w].T
+                delta = delta @ params[f"w{layer}"].T
                 delta *= self._slope(inputs[layer])
-        return loss, grad
+        return loss, layers
 
     def curvature(self, params: Params, batch: Batch) -> Params:
         """Return the second derivative of the loss by each parameter, where all classes are equally likely.

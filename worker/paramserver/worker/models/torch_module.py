@@ -10,6 +10,7 @@ import re
 import warnings
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -25,6 +26,7 @@ from paramserver.worker.models.framework_model import FrameworkModel, blocks_of,
 from paramserver.worker.models.model import Params
 from paramserver.worker.models.torch_embeddings import SparseEmbeddings, sparse_weights, tables_of, with_whole_weights
 from paramserver.worker.models.torch_examples import TorchExamples, examples_of, inputs_of, split
+from paramserver.worker.models.torch_vmap import stacked_gradients
 from paramserver.worker.models.trees import mapped
 from paramserver.worker.shards.batches import Batch
 
@@ -196,6 +198,36 @@ class TorchModule(FrameworkModel):
             else:
                 np.subtract(params[name], _as_array(tensor, params[name]), out=values)
         return loss, grad
+
+    def example_gradients(self, params: Params, singles: list[Batch], /) -> Params | None:
+        """Return the stacked gradients of batches of one example; None if `torch.func` cannot compute them.
+
+        Raises:
+            ModelError: if the loss has class weights, which cancel out in the mean over one example.
+        """
+        if isinstance(self._loss, torch.nn.CrossEntropyLoss | torch.nn.NLLLoss) and self._loss.weight is not None:
+            raise ModelError(
+                "with privacy, each example has its own loss, in which class weights cancel out: use a function such "
+                "as lambda output, y: cross_entropy(output, y, weight, reduction='none').mean()"
+            )
+        if not self._is_checked:
+            self.loss_and_grad(params, singles[0])
+        placed, examples = self._with(params), []
+        placed.train()
+        # One by one: padding to the longest example of a batch would let one example affect the others.
+        for single in singles:
+            with seeded(single.seed):
+                examples.append(self._inputs(placed, single))
+
+        def loss(inputs: Any, target: Any) -> Any:
+            with self._autocast(placed):
+                output = placed.forward_plain(inputs)
+                return _own_loss(output) if self._loss is None else self._loss(output, target)
+
+        # The seed is that of the step, so that it does not depend on which examples are in the batch.
+        with seeded(replace(singles[0], place=singles[0].place[:3]).seed):
+            found = stacked_gradients(placed.plain, placed.tensors, loss, examples)
+        return found and {name: _numpy(values) for name, values in found.items()}
 
     def local_steps(self, params: Params, batches: Iterable[Batch], learning_rate: float) -> tuple[float, Params]:
         """Take a step of AdamW for every batch; return the mean loss and the new parameters.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from typing import Any
 
@@ -39,7 +39,7 @@ class Batch:
             if `y` rounds whole numbers. None if `y` has the same numbers. Models should use `labels`.
         kind: what labels are by their type: "classes" or "values", or "unknown" if the user must say it.
         row_weights: see `weights`.
-        place: seed of the job, shard and step.
+        place: seed of the job, shard and step; for a single example of a private job, also its row.
         total: number of rows of all training data, or the sum of their weights; 0 if these are all examples.
         examples: the data that only the model can read; None for tables. `x` then has the numbers of the examples,
             int64, shape (n,), and `y` has no meaning.
@@ -51,9 +51,15 @@ class Batch:
     numbers: NDArray[np.int64] | None = None
     kind: str = "classes"
     row_weights: RowWeights | None = None
-    place: tuple[int, int, int] = (0, 0, 0)
+    place: tuple[int, ...] = (0, 0, 0)
     total: float = 0
     examples: Examples | None = None
+
+    def part(self, rows: slice) -> Batch:
+        """Return some of the examples of a batch that has no weights."""
+        return replace(
+            self, x=self.x[rows], y=self.y[rows], numbers=None if self.numbers is None else self.numbers[rows]
+        )
 
     @property
     def flat(self) -> Features:

@@ -48,6 +48,7 @@ class ExampleShard:
             if not data.sites:
                 start, stop = shard_range(len(examples), data.shards, shard, data.shard_weights)
             self._rows = np.arange(start, stop)
+        self.rows = len(self._rows)
 
     def survey(self) -> Survey:
         """Return the number of examples, and what their targets are."""
@@ -70,8 +71,11 @@ class ExampleShard:
 
     def batch(self, step: int) -> Batch:
         """Return the batch of a step, counted from 0."""
-        rows = self._rows[self._order.rows_of(step)]
-        return batch_of(self._examples, rows, self._job, (self._job.train.seed, self._shard, step))
+        return self.batch_of(self._order.rows_of(step), step)
+
+    def batch_of(self, rows: slice | NDArray[np.int64], step: int) -> Batch:
+        """Return these examples of the shard as the batch of a step."""
+        return batch_of(self._examples, self._rows[rows], self._job, (self._job.train.seed, self._shard, step))
 
     def batch_to_learn(self, step: int, batches: int) -> Batch:
         """Models that read their own data do not learn example by example."""

@@ -53,6 +53,8 @@ MAX_COLUMNS = 10_000
 MAX_ENCODED = 1 << 26
 #: If there are text columns, the scale of the numbers is estimated from this many rows.
 SCALE_ROWS = 10_000
+#: A private model starts at zero and takes bounded steps, so it may never reach larger labels.
+LARGE_PRIVATE_LABEL = 5.0
 
 
 class Shard:
@@ -69,6 +71,7 @@ class Shard:
         self._source = source
         self._notes = (*source.notes, *notes)
         self._data = job.data
+        self._privacy = job.privacy
         self._needs_usual_labels = _needs_usual_labels(job, source.label_type)
         self._dtype = np.dtype(job.train.dtype)
         self._place = job.train.seed, shard
@@ -178,13 +181,14 @@ class Shard:
 
     def batch(self, step: int) -> Batch:
         """Return the batch of a step, counted from 0."""
-        return self._batch_of(self._order.rows_of(step), step)
+        return self.batch_of(self._order.rows_of(step), step)
 
     def batch_to_learn(self, step: int, batches: int) -> Batch:
         """Return the examples of `batches` batches as one, in random order, for a model that learns them one by one."""
-        return self._batch_of(self._order.rows_to_learn(step, batches), step)
+        return self.batch_of(self._order.rows_to_learn(step, batches), step)
 
-    def _batch_of(self, rows: slice | NDArray[np.int64], step: int) -> Batch:
+    def batch_of(self, rows: slice | NDArray[np.int64], step: int) -> Batch:
+        """Return these rows of the shard as the batch of a step."""
         x = self._ready(_rows(self._x, rows))
         return Batch(
             _shaped(x, self._source),
@@ -245,13 +249,15 @@ class Shard:
         column = None if self._data.standardize else large_feature(sample)
         if column is None:
             return ()
-        return (
-            f"{self._source.title(column)} has large values, which make training slow or unstable: "
-            "set standardize = true",
-        )
+        advice = "scale it with public numbers, see docs/privacy.md" if self._privacy else "set standardize = true"
+        return (f"{self._source.title(column)} has large values, which make training slow or unstable: {advice}",)
 
     def _unscaled_label(self) -> tuple[str, ...]:
         """Return a warning if the model predicts values that are too large or too small to learn in usual steps."""
+        if self._privacy:
+            is_large = not self._privacy.classes and np.abs(self._y).mean() > LARGE_PRIVATE_LABEL
+            note = "the label has large values, which clipped gradients learn slowly: scale it with public numbers"
+            return (note,) if is_large else ()
         deviation = float(np.std(self._y, dtype=np.float64))
         if not self._needs_usual_labels or not deviation or 1 / LARGE_SCALE < deviation <= LARGE_SCALE:
             return ()

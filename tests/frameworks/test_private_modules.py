@@ -1,0 +1,85 @@
+"""Private training of PyTorch modules and JAX functions, compared with a loop over single examples."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
+from torch import nn  # noqa: E402
+
+import paramserver as ps  # noqa: E402
+from paramserver.torch import train  # noqa: E402
+from paramserver.worker.models.torch_module import TorchModule  # noqa: E402
+from paramserver.worker.privacy import clipped_sum  # noqa: E402
+
+X = torch.randn(400, 4, generator=torch.Generator().manual_seed(0))
+Y = (X[:, 0] > 0).long()
+LOSS = nn.CrossEntropyLoss()
+PRIVATE: dict[str, Any] = {"privacy": {"noise": 1.0}, "batch_size": 100, "steps": 40, "lr": 0.05}
+
+
+def summed(model: TorchModule, rows: Any) -> Any:
+    batch = ps.Batch(rows, np.zeros(len(rows), np.float32), examples=model.examples((X, Y)))
+    total = clipped_sum(model, model.init(None, None), batch, rows, 0.5)
+    return np.concatenate([values.ravel() for values in total.values()])
+
+
+@pytest.mark.parametrize("penalty", ["none", "through the module", "by reference"])
+def test_the_sum_is_that_of_a_loop_over_single_examples(penalty: str) -> None:
+    net = nn.Sequential(nn.Linear(4, 4), nn.LayerNorm(4), nn.Linear(4, 4))
+    weight = net[2].weight = net[0].weight
+
+    def loss(output: Any, y: Any) -> Any:
+        penalised = {"none": torch.zeros(1), "through the module": net[0].weight, "by reference": weight}[penalty]
+        return LOSS(output, y) + penalised.square().sum()
+
+    expected = 0
+    for x, y in zip(X[:9], Y[:9], strict=True):
+        net.zero_grad()
+        loss(net(x[None]), y[None]).backward()
+        nn.utils.clip_grad_norm_(net.parameters(), 0.5)
+        expected += torch.cat([each.grad.ravel() for each in net.parameters()]).numpy()
+    model, calls = TorchModule(net, loss), []
+    net.register_forward_hook(lambda *_: calls.append(1))
+    np.testing.assert_allclose(summed(model, np.arange(9)), expected, atol=1e-4)
+    assert (len(calls) < 9) == (penalty != "by reference"), "torch.func computes all examples in one call"
+
+
+def test_an_example_does_not_change_the_dropout_of_the_others() -> None:
+    model = TorchModule(nn.Sequential(nn.Linear(4, 16), nn.Dropout(), nn.Linear(16, 2)), LOSS)
+    assert 0 < np.linalg.norm(summed(model, np.arange(50)) - summed(model, np.arange(1, 50))) <= 0.50001
+
+
+def test_a_module_learns_in_worker_processes(tmp_path: Any) -> None:
+    net = nn.Linear(4, 2)
+    result = train(net, LOSS, (X, Y), workers=2, **PRIVATE)
+    assert (net(X).argmax(1) == Y).float().mean() > 0.85
+    result.save(tmp_path / "model")
+    assert ps.load(tmp_path / "model").privacy.epsilon == result.privacy.epsilon
+
+
+@pytest.mark.parametrize(
+    ("net", "loss", "said"),
+    [
+        (nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 2)), LOSS, "GroupNorm"),
+        (nn.Linear(4, 2), nn.CrossEntropyLoss(torch.tensor([1.0, 9.0])), "class weights cancel out"),
+        (nn.Embedding(4, 2, sparse=True), LOSS, "privacy"),
+    ],
+)
+def test_what_cannot_be_private_is_refused(net: Any, loss: Any, said: str) -> None:
+    with pytest.raises(ps.ParamserverError, match=said):
+        train(net, loss, (X, Y), workers=0, **PRIVATE)
+
+
+def test_a_function_of_jax_learns() -> None:
+    pytest.importorskip("jax")
+    from paramserver.jax import train as train_jax
+
+    def loss(params: Any, x: Any, y: Any) -> Any:
+        return ((x @ params["w"] - y) ** 2).mean()
+
+    params, _ = train_jax(loss, {"w": np.zeros(4, np.float32)}, (X.numpy(), X[:, 0].numpy()), workers=0, **PRIVATE)
+    np.testing.assert_allclose(params["w"], [1, 0, 0, 0], atol=0.3)

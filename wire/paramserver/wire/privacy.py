@@ -1,0 +1,114 @@
+"""Differential privacy: the section `privacy` of a job, what it rules out, and secret random numbers.
+
+The method is DP-SGD (Abadi et al., "Deep Learning with Differential Privacy", 2016, algorithm 1). Workers sample and
+clip in `worker.privacy`, the server adds noise in `server.parameters.noise`, and `client.privacy` computes ε.
+"""
+
+from __future__ import annotations
+
+import hmac
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+from numpy.typing import NDArray
+from pydantic import Field, field_validator
+
+from paramserver.wire.section import Section
+
+if TYPE_CHECKING:
+    from paramserver.wire.job import Job
+
+
+class PrivacySection(Section):
+    """Differential privacy for each row of the training data, see docs/privacy.md."""
+
+    #: Standard deviation of the noise, as a multiple of `clip`: the noise multiplier.
+    noise: float = Field(ge=0.1, le=1000)
+    #: Maximum norm of the gradient of one row. The bounds keep the noise within the range of float32.
+    clip: float = Field(default=1.0, ge=1e-6, le=10**6)
+    delta: float = Field(default=1e-5, gt=0, lt=1)
+    #: All possible labels of a classifier. Reading them from the data would reveal a rare one.
+    classes: list[Any] = Field(default_factory=list)
+
+    @field_validator("classes", mode="before")
+    @classmethod
+    def _sorted_labels(cls, classes: Any) -> Any:
+        if not isinstance(classes, list | tuple | range | np.ndarray):
+            return classes
+        labels = [each.item() if isinstance(each, np.generic) else each for each in classes]
+        if not any(all(type(label) is kind for label in labels) for kind in (str, int, bool)):
+            raise ValueError("all classes must be strings, or all whole numbers, or all booleans")
+        return sorted({*labels})
+
+
+_ONE_SUM = "each step must add noise to the plain sum over all shards"
+_READS_LOSS = "the end of training would depend on the data"
+
+#: By key: the only value that a private job may have, and the reason.
+REQUIRED: dict[str, tuple[Any, str]] = {
+    "task.start": ("", "the earlier model is not covered by ε"),
+    "data.standardize": (False, "it reveals exact means; scale the columns yourself, with public numbers"),
+    "data.hash": ([], "the model would reveal which values occur"),
+    "data.categories": ([], "the model would reveal which categories occur"),
+    "data.weight": ("", "weights are divided by their exact sum"),
+    "data.label_skew": (None, "the sizes of the shards would depend on the labels"),
+    "train.mode": ("sync", _ONE_SUM),
+    "train.quorum": (0, _ONE_SUM),
+    "train.reduce": ("mean", "the server divides by the expected batch size"),
+    "train.aggregate": ("mean", _ONE_SUM),
+    "train.clip_contribution": (0, _ONE_SUM),
+    "train.refuse_norm": (0, _ONE_SUM),
+    "train.local_steps": (1, "local steps have no noise"),
+    "train.local_update": ("gradient", "local steps have no noise"),
+    "stop.target_loss": (None, _READS_LOSS),
+    "stop.tolerance": (0, _READS_LOSS),
+    "stop.max_seconds": (0, _READS_LOSS),
+    "server.partitions": (1, "one server must add all the noise"),
+    "wire.push": ("full", "after compression, one row can change the sum by more than clip"),
+}
+
+
+def check_private(job: Job) -> None:
+    """Refuse settings that would break the guarantee.
+
+    Raises:
+        ValueError: with the key, its value and the reason.
+    """
+    data = job.data
+    # The client fills in `batch_of` if the user has left it out.
+    counts_shards = data.batch_of == "shard" and "batch_of" in data.model_fields_set
+    for key, is_wrong, reason in (
+        *((key, attrgetter(key)(job) != value, reason) for key, (value, reason) in REQUIRED.items()),
+        ("data.batch_of", counts_shards, "all rows must have the same chance to be in a batch"),
+        ("data.missing", data.missing == "mean", "it reveals exact means; fill the cells with a public value"),
+        ("optimizer.name", job.optimizer.searches, "it needs the exact loss"),
+    ):
+        if is_wrong:
+            found = attrgetter(key)(job)
+            shown = "true" if found is True else repr(found)
+            raise ValueError(f"{key} = {shown} cannot be combined with privacy: {reason}. Leave out {key}")
+    if any(group.average for group in job.optimizer.groups):
+        raise ValueError(
+            "running statistics (optimizer.groups with average = true) cannot be combined with privacy, because they "
+            "mix the rows of a batch: replace batch normalisation with GroupNorm or LayerNorm"
+        )
+
+
+def expected_batch_size(batch_size: int, rows: int) -> int:
+    """Return the mean number of rows in a step. Each row is in a step with the probability of this / `rows`."""
+    return min(batch_size or rows, rows)
+
+
+def derived_key(secret: bytes, purpose: str) -> bytes:
+    """Return 32 bytes that reveal nothing about the secret, or about the keys for other purposes (HMAC-SHA256)."""
+    assert len(secret) == 32
+    return hmac.digest(secret, purpose.encode(), "sha256")
+
+
+def secret_uniform(secret: bytes, purpose: str, count: int) -> NDArray[np.float64]:
+    """Return uniform numbers in (0, 1], shape (count,), that cannot be predicted without the secret (AES-256-CTR)."""
+    stream = Cipher(algorithms.AES(derived_key(secret, purpose)), modes.CTR(bytes(16))).encryptor()
+    words = np.frombuffer(stream.update(bytes(8 * count)), "<u8")
+    return np.asarray(((words >> 11) + 1) * 2.0**-53)
