@@ -14,6 +14,7 @@ from typing import Any
 from paramserver.client.defaults import OF_OPTAX
 from paramserver.client.familiar_names import with_our_names
 from paramserver.client.framework_settings import check_settings
+from paramserver.client.privacy import check_separate
 from paramserver.client.result import Result
 from paramserver.client.train_call import train as _train
 from paramserver.wire.errors import RequestError
@@ -67,6 +68,7 @@ def train(
     if isinstance(optimizer := settings.get("optimizer"), str):
         settings = OF_OPTAX.get(optimizer, {}) | settings
     check_settings(settings)
+    check_separate(settings.get("privacy"), data, validation=validation, test=test)
     examples = array_examples(data)
     others: dict[str, Any] = {
         name: each if each is None or isinstance(each, Real) else array_examples(each, names=examples.names)

@@ -18,6 +18,7 @@ from pydantic import ValidationError
 from paramserver.client.client import Client
 from paramserver.client.defaults import ADAMW_DECAY, RATES
 from paramserver.client.framework_settings import check_settings
+from paramserver.client.privacy import check_separate
 from paramserver.client.result import Result
 from paramserver.client.torch_optimizers import translated
 from paramserver.client.train_call import train as _train
@@ -28,6 +29,7 @@ from paramserver.wire.job import Job
 from paramserver.wire.job_faults import explain
 from paramserver.wire.optimizer_section import OptimizerSection, TensorGroup
 from paramserver.wire.transport.address import Server
+from paramserver.worker.models.torch_examples import has_repeats
 
 try:
     import torch
@@ -148,8 +150,13 @@ def train(
         earlier = read_saved(Path(start)) if isinstance(start, str | Path) else start
         _take_untrained(module, earlier.theta)
     check_settings(settings)
+    check_separate(settings.get("privacy"), data, validation=validation, test=test)
     model = TorchModule(module, loss, device, amp, metrics=metrics)
     examples = model.examples(data)
+    if settings.get("privacy") is not None and has_repeats(data):
+        raise RequestError(
+            "a Subset with repeated indices cannot be combined with privacy: ε holds for rows that occur once"
+        )
     others: dict[str, Any] = {
         # A number is the share of the rows that `train` holds out.
         name: each if each is None or isinstance(each, Real) else examples_of(each, names=examples.names)

@@ -205,3 +205,15 @@ def test_data_and_models_that_would_reveal_a_row_are_refused(model: str, data: A
 def test_estimators_are_refused() -> None:
     with pytest.raises(ValueError, match="privacy"):
         ps.Regressor(settings={"privacy": {"noise": 1}}).fit(X, X[:, 0])
+
+
+def test_a_private_row_never_becomes_the_header(tmp_path: Path) -> None:
+    (tmp_path / "rows.csv").write_text("NA,0.125,1\n" + "0.5,0.25,0\n1.5,0.75,1\n" * 9, encoding="utf-8")
+    with pytest.raises(ps.DataError, match="the header may be a private row"):
+        ps.train("logistic_regression", tmp_path / "rows.csv", privacy=PRIVATE)
+
+
+@pytest.mark.parametrize("data", [{"validation": "./d.csv"}, {"missing": "drop"}, {"numbers": ["a"]}])
+def test_a_submitted_job_is_checked_too(data: dict[str, Any]) -> None:
+    with pytest.raises(ps.JobError, match="cannot be combined with privacy"):
+        ps.Job.from_dict({"task": {"use": "mlp"}, "data": {"source": "d.csv"} | data, "privacy": PRIVATE})

@@ -83,3 +83,17 @@ def test_a_function_of_jax_learns() -> None:
 
     params, _ = train_jax(loss, {"w": np.zeros(4, np.float32)}, (X.numpy(), X[:, 0].numpy()), workers=0, **PRIVATE)
     np.testing.assert_allclose(params["w"], [1, 0, 0, 0], atol=0.3)
+
+
+def test_examples_never_share_random_numbers_of_numpy() -> None:
+    model = TorchModule(nn.Linear(4, 2), lambda output, y: np.random.normal() * LOSS(output, y))
+    single = ps.Batch(np.arange(1), np.zeros(1, np.float32), examples=model.examples((X, Y)))
+    assert model.example_gradients(model.init(None, None), [single, single]) is None
+
+
+def test_rows_that_are_used_twice_are_refused() -> None:
+    data = torch.utils.data.TensorDataset(X, Y)
+    with pytest.raises(ps.JobError, match="validation rows from the training data"):
+        train(nn.Linear(4, 2), LOSS, data, validation=data, **PRIVATE)
+    with pytest.raises(ps.RequestError, match="repeated indices"):
+        train(nn.Linear(4, 2), LOSS, torch.utils.data.Subset(data, [0, 1, 0]), **PRIVATE)

@@ -17,6 +17,7 @@ from paramserver.client.defaults import fill_in, rows_in
 from paramserver.client.familiar_names import FAMILIAR_NAMES
 from paramserver.client.held_out import hold_out, rows_of
 from paramserver.client.own_class import name_for_others
+from paramserver.client.privacy import check_separate
 from paramserver.client.result import Result
 from paramserver.client.run_directory import DATA_FOLDER
 from paramserver.client.trained_model import TrainedModel, write_saved
@@ -97,8 +98,7 @@ class Arguments:
                 "patience belongs to tolerance, which is not set: to stop when the validation loss no longer falls, "
                 f"use early_stopping={settings['patience']}"
             )
-        if self._tables.get("privacy") is not None:
-            self._check_scored_data(shares)
+        check_separate(self._tables.get("privacy"), **data)
         if shares:
             self._hold_out(shares)
             source = self._objects["data", "source"]
@@ -236,18 +236,6 @@ class Arguments:
         # Replaced by a name before the job is used.
         self._table(section)[key] = "?:?"
 
-    def _check_scored_data(self, shares: Collection[str]) -> None:
-        """Refuse exact scores on the rows of a private training."""
-        names = self._table("data")
-        source = self._objects.get(("data", "source"), names["source"])
-        for key in ("validation", "test"):
-            scored = self._objects.get(("data", key), names.get(key))
-            if key in shares or _is_same(scored, source):
-                raise JobError(
-                    f"{key} rows from the training data cannot be combined with privacy, because their scores are "
-                    f"exact: give separate {key} data, which ε does not cover"
-                )
-
     def _hold_out(self, shares: Mapping[str, float]) -> None:
         """Move a random share of the rows of the training data to each of the test and validation data."""
         for name, share in shares.items():
@@ -351,13 +339,6 @@ class Arguments:
         for (section, key), name in names.items():
             tables[section][key] = name
         return Job.from_dict(tables, origin="train()").with_all_set()
-
-
-def _is_same(one: Any, other: Any) -> bool:
-    """Return whether two data arguments are the same name, the same object, or pairs with the same features."""
-    if isinstance(one, tuple) and isinstance(other, tuple) and one and other:
-        return one[0] is other[0]
-    return one == other if isinstance(one, str) and isinstance(other, str) else one is other
 
 
 def _options_of(model: Any) -> Collection[str]:

@@ -8,14 +8,15 @@ from bisect import bisect_left
 from dataclasses import dataclass, field
 from functools import lru_cache
 from importlib.util import find_spec
+from numbers import Real
 
 from paramserver.data.encoding import Encoding
 from paramserver.data.user.script import program_of
 from paramserver.server.engine.stopping import total_steps
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import RequestError
+from paramserver.wire.errors import JobError, RequestError
 from paramserver.wire.job import Job
-from paramserver.wire.privacy import expected_batch_size
+from paramserver.wire.privacy import SCORES_PRIVATE_ROWS, expected_batch_size
 from paramserver.worker.models.saved import SavedModel
 
 NEIGHBOURS = "one row is added or removed; the number of rows, the columns and the classes count as public"
@@ -30,7 +31,7 @@ class Privacy:
     """The (ε, δ)-differential privacy of a model, see docs/privacy.md.
 
     Attributes:
-        epsilon: an upper bound on ε for all planned steps. It also holds if training stops earlier.
+        epsilon: an upper bound on ε for all planned steps. It also covers the earlier steps alone.
         delta: the δ of the job.
         noise: the noise multiplier.
         clip: the maximum norm of the gradient of one row.
@@ -122,6 +123,17 @@ def check_accountant() -> None:
         raise RequestError("computing ε needs dp-accounting, which is missing: pip install 'paramserver[privacy]'")
 
 
+def check_separate(privacy: object, source: object, **scored: object) -> None:
+    """With `privacy`, raise a `JobError` if data in `scored` are a share of `source`, or the same object."""
+
+    def features(data: object) -> object:
+        return data[0] if isinstance(data, tuple) and data else data
+
+    for key, data in scored.items():
+        if privacy is not None and data is not None and (isinstance(data, Real) or features(data) is features(source)):
+            raise JobError(SCORES_PRIVATE_ROWS.format(key=key))
+
+
 def refuse_repeats(privacy: object, what: str) -> None:
     """Raise a `RequestError` unless the section `privacy` of a job is None; `what` would train the job again."""
     if privacy is not None:
@@ -135,7 +147,7 @@ def publishable(saved: SavedModel) -> SavedModel:
     """Return a private model without checksums of its data and notes on them, which could reveal a row."""
     tables = saved.job.model_dump(exclude={"versions"})
     # The names of temporary files have checksums too.
-    tables["data"] |= {key: "private" for key in ("source", "validation", "test") if tables["data"][key]}
+    tables["data"] |= {key: f"hidden {key}" for key in ("source", "validation", "test") if tables["data"][key]}
     if program_of(saved.job.task.use):
         tables["task"]["options"] = {}
     job, census = Job.from_dict(tables), pb.Census()

@@ -58,6 +58,8 @@ def explain(detail: ErrorDetails, job: type[BaseModel]) -> str:
     found = detail["input"]
     is_object = not isinstance(found, int | float | dict | None)
     match detail["type"]:
+        case "extra_forbidden" if key == "privacy.epsilon":
+            return "ε is not a setting: paramserver.noise_for returns the privacy.noise that gives the ε you want"
         case "extra_forbidden":
             allowed = _keys_at(path[:-1], job)
             return f"unknown key {key!r}{nearest(path[-1], allowed) or '.'} Allowed: {', '.join(sorted(allowed))}"

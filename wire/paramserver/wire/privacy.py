@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hmac
 from operator import attrgetter
+from os.path import normpath
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -43,6 +44,10 @@ class PrivacySection(Section):
         return sorted({*labels})
 
 
+SCORES_PRIVATE_ROWS = (
+    "{key} rows from the training data cannot be combined with privacy, because their scores have no noise: give "
+    "separate {key} data, which ε does not protect"
+)
 _ONE_SUM = "each step must add noise to the plain sum over all shards"
 _READS_LOSS = "the end of training would depend on the data"
 
@@ -50,6 +55,8 @@ _READS_LOSS = "the end of training would depend on the data"
 REQUIRED: dict[str, tuple[Any, str]] = {
     "task.start": ("", "the earlier model is not covered by ε"),
     "data.standardize": (False, "it reveals exact means; scale the columns yourself, with public numbers"),
+    "data.missing": ("error", "it reveals exact means or counts; fill empty cells yourself, with a public value"),
+    "data.numbers": ([], "one cell can change how the others are read; convert the column yourself"),
     "data.hash": ([], "the model would reveal which values occur"),
     "data.categories": ([], "the model would reveal which categories occur"),
     "data.weight": ("", "weights are divided by their exact sum"),
@@ -82,13 +89,16 @@ def check_private(job: Job) -> None:
     for key, is_wrong, reason in (
         *((key, attrgetter(key)(job) != value, reason) for key, (value, reason) in REQUIRED.items()),
         ("data.batch_of", counts_shards, "all rows must have the same chance to be in a batch"),
-        ("data.missing", data.missing == "mean", "it reveals exact means; fill the cells with a public value"),
         ("optimizer.name", job.optimizer.searches, "it needs the exact loss"),
     ):
         if is_wrong:
             found = attrgetter(key)(job)
             shown = "true" if found is True else repr(found)
             raise ValueError(f"{key} = {shown} cannot be combined with privacy: {reason}. Leave out {key}")
+    for key in ("validation", "test"):
+        # A client replaces "?:?" with the name of data in memory.
+        if data.source != "?:?" and getattr(data, key) and normpath(getattr(data, key)) == normpath(data.source):
+            raise ValueError(SCORES_PRIVATE_ROWS.format(key=key))
     if any(group.average for group in job.optimizer.groups):
         raise ValueError(
             "running statistics (optimizer.groups with average = true) cannot be combined with privacy, because they "

@@ -8,6 +8,7 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import NDArray
 
+from paramserver.data.tables.csv_form import NUMBER
 from paramserver.wire.errors import DataError, JobError, NotFinite
 from paramserver.wire.job import Job
 from paramserver.wire.labels import listed, to_send
@@ -120,7 +121,13 @@ def public_survey(job: Job, survey: Survey, model: Model) -> Survey:
         column = survey.columns[texts.column] if survey.columns else texts.column
         raise DataError(
             f"column {column!r} has categories, which cannot be combined with privacy: the model would reveal which of "
-            "them occur. Encode it as numbers with a fixed list of categories, see docs/privacy.md, or leave it out"
+            "them occur. Leave it out, or use pandas.get_dummies with a fixed list of categories; see docs/privacy.md"
+        )
+    # The columns of an array are called 0, 1, 2, …
+    if any(NUMBER.fullmatch(name) and name != str(place) for place, name in enumerate(survey.columns)):
+        raise DataError(
+            "a column name is a number, so the header may be a private row, which the model would reveal: give every "
+            "column a name with letters"
         )
     if survey.weight:
         raise DataError("row weights cannot be combined with privacy, because they are divided by their exact sum")
@@ -143,7 +150,7 @@ def public_survey(job: Job, survey: Survey, model: Model) -> Survey:
     if not found or not {*found} <= {*classes}:
         raise DataError(
             f"the data have a label that is not in privacy.classes ({listed(classes)}): list all possible labels, as "
-            f"{'strings' if survey.names else 'whole numbers'}, or leave out privacy.classes to predict numbers"
+            f"{'strings' if survey.names else 'whole numbers'}, exactly as they are in the data"
         )
     if survey.names:
         return replace(survey, classes=len(classes), names=classes)

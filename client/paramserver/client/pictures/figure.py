@@ -178,6 +178,9 @@ def _draw_losses(axes: Axes, named: Mapping[str, Result], colours: Mapping[str, 
     """Draw the training and validation losses of all results over the seconds."""
     curves = [(_curve(result.history), _curve(result.validations)) for result in named.values()]
     losses = [loss for pair in curves for _, values in pair for loss in values if math.isfinite(loss)]
+    if not losses and any(result.job.privacy for result in named.values()):
+        text = "Private training reports no loss. Add validation data to see one."
+        axes.text(0.5, 0.5, text, ha="center", transform=axes.transAxes)
     is_log = bool(losses) and is_wide(min(losses), max(losses))
     if is_log:
         axes.set_yscale("log")

@@ -96,6 +96,13 @@ class TorchExamples(Examples):
         return found if self._rows is None else found[self._rows]
 
 
+def has_repeats(data: Any) -> bool:
+    """Return whether a `Subset`, perhaps inside another one or a `DataLoader`, has an index twice."""
+    if isinstance(data, Subset) and len(np.unique(np.asarray(data.indices))) < len(data):
+        return True
+    return isinstance(data, Subset | DataLoader) and has_repeats(data.dataset)
+
+
 def examples_of(data: Any, has_targets: bool = True, names: Sequence[str] = ()) -> TorchExamples:
     """Return tensors or arrays (X, y), a `Dataset` or a `DataLoader` as examples.
 

@@ -10,7 +10,6 @@ import re
 import warnings
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -224,9 +223,13 @@ class TorchModule(FrameworkModel):
                 output = placed.forward_plain(inputs)
                 return _own_loss(output) if self._loss is None else self._loss(output, target)
 
-        # The seed is that of the step, so that it does not depend on which examples are in the batch.
-        with seeded(replace(singles[0], place=singles[0].place[:3]).seed):
+        with seeded(0):
+            untouched = random.random(), np.random.random()
+        with seeded(0):
             found = stacked_gradients(placed.plain, placed.tensors, loss, examples)
+            if (random.random(), np.random.random()) != untouched:
+                # The examples have shared random numbers, so their gradients would depend on who else is in the block.
+                return None
         return found and {name: _numpy(values) for name, values in found.items()}
 
     def local_steps(self, params: Params, batches: Iterable[Batch], learning_rate: float) -> tuple[float, Params]:
