@@ -10,7 +10,7 @@ PROTO := protos/paramserver/v1
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test oldest accounting simulate long bench clicks durability peers frameworks experiments kills large-csv leaks soak check lint types proto check-proto clean
+.PHONY: help setup demo test oldest accounting simulate long bench clicks durability peers frameworks experiments chaos kills large-csv leaks soak check lint types proto check-proto clean
 
 help: ## show the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
@@ -90,12 +90,17 @@ experiments: $(READY) ## repeat the studies of docs/experiments.md (under a quar
 durability: $(READY) ## what snapshots and the log cost, and how soon a death is made good (some minutes)
 	$(BIN)/python -m benchmarks.durability --write
 
+JOB ?= examples/chaos.toml
+CHAOS = PYTHONPATH=tests $(BIN)/python -m chaos $(JOB) --kills 50
+chaos: $(READY) ## train JOB twice, once with 50 kill -9, and compare the parameters (some minutes)
+	$(CHAOS)
+
 # Four times fifty kills over one transport or both at once compare the bits; in async mode every step is counted.
 kills: $(READY) ## 250 kill -9 of servers and workers over both transports, with freezes and faulty messages
 	@set -e; for how in "--seed 1 --transport auto" "--seed 2 --transport stream" "--seed 3 --transport mixed" \
 	    "--seed 4 --transport mixed" "--seed 5 --mode async"; do \
-	    echo "paramserver chaos examples/chaos.toml --kills 50 $$how"; \
-	    $(BIN)/paramserver chaos examples/chaos.toml --kills 50 $$how --run "$$(mktemp -d)/run" 2>/dev/null; done
+	    echo "chaos $$how"; \
+	    $(CHAOS) $$how --run "$$(mktemp -d)/run" 2>/dev/null; done
 
 large-csv: $(READY) ## how soon workers can train on a csv file of 1 GB, beside pyarrow (some minutes)
 	$(BIN)/python -m benchmarks.large_csv

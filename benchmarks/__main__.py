@@ -16,8 +16,8 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.page import ROOT, environment, number, table, write_between
-from paramserver.client.bench.rounds import time_rounds
-from paramserver.client.bench.sockets import time_sockets
+from benchmarks.rounds import time_rounds
+from benchmarks.sockets import time_sockets
 from paramserver.wire.security import use_no_key
 
 PAGE = ROOT / "docs/performance.md"

@@ -12,8 +12,7 @@ import time
 import numpy as np
 
 from paramserver.server.engine.events import Contribution
-from paramserver.server.parameters.store import BLOCK_BYTES
-from paramserver.server.parameters.update import Update
+from paramserver.server.parameters.update import BLOCK_BYTES, Updater
 from paramserver.wire import kernels
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Layout
@@ -29,7 +28,7 @@ def time_updates(size: int, workers: int, updates: int, optimizer: str, momentum
         }
     )
     block = BLOCK_BYTES // 4
-    update = Update(job, Layout([("theta", (size,))], "float32"), block, updates, numba)
+    update = Updater(job, Layout([("theta", (size,))], "float32"), block, updates, numba)
     theta, *gradients = (np.full(size, 0.5, np.float32) for _ in range(workers + 1))
     blocks = [[gradient[start : start + block] for gradient in gradients] for start in range(0, size, block)]
     contributions = [Contribution("worker", shard, 1, 0, 0, 1, 1.0) for shard in range(workers)]

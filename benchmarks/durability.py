@@ -16,9 +16,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.page import ROOT, environment, number, table, write_between
+from benchmarks.rounds import constant_job
 from paramserver import Client, Job
-from paramserver.client.bench.rounds import constant_job, run
 from paramserver.client.local.cluster import LocalCluster
+from paramserver.client.planner.trials import run_locally
 from paramserver.wire.errors import ParamserverError
 
 PAGE = ROOT / "docs/guarantees.md"
@@ -106,7 +107,7 @@ def snapshot_s(seconds: float = 20.0, every_s: float = 2.0) -> float:
     """Return the training time that a snapshot takes: mean beside median rounds, with snapshots and without."""
     means, medians, snapshots = {}, {}, 0
     for durability in ("none", "snapshot"):
-        points, _, _ = run(job(LARGE, seconds, durability=durability, snapshot_every_s=every_s), 2)
+        points, _, _ = run_locally(job(LARGE, seconds, durability=durability, snapshot_every_s=every_s), 2)
         rounds = [later.seconds - earlier.seconds for earlier, later in itertools.pairwise(points[len(points) // 10 :])]
         means[durability], medians[durability] = statistics.fmean(rounds), statistics.median(rounds)
         snapshots = max(1, int(sum(rounds) / every_s))
@@ -119,7 +120,7 @@ def log_ratio(workers: int) -> float:
     rates = {}
     for durability in ("none", "log"):
         train, server = {"mode": "async", "steps": 8_000 // workers}, {"durability": durability}
-        points, _, _ = run(constant_job(SMALL, workers, train=train, server=server), workers)
+        points, _, _ = run_locally(constant_job(SMALL, workers, train=train, server=server), workers)
         first, last = points[len(points) // 5], points[-1]
         rates[durability] = (last.version - first.version) / (last.seconds - first.seconds)
     return rates["none"] / rates["log"]

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 import paramserver as ps
 from benchmarks.page import table
+from experiments.label_skew import compare_on_digits
 from experiments.report import Experiment, Row, command, distinct, spread, tidy
 
 WORKERS, HOSTILE, ROUNDS = 10, 3, 300
@@ -70,10 +71,10 @@ def measure(seeds: Sequence[int], tiny: bool) -> list[Row]:
         hostile = [ps.SimulatedWorker(alter=ATTACKS[attack])] * HOSTILE
         workers = [*hostile, *[ps.SimulatedWorker()] * (WORKERS - HOSTILE)]
         methods[method] = {"workers": workers, "label_skew": skew, **AGGREGATORS[how]}
-    found = ps.compare(
+    runs = compare_on_digits(
         methods,
         "softmax_regression",
-        "builtin:digits/train",
+        WORKERS,
         validation="builtin:digits/test",
         watch="accuracy",
         # Only the last parameters are scored.
@@ -89,7 +90,7 @@ def measure(seeds: Sequence[int], tiny: bool) -> list[Row]:
     return [
         dict(zip(("aggregator", "attack"), cases[run.method], strict=True))
         | {"seed": run.seed, "accuracy": round(run.score, 5)}
-        for run in found.runs
+        for run in runs
     ]
 
 

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator, NullFormatter, ScalarFormatter
 
-import paramserver as ps
 from benchmarks.page import table
+from experiments.label_skew import compare_on_digits
 from experiments.report import EVERY_ROUND, Experiment, Row, command, curve, distinct, spread, tidy
 
 SHARDS, TARGET, RATE = 8, 0.95, 0.2
@@ -29,13 +29,13 @@ def measure(seeds: Sequence[int], tiny: bool) -> list[Row]:
     """Train a perceptron on the digits with every number of local steps until the target."""
     most = 64 if tiny else MOST_BATCHES
     cases = {f"{way}, {cut}, {steps}": (way, cut, steps) for way in WAYS for cut in CUTS for steps in STEPS}
-    found = ps.compare(
+    runs = compare_on_digits(
         {
             method: {"label_skew": CUTS[cut], "local_steps": steps, "steps": most // steps, **WAYS[way]}
             for method, (way, cut, steps) in cases.items()
         },
         "mlp",
-        "builtin:digits/train",
+        SHARDS,
         workers=[1.0] * SHARDS,
         validation="builtin:digits/test",
         watch="accuracy",
@@ -50,7 +50,7 @@ def measure(seeds: Sequence[int], tiny: bool) -> list[Row]:
         local_learning_rate=RATE,
     )
     rows: list[Row] = []
-    for run in found.runs:
+    for run in runs:
         way, cut, steps = cases[run.method]
         rounds = run.updates if run.seconds < math.inf else math.inf
         row: Row = {"way": way, "shards": cut, "local steps": steps, "seed": run.seed, "rounds": rounds}
@@ -79,7 +79,7 @@ def draw(rows: Sequence[Row], figure: Figure) -> None:
     for axes, value, title in zip(
         figure.subplots(1, 2),
         ("rounds", "batches"),
-        (f"Rounds to {TARGET:.0%} test accuracy", "Batches that every shard computed for that"),
+        (f"Rounds to {TARGET:.0%} test accuracy", "Batches computed by each shard until then"),
         strict=True,
     ):
         number = 0
@@ -100,7 +100,7 @@ def draw(rows: Sequence[Row], figure: Figure) -> None:
         axes.set_xticks(STEPS)
         for axis in (axes.xaxis, axes.yaxis):
             axis.set_major_formatter(ScalarFormatter())
-        tidy(axes, title, "local steps H (no point: the target was not reached)", value)
+        tidy(axes, title, "local steps H (missing markers: target not reached)", value)
         if value == "rounds":
             axes.legend(fontsize=8, frameon=False, loc="lower left")
 

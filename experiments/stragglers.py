@@ -21,6 +21,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from benchmarks.page import table
+from experiments.label_skew import digits
 from experiments.report import COLOURS, Experiment, Row, command, distinct, spread, tidy
 from experiments.slow import SLOWNESS
 from paramserver import Client, Job
@@ -56,17 +57,16 @@ MODES = {
 CUTS: dict[str, float | None] = {"alike": None, "skewed": 0.1}
 
 
-def make_job(seed: int, mode: str, skew: float | None) -> Job:
+def make_job(seed: int, mode: str, source: Path) -> Job:
     """Return a job that runs until it is stopped."""
     return Job.from_dict(
         {
             "task": {"use": "slow.py:SlowMlp", "options": {"seconds": STEP_S}},
             "data": {
-                "source": "builtin:digits/train",
+                "source": str(source),
                 "shards": FAST_WORKERS + 1,
                 "batch_size": 32,
                 "batch_of": "shard",
-                "label_skew": skew,
             },
             "train": {"steps": 10**6, "seed": seed, **MODES[mode].train},
             "optimizer": {"learning_rate": MODES[mode].rate},
@@ -81,7 +81,7 @@ def cluster() -> Iterator[Client]:
         os.environ[SLOWNESS] = str(TIMES_SLOWER)
         try:
             arguments = ("--server", fast.address, "--base", str(HERE), "--shards", f"pinned:{FAST_WORKERS}")
-            slow = LocalProcess("slow", Path(folder), "paramserver.worker", *arguments)
+            slow = LocalProcess("slow", Path(folder), "paramserver.worker", "--unrestricted", *arguments)
         finally:
             del os.environ[SLOWNESS]
         try:
@@ -128,11 +128,14 @@ def measure(seeds: Sequence[int], tiny: bool) -> list[Row]:
     x, y = source.read(0, source.rows)
     everything = Batch(x.astype(np.float32), y.astype(np.float32), 10)
     rows: list[Row] = []
-    with cluster() as client:
+    with tempfile.TemporaryDirectory() as folder, cluster() as client:
         for seed in seeds:
             for cut in list(CUTS)[:1] if tiny else CUTS:
+                file = Path(folder) / f"{cut}-{seed}.npz"
+                x, y = digits(FAST_WORKERS + 1, CUTS[cut], seed)
+                np.savez(file, x=x, y=y)
                 for mode in modes:
-                    job = make_job(seed, mode, CUTS[cut])
+                    job = make_job(seed, mode, file)
                     seconds = seconds_to_target(client, job, model, everything, target, limit_s)
                     version = client.status().version
                     row: Row = {"mode": mode, "shards": cut, "seed": seed, "seconds": round(seconds, 3)}

@@ -77,7 +77,7 @@ def test_rare_features_need_few_steps_if_their_curvature_is_known() -> None:
             if has_curvature and count == 1:
                 gradient = 2 * np.mean(x**2, axis=0) + 2 * l2
             loss = float(np.mean(residual**2) + l2 * theta @ theta)
-            optimizer.update(theta, gradient, state, StepInfo(count, 0.1, loss), theta, state, np.empty(0))
+            optimizer.update(theta, gradient, state, StepInfo(count, 0.1, loss), np.empty(0))
         exact = np.linalg.solve(x.T @ x / 500 + l2 * np.eye(40), x.T @ y / 500)
         seen = np.flatnonzero(x.any(axis=0))
         assert optimizer.search.best(state)[seen] == pytest.approx(exact[seen], abs=0.02)

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from chaos.faults import Chaos, run_chaos
 from paramserver import Job, JobFailed, RequestError, Update, resume, train
 from paramserver.client.local.cluster import LocalCluster
-from paramserver.client.selftest.chaos import Chaos, run_chaos
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 

@@ -60,7 +60,7 @@ class Adam:
 
     def update(self, theta: Any, gradient: Any, state: Any, step: Any, _rng: Any) -> Any:
         kept, scratch = MomentState(**state), np.empty((2, theta.size), theta.dtype)
-        adam().update(theta, gradient, kept, StepInfo(step.number, step.learning_rate), theta, kept, scratch)
+        adam().update(theta, gradient, kept, StepInfo(step.number, step.learning_rate), scratch)
         return theta
 
 

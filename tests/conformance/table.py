@@ -138,7 +138,7 @@ FEATURES = [
     rounds("adam", optimizer={"name": "adam", "clip_norm": 0.3}),
     rounds("adamw", optimizer={"name": "adamw", "weight_decay": 0.1, "schedule": "cosine", "warmup_steps": 2}),
     rounds("adagrad", optimizer={"name": "adagrad"}, data={"standardize": True}),
-    rounds("rmsprop", optimizer={"name": "rmsprop", "momentum": 0.5}, data={"label_skew": 0.5}),
+    rounds("rmsprop", optimizer={"name": "rmsprop", "momentum": 0.5}),
     rounds(
         "uneven-shards",
         optimizer={"name": "adam", "schedule": "step", "decay_steps": 2},

@@ -5,9 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
-import pyarrow
 import pytest
-from pyarrow import parquet
 from scipy.sparse import csr_array
 
 from paramserver.client.evaluate import evaluate
@@ -125,10 +123,3 @@ def test_an_empty_cell_of_sparse_rows_gets_the_mean(standardize: bool) -> None:
     encoding = Encoding(data, pb.Census(rows=9, features=2, sparse=True), scaling)
     found = encoding.apply(csr_array(np.array([[0.0, np.nan], [7.0, 1.0]])))
     np.testing.assert_allclose(found.toarray(), np.array([[0, 3], [7, 1]]) / (scaling.std if standardize else 1))
-
-
-def test_weights_survive_a_label_skew(tmp_path: Any) -> None:
-    table = pyarrow.table({"x": [1.0, 2.0, 3.0, 4.0], "w": [1.0, 2.0, 3.0, 4.0], "y": [0, 1, 0, 1]})
-    parquet.write_table(table, tmp_path / "t.parquet")
-    described = job(source="t.parquet", label="y", weight="w", label_skew=100.0, shards=1, missing="error")
-    assert Shard.open(described, 0, tmp_path).survey().weight == 10

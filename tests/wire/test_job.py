@@ -106,7 +106,6 @@ WRONG: list[tuple[str, Any, list[str]]] = [
     ("data.batch_size", -1, ["'data.batch_size' is -1", "greater than or equal to 0"]),
     ("data.shard_weights", [1, 2], ["data: shard_weights has 2 weights for 4 shards; give one for each"]),
     ("data.shard_weights", [1, 1, 1, 0], ["'data.shard_weights.3' is 0", "greater than 0"]),
-    ("data.label_skew", 0, ["'data.label_skew' is 0", "greater than or equal to 0.001"]),
     ("data.standardize", 1, ["'data.standardize' is 1", "valid boolean"]),
     ("data", 3, ["'data' is 3"]),
     ("train.mode", "synch", ["'train.mode' is 'synch', did you mean 'sync'?", "'sync', 'async' or 'ssp'"]),

@@ -60,8 +60,7 @@ def test_a_data_function_is_called_once_and_its_arrays_are_not_copied_for_each_s
     assert np.diff(addresses).tolist() == [10 * 10 * 4] * 7, "the shards lie in one array"
 
 
-@pytest.mark.parametrize("skew", [{}, {"label_skew": 0.5}])
-def test_a_text_file_is_parsed_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, skew: dict[str, float]) -> None:
+def test_a_text_file_is_parsed_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     parsed: list[CsvFile] = []
     original = CsvFile.tables
 
@@ -71,7 +70,7 @@ def test_a_text_file_is_parsed_once(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(CsvFile, "tables", tables)
     (tmp_path / "data.csv").write_text("".join(f"{row},{row % 2}\n" for row in range(40)))
-    data = {"source": "data.csv", "shards": 4, **skew}
+    data = {"source": "data.csv", "shards": 4}
     mine = GradientComputation(Job.from_dict({"task": {"use": "softmax_regression"}, "data": data}), tmp_path)
     assert sum(mine.survey(shard).rows for shard in range(4)) == 40
     assert len(parsed) == 1

@@ -19,7 +19,7 @@ class Settings(TypedDict, total=False):
 
     Length: epochs, steps, target_loss, tolerance, patience, max_seconds, early_stopping, watch, validate_every.
     Columns: label, features, ignore, categories, max_categories, numbers, hash, weight, missing, standardize.
-    Batches: batch_size, batch_of, shards, shard_weights, sites, label_skew, seed, dtype.
+    Batches: batch_size, batch_of, shards, shard_weights, sites, seed, dtype.
     Built-in models: hidden, activation, output, alpha, l2, classes, rank, scale, loss, quantile.
     Optimizer: optimizer, learning_rate, momentum, nesterov, weight_decay, beta1, beta2, epsilon, rho,
         initial_accumulator, l1, l2, beta, curvature, clip_norm, groups.
@@ -51,7 +51,6 @@ class Settings(TypedDict, total=False):
     shards: int
     shard_weights: Sequence[float]
     sites: bool
-    label_skew: float | None
     batch_size: int
     batch_of: Literal["shard", "step"]
     standardize: bool

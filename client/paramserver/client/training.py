@@ -84,15 +84,14 @@ def train_here(
     restarts: int,
     transport: str,
     on_start: Callable[[LocalCluster], object] | None = None,
-    proxy_seed: int | None = None,
 ) -> Result:
-    """Train with local processes, as `train` does; for `proxy_seed` see `LocalCluster`."""
+    """Train with local processes, as `train` does."""
     training = Training(job, uuid.uuid4().hex[:12], directory, base)
     with ends_tidily(), recorded(training, directory.discard):
         # The origin is signed with it.
         ensure_key()
         directory.write_origin(Origin(training.job_id, str(base), workers))
-        return training.here(workers, restarts, progress, transport, on_start, proxy_seed)
+        return training.here(workers, restarts, progress, transport, on_start)
 
 
 def resume(
@@ -220,7 +219,6 @@ class Training:
         progress: Progress | None,
         transport: str,
         on_start: Callable[[LocalCluster], object] | None = None,
-        proxy_seed: int | None = None,
         others: Others | None = None,
     ) -> Result:
         """Run with local processes, which are restarted if they die."""
@@ -238,7 +236,6 @@ class Training:
                     state,
                     restarts,
                     transport,
-                    proxy_seed,
                     servers=self._job.server.partitions,
                     others=others,
                 ) as cluster,

@@ -46,11 +46,6 @@ class Examples(ABC):
         """The names of the classes, if the targets were text and are now their numbers."""
         return ()
 
-    @property
-    def labels(self) -> NDArray[Any] | None:
-        """The targets of all examples, shape (n,), if they are known without reading the examples; else None."""
-        return None
-
 
 def as_given(name: str, base: Path | None) -> Any:
     """Return the data that a name stands for as they are: a dataset or a pair of arrays; None if it is a table.

@@ -33,9 +33,6 @@ def test_a_timeout_that_is_none_is_a_wrong_request(timeout_s: float) -> None:
     [
         ["train", "job.toml", "--workers", str(2**70)],
         ["demo", "--workers", str(2**70)],
-        ["chaos", "job.toml", "--workers", str(2**70)],
-        ["bench", "round", "--workers", "100000"],
-        ["bench", "round", "--size", str(2**64)],
     ],
     ids=" ".join,
 )

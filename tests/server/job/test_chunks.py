@@ -8,7 +8,7 @@ import pytest
 from paramserver.server.engine import events as ev
 from paramserver.server.job.run import Run
 from paramserver.server.job.worker_session import Session
-from paramserver.server.parameters.store import CHUNK_BYTES, CHUNKS_PER_ROUND, LONGER, Store
+from paramserver.server.parameters.store import CHUNK_BYTES, Store
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Layout
@@ -28,11 +28,11 @@ def make_store(size: int, shards: int, wire: str = "full") -> Store:
     [
         (10, 1, 1),
         (2 * CHUNK, 2, 1),
-        (2 * CHUNK, 2 * CHUNKS_PER_ROUND, 4),
-        (CHUNKS_PER_ROUND * CHUNK, 1, 1),
-        (2 * CHUNKS_PER_ROUND * CHUNK, 1, 2),
-        (CHUNKS_PER_ROUND * CHUNK, 3, 3),
-        (20 * CHUNK, 64, LONGER),
+        (2 * CHUNK, 2 * 4, 4),
+        (4 * CHUNK, 1, 1),
+        (2 * 4 * CHUNK, 1, 2),
+        (4 * CHUNK, 3, 3),
+        (20 * CHUNK, 64, 4),
     ],
 )
 def test_chunks_are_as_long_as_leaves_enough_of_them_in_a_round(size: int, shards: int, times: int) -> None:

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from paramserver.server.engine.events import Contribution
 from paramserver.server.parameters.optimizers import Optimizer, StepInfo, fused, make_optimizer
-from paramserver.server.parameters.update import Update
+from paramserver.server.parameters.update import Updater
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Layout
 from paramserver.wire.optimizer_section import OptimizerSection
@@ -30,16 +30,13 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
-def bits(optimizer: Optimizer, theta: Any, gradients: Any, in_place: bool) -> list[bytes]:
+def bits(optimizer: Optimizer, theta: Any, gradients: Any) -> list[bytes]:
     theta = theta.copy()
     state = optimizer.init(theta.size, theta.dtype)
     scratch = np.full((optimizer.scratch_rows, theta.size), np.nan, theta.dtype)
     for number, gradient in enumerate(gradients, 1):
-        new_theta = theta if in_place else np.full_like(theta, np.nan)
-        new_state = state if in_place else type(state)(*(np.full_like(array, np.nan) for array in state))
         step = StepInfo(number, 0.1 / number)
-        optimizer.update(theta, gradient.copy(), state, step, new_theta, new_state, scratch)
-        theta, state = new_theta, new_state
+        optimizer.update(theta, gradient.copy(), state, step, scratch)
     return [array.tobytes() for array in (theta, *state)]
 
 
@@ -49,19 +46,16 @@ def bits(optimizer: Optimizer, theta: Any, gradients: Any, in_place: bool) -> li
     size=st.integers(1, 2000),
     seed=st.integers(0, 2**16),
     magnitude=st.integers(-18, 9),
-    in_place=st.booleans(),
     dtype=st.sampled_from(["float32", "float64"]),
 )
-def test_compiled_and_numpy_bits_are_the_same(
-    case: str, size: int, seed: int, magnitude: int, in_place: bool, dtype: str
-) -> None:
+def test_compiled_and_numpy_bits_are_the_same(case: str, size: int, seed: int, magnitude: int, dtype: str) -> None:
     section = OptimizerSection(**CASES[case])
     rng = np.random.default_rng(seed)
     theta = rng.normal(size=size).astype(dtype)
     # From denormal squares up to large ones, and some exact zeros.
     gradients = (rng.normal(size=(5, size)) * 10.0**magnitude * (rng.random((5, size)) < 0.9)).astype(dtype)
-    expected = bits(make_optimizer(section, fuse=False), theta, gradients, in_place=True)
-    assert bits(make_optimizer(section, fuse=True), theta, gradients, in_place) == expected
+    expected = bits(make_optimizer(section, fuse=False), theta, gradients)
+    assert bits(make_optimizer(section, fuse=True), theta, gradients) == expected
 
 
 def test_a_round_of_blocks_compiles_nothing() -> None:
@@ -70,7 +64,7 @@ def test_a_round_of_blocks_compiles_nothing() -> None:
     kernel: Any = fused._adam_kernel(False, False, np.dtype(np.float32))
     before = len(kernel.signatures)
     theta, gradient = np.ones(100, np.float32), np.ones(100, np.float32)
-    optimizer.update(theta, gradient, state, StepInfo(1, 0.1), theta, state, np.empty((0, 100), np.float32))
+    optimizer.update(theta, gradient, state, StepInfo(1, 0.1), np.empty((0, 100), np.float32))
     assert len(kernel.signatures) == before
 
 
@@ -105,7 +99,7 @@ def test_an_update_by_what_workers_sent_has_the_same_bits(
     found = []
     for fuse, sums in ((True, False), (False, False), (False, True)):
         rng = np.random.default_rng(seed)
-        update = Update(job, layout, block, 3, fuse)
+        update = Updater(job, layout, block, 3, fuse)
         theta = rng.normal(size=size).astype(dtype)
         for version in (1, 2, 3):
             sent = [of_bytes(rng.normal(size=size).astype(dtype), shift) for _ in range(workers)]

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from paramserver.server.engine.events import Contribution
-from paramserver.server.parameters.update import Update
+from paramserver.server.parameters.update import Updater
 from paramserver.wire.errors import JobError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Layout
@@ -27,7 +27,7 @@ def job(**optimizer: Any) -> Job:
 
 
 def trained(described: Job, layout: Layout, gradients: list[Any], block: int, fuse: bool = False) -> Any:
-    update = Update(described, layout, block, 100, fuse)
+    update = Updater(described, layout, block, 100, fuse)
     theta = np.linspace(-1, 1, layout.size)
     one = (Contribution("w", 0, 1, 0, 0, 1, 0.0),)
     for version, gradient in enumerate(gradients, 1):
@@ -95,7 +95,7 @@ def test_a_robust_aggregate_is_that_of_the_averaged_values(aggregate: str) -> No
     layout = Layout([("mean", (4,))], "float64")
     tables = job(groups=[{"tensors": ["mean"], "average": True}]).model_dump()
     tables["train"] |= {"aggregate": aggregate, "trim": int(aggregate == "trimmed_mean")}
-    update = Update(Job.from_dict(tables), layout, 1000, 100, False)
+    update = Updater(Job.from_dict(tables), layout, 1000, 100, False)
     theta, values = np.zeros(4), np.random.default_rng(1).normal(size=(3, 4))
     values[1] = 1e9
     samples = (5, 6, 7)

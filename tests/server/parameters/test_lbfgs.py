@@ -55,7 +55,7 @@ def search(loss: Loss, size: int, dtype: str = "float64", most: int = 1000) -> t
         value, gradient = loss(theta)
         losses.append(value)
         step = StepInfo(len(losses), 0.1, value)
-        optimizer.update(theta, gradient, state, step, theta, state, np.empty(0))
+        optimizer.update(theta, gradient, state, step, np.empty(0))
     return optimizer.search.best(state), outcome, losses
 
 
@@ -187,7 +187,7 @@ def test_it_continues_from_a_copy_of_its_state_with_the_same_bits() -> None:
         value, gradient = loss(theta)
         # As a snapshot has it: flat vectors by name.
         state = type(state)(**{name: array.copy() for name, array in state._asdict().items()})
-        optimizer.update(theta, gradient, state, StepInfo(number, 0.1, value), theta, state, np.empty(0))
+        optimizer.update(theta, gradient, state, StepInfo(number, 0.1, value), np.empty(0))
         found.append(theta.copy())
     _, _, losses = search(loss, 8)
     assert [loss(each)[0] for each in found[: len(losses) - 1]] == losses[1:]

@@ -114,7 +114,6 @@ def run(
     rates: Floats,
     tensors: list[int],
     block: int,
-    in_place: bool,
 ) -> tuple[Array, tuple[Array, ...]]:
     """Apply all gradients block by block to θ, which holds tensors of these sizes; return θ and the state."""
     theta = theta.copy()
@@ -123,15 +122,11 @@ def run(
     bounds = np.cumsum([0, *tensors]).tolist()
     for number, (gradient, rate) in enumerate(zip(gradients, rates, strict=True), 1):
         gradient = gradient.copy()
-        new_theta = theta if in_place else np.full_like(theta, np.nan)
-        new_state = state if in_place else type(state)(*(np.full_like(array, np.nan) for array in state))
         for low, high in pairwise(bounds):
             step = StepInfo(number, rate)
             cuts = [(start, min(start + block, high)) for start in range(low, high, block)]
             for a, b in cuts:
-                old, new = slice_state(state, a, b), slice_state(new_state, a, b)
-                optimizer.update(theta[a:b], gradient[a:b], old, step, new_theta[a:b], new, scratch)
-        theta, state = new_theta, new_state
+                optimizer.update(theta[a:b], gradient[a:b], slice_state(state, a, b), step, scratch)
     return theta, tuple(state)
 
 
@@ -145,14 +140,14 @@ def test_a_hundred_steps_agree_with_the_scalar_formulas(case: str) -> None:
     # FTRL's state holds terms of all steps at one rate.
     fall = 0.0 if section.name == "ftrl" else 0.01
     rates = [section.learning_rate / (1 + fall * step) for step in range(100)]
-    found, _ = run(make_optimizer(section), theta, gradients, rates, tensors, 4, in_place=True)
+    found, _ = run(make_optimizer(section), theta, gradients, rates, tensors, 4)
     expected = [SCALAR[section.name](float(theta[i]), section, gradients[:, i].tolist(), rates) for i in range(9)]
     np.testing.assert_allclose(found, expected, rtol=1e-11, atol=1e-13)
 
 
 @settings(max_examples=30, deadline=None)
 @given(data=st.data(), case=st.sampled_from(sorted(CASES)), dtype=st.sampled_from(["float32", "float64"]))
-def test_blocks_and_double_buffers_do_not_change_a_bit(data: st.DataObject, case: str, dtype: str) -> None:
+def test_blocks_do_not_change_a_bit(data: st.DataObject, case: str, dtype: str) -> None:
     optimizer = make_optimizer(OptimizerSection(**CASES[case]))
     size = data.draw(st.integers(1, 300), "size")
     block = data.draw(st.integers(1, size), "block")
@@ -162,12 +157,11 @@ def test_blocks_and_double_buffers_do_not_change_a_bit(data: st.DataObject, case
     rates = [0.1, 0.05, 0.2, 0.01]
     first = data.draw(st.integers(1, size), "size of the first tensor")
     tensors = [first, size - first]
-    whole_theta, whole_state = run(optimizer, theta, gradients, rates, tensors, size, in_place=True)
+    whole_theta, whole_state = run(optimizer, theta, gradients, rates, tensors, size)
     assert whole_theta.dtype == dtype
-    for in_place in (True, False):
-        theta_found, state_found = run(optimizer, theta, gradients, rates, tensors, block, in_place)
-        assert theta_found.tobytes() == whole_theta.tobytes()
-        assert [a.tobytes() for a in state_found] == [a.tobytes() for a in whole_state]
+    theta_found, state_found = run(optimizer, theta, gradients, rates, tensors, block)
+    assert theta_found.tobytes() == whole_theta.tobytes()
+    assert [a.tobytes() for a in state_found] == [a.tobytes() for a in whole_state]
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -179,7 +173,7 @@ def test_an_update_allocates_no_array(case: str) -> None:
     scratch = np.empty((optimizer.scratch_rows, size), np.float32)
     tracemalloc.start()
     try:
-        optimizer.update(theta, gradient, state, StepInfo(1, 0.1), theta, state, scratch)
+        optimizer.update(theta, gradient, state, StepInfo(1, 0.1), scratch)
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
@@ -191,7 +185,7 @@ def test_ftrl_gives_real_zeros() -> None:
     rng = np.random.default_rng(1)
     noise = rng.normal(scale=0.02, size=(100, 50))
     gradients = noise + np.where(np.arange(50) < 10, 1.0, 0.0)
-    theta, _ = run(optimizer, np.zeros(50), gradients, [0.1] * 100, [50], 50, in_place=True)
+    theta, _ = run(optimizer, np.zeros(50), gradients, [0.1] * 100, [50], 50)
     assert theta[10:].tobytes() == np.zeros(40).tobytes()
     assert np.all(theta[:10] < 0)
 
@@ -201,7 +195,7 @@ def test_ftrl_goes_on_from_the_parameters_of_an_earlier_training() -> None:
     optimizer = make_optimizer(OptimizerSection(name="ftrl", l1=0.5, l2=0.1))
     theta = np.random.default_rng(1).normal(size=20)
     gradients = np.tile(np.where(np.arange(20) < 10, 1e-6, 0.0), (5, 1))
-    found, _ = run(optimizer, theta, gradients, [0.1] * 5, [20], 20, in_place=True)
+    found, _ = run(optimizer, theta, gradients, [0.1] * 5, [20], 20)
     assert found[10:].tobytes() == theta[10:].tobytes()
     np.testing.assert_allclose(found[:10], theta[:10], atol=1e-6)
 
@@ -210,6 +204,6 @@ def test_ftrl_goes_on_from_the_parameters_of_an_earlier_training() -> None:
 @pytest.mark.parametrize("case", CASES)
 def test_a_zero_gradient_keeps_everything_finite(case: str, dtype: str) -> None:
     optimizer = make_optimizer(OptimizerSection(**CASES[case]))
-    theta, state = run(optimizer, np.zeros(3, dtype), np.zeros((2, 3), dtype), [0.1] * 2, [3], 3, in_place=True)
+    theta, state = run(optimizer, np.zeros(3, dtype), np.zeros((2, 3), dtype), [0.1] * 2, [3], 3)
     assert np.all(np.isfinite(theta))
     assert all(np.all(np.isfinite(array)) for array in state)

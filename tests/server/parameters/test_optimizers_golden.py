@@ -39,7 +39,7 @@ def test_a_hundred_steps_agree_with_another_library(case: str) -> None:
         for cut in (slice(0, first), slice(first, theta.size)):
             step = StepInfo(number, section.learning_rate)
             part = slice_state(state, cut.start, cut.stop)
-            optimizer.update(theta[cut], gradient[cut], part, step, theta[cut], part, scratch)
+            optimizer.update(theta[cut], gradient[cut], part, step, scratch)
         path.append(theta.copy())
     found = np.stack(path)[np.array(ABOUT["after_steps"]) - 1]
     np.testing.assert_allclose(found, GOLDEN[f"path/{case}"], rtol=1e-10, atol=1e-12)

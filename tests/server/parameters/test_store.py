@@ -46,7 +46,7 @@ def test_staleness_scaling_divides_the_rate_by_one_plus_the_delay(options: dict[
         else:
             rate *= freshness
         scratch = np.empty((optimizer.scratch_rows, 4))
-        optimizer.update(theta, gradient, state, StepInfo(version, rate), theta, state, scratch)
+        optimizer.update(theta, gradient, state, StepInfo(version, rate), scratch)
     np.testing.assert_allclose(store.theta, theta, rtol=1e-12)
 
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paramserver.server.engine.events import Contribution
-from paramserver.server.parameters.update import CHECKED_ALONE, SWEEPS_EVERY, Update
+from paramserver.server.parameters.update import CHECKED_ALONE, SWEEPS_EVERY, Updater
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Layout
 
@@ -25,7 +25,7 @@ JOB = Job.from_dict({"task": {"use": "m"}, "data": {"source": "d"}})
     large=st.booleans(),
 )
 def test_the_first_chunk_that_is_not_finite_is_found(size: int, places: list[float], bad: float, large: bool) -> None:
-    update = Update(JOB, Layout([("t", (size,))], "float32"), CHUNK, 1)
+    update = Updater(JOB, Layout([("t", (size,))], "float32"), CHUNK, 1)
     # Large values are finite, though the sum of their squares is not.
     vector = np.full(size, 3e38 if large else 1.0, np.float32)
     indexes = [int(place * size) for place in places]
@@ -43,13 +43,13 @@ OPTIMIZERS: dict[str, dict[str, Any]] = {
 }
 
 
-def update_of(optimizer: dict[str, Any], size: int, fuse: bool) -> Update:
+def update_of(optimizer: dict[str, Any], size: int, fuse: bool) -> Updater:
     job = Job.from_dict({"task": {"use": "m"}, "data": {"source": "d"}, "optimizer": optimizer})
-    return Update(job, Layout([("t", (size,))], "float32"), CHUNK, 1000, fuse=fuse)
+    return Updater(job, Layout([("t", (size,))], "float32"), CHUNK, 1000, fuse=fuse)
 
 
-def apply_nothing(update: Update, theta: np.ndarray, version: int) -> None:
-    """Update θ by a gradient of zeros."""
+def apply_nothing(update: Updater, theta: np.ndarray, version: int) -> None:
+    """Updater θ by a gradient of zeros."""
     blocks = [[np.zeros(min(CHUNK, theta.size - start), np.float32)] for start in range(0, theta.size, CHUNK)]
     update.apply(theta, blocks, version, version, [Contribution("w", 0, 1, 0, 0, 1, 0.5)])
 

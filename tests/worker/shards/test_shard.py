@@ -124,16 +124,6 @@ def rows_of(shard):
     return found
 
 
-def test_label_skew_deals_every_kind_of_source_alike(source, tmp_path):
-    work = job(source, "float64", label_skew=0.1, batch_size=0, shard_weights=[3, 2, 1, 1])
-    dealt = [rows_of(Shard.open(work, shard)) for shard in range(4)]
-    assert sorted(row for rows in dealt for row in rows) == list(range(31))
-    assert [len(rows) for rows in dealt] == [13, 9, 4, 5]
-    assert dealt == [sorted(rows) for rows in dealt]
-    reference = job(str(tmp_path / "mapped.npz"), "float64", label_skew=0.1, batch_size=0, shard_weights=[3, 2, 1, 1])
-    assert dealt == [rows_of(Shard.open(reference, shard)) for shard in range(4)]
-
-
 @pytest.mark.parametrize("nbytes", [7, 300])
 def test_text_is_read_in_blocks_of_any_size(source, monkeypatch, nbytes):
     # pyarrow needs a row in every block.
@@ -142,12 +132,6 @@ def test_text_is_read_in_blocks_of_any_size(source, monkeypatch, nbytes):
     x, y = open_source(source).read(3, 30)
     np.testing.assert_allclose(dense(x), X[3:30], rtol=1e-15)
     np.testing.assert_array_equal(y, Y[3:30])
-
-
-def test_labels_that_are_no_classes_cannot_be_dealt(tmp_path):
-    np.savez(tmp_path / "values.npz", x=X, y=X[:, 0])
-    with pytest.raises(DataError, match=r"label_skew = 0.5 needs labels 0, 1, 2, … or -1/\+1; .*values.npz has others"):
-        Shard.open(job("values.npz", label_skew=0.5), 0, tmp_path)
 
 
 def test_more_shards_than_rows_are_refused(tmp_path):

@@ -74,8 +74,6 @@ class DataSection(Section):
     shard_weights: list[Annotated[float, Field(gt=0)]] = Field(default_factory=list, fail_fast=True)
     #: Every worker has data of its own, all of which are one shard; for workers with `--shards pinned:N`.
     sites: bool = False
-    #: Concentration α of the Dirichlet distribution that assigns rows to shards by label; unset: rows in file order.
-    label_skew: float | None = Field(default=None, ge=0.001, le=10**6)
     batch_size: int = Field(default=256, ge=0)
     #: What `batch_size` counts: the rows of each shard, or those of a step over all shards.
     batch_of: Literal["shard", "step"] = "shard"
@@ -122,9 +120,8 @@ class DataSection(Section):
 
     @model_validator(mode="after")
     def _sites_are_shards(self) -> Self:
-        for key in ("shard_weights", "label_skew") if self.sites else ():
-            if getattr(self, key):
-                raise ValueError(f"{key} has no meaning with sites = true, where each shard is the data of one site")
+        if self.sites and self.shard_weights:
+            raise ValueError("shard_weights has no meaning with sites = true, where each shard is the data of one site")
         return self
 
     @model_validator(mode="after")

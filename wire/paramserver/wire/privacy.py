@@ -60,7 +60,6 @@ REQUIRED: dict[str, tuple[Any, str]] = {
     "data.hash": ([], "the model would reveal which values occur"),
     "data.categories": ([], "the model would reveal which categories occur"),
     "data.weight": ("", "weights are divided by their exact sum"),
-    "data.label_skew": (None, "the sizes of the shards would depend on the labels"),
     "train.mode": ("sync", _ONE_SUM),
     "train.quorum": (0, _ONE_SUM),
     "train.reduce": ("mean", "the server divides by the expected batch size"),

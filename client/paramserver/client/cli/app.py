@@ -13,7 +13,6 @@ import typer
 from typer.core import TyperGroup
 
 from paramserver.client.cli import local_commands, model_commands, server_commands
-from paramserver.client.cli.bench_commands import bench
 from paramserver.client.cli.key_command import key
 from paramserver.client.cli.manifest_command import manifest
 from paramserver.client.cli.plan_command import plan
@@ -81,7 +80,6 @@ app.command()(key)
 app.command()(manifest)
 server_commands.register(app)
 app.command()(plan)
-app.add_typer(bench, name="bench")
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:

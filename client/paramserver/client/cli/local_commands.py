@@ -1,10 +1,9 @@
-"""Commands that start processes on this machine: demo, train, chaos, serve and work."""
+"""Commands that start processes on this machine: demo, train, run, serve and work."""
 
 from __future__ import annotations
 
 import json
 import os
-import sys
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
@@ -12,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from paramserver.client.cli.output import print_chaos, print_demo, print_json, print_result
+from paramserver.client.cli.output import print_demo, print_json, print_result
 from paramserver.client.cli.progress import progress_on_stderr
 from paramserver.client.result import Result
 from paramserver.wire.errors import JobFailed, RequestError
@@ -37,7 +36,6 @@ def register(app: typer.Typer) -> None:
     app.command()(demo)
     app.command()(train)
     app.command()(run)
-    app.command()(chaos)
     app.command(context_settings=_FORWARD_ARGUMENTS)(serve)
     app.command(context_settings=_FORWARD_ARGUMENTS)(work)
 
@@ -195,65 +193,6 @@ def _print(result: Result, as_json: bool) -> None:
     else:
         print_result(result)
     if result.status != "done":
-        raise typer.Exit(1)
-
-
-def chaos(
-    job_file: Annotated[Path, typer.Argument(metavar="JOB.toml", help="The job file.")],
-    kills: Annotated[int, typer.Option(help="Number of processes to kill.")] = 20,
-    seed: Annotated[int, typer.Option(help="Seed of the random faults.")] = 0,
-    workers: Annotated[int, typer.Option(help="Number of worker processes.")] = 3,
-    run: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="DIR",
-            help="Directory for both runs; must be empty or new.",
-            show_default="runs/<timestamp>-<model>",
-        ),
-    ] = None,
-    transport: Annotated[
-        str,
-        typer.Option(
-            metavar="auto|stream|mixed",
-            help="How workers exchange tensors with the server. mixed: alternate between auto and stream.",
-        ),
-    ] = "mixed",
-    mode: Annotated[
-        str | None, typer.Option(metavar="MODE", help="sync, async or ssp.", show_default="as in the job")
-    ] = None,
-    as_json: AsJson = False,
-) -> None:
-    """Kill random processes during training and check that the result is the same.
-
-    Trains the job twice. During the second run, processes are killed or frozen, and messages are lost or sent twice.
-    """
-    from paramserver.client.new_run import new_run
-    from paramserver.client.selftest.chaos import run_chaos
-
-    job = Job.from_toml(job_file)
-    if mode is not None:
-        tables = job.model_dump(exclude_unset=True)
-        tables.setdefault("train", {})["mode"] = mode
-        job = Job.from_dict(tables, origin=str(job_file)).in_folder(job.folder)
-    with (
-        new_run(job) if run is None else nullcontext(run) as directory,
-        progress_on_stderr() as progress,
-    ):
-        found = run_chaos(
-            job,
-            kills,
-            seed,
-            directory,
-            workers,
-            progress=progress,
-            on_event=lambda event: print(f"chaos: {event}", file=sys.stderr),
-            transport=transport,
-        )
-    if as_json:
-        print_json(found.summary())
-    else:
-        print_chaos(found)
-    if not found.passed:
         raise typer.Exit(1)
 
 

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from paramserver.client.result import Result
-from paramserver.client.selftest.chaos import ChaosReport
 from paramserver.client.selftest.demo import DemoResult
 from paramserver.v1 import paramserver_pb2 as pb
 
@@ -24,17 +23,6 @@ def print_demo(found: DemoResult) -> None:
         trained, exact = found.theta[name], found.closed_form[name]
         print(f"{meaning:12}{trained:20.15f}{exact:20.15f}{abs(trained - exact):12.1e}")
     print(f"loss {found.loss:.9f}, {found.round_ms:.3f} ms per round")
-
-
-def print_chaos(report: ChaosReport) -> None:
-    """Print whether the results are the same, and which faults were injected."""
-    killed = ", ".join(f"{name} {count}" for name, count in sorted(report.kills.items()))
-    print(f"{'PASS' if report.passed else 'FAIL'}: {report.reason}")
-    print(f"seed {report.seed}, kill -9: {killed}; frozen and woken: {report.freezes}")
-    print(f"messages lost: {report.lost}, sent twice: {report.repeated}")
-    print(f"θ sha256 {report.theta_sha256}")
-    if report.undisturbed_sha256:
-        print(f"undisturbed {report.undisturbed_sha256}")
 
 
 def print_result(result: Result) -> None:

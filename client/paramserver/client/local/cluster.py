@@ -78,7 +78,6 @@ class LocalCluster:
         restarts: how often each process is restarted.
         transport: how workers exchange tensors with the server: `shm` (shared memory), `stream` (TCP), `grpc`, or
             `auto`, which is shm if possible. With `mixed`, workers alternate between auto and stream.
-        proxy_seed: for tests: send the messages of every second worker through a `selftest.proxy` with this seed.
         servers: number of server processes, which share the parameters. Jobs need the same `server.partitions`.
         others: workers beside those of this cluster.
 
@@ -95,7 +94,6 @@ class LocalCluster:
         state: Path | None = None,
         restarts: int = MAX_RESTARTS,
         transport: str = "auto",
-        proxy_seed: int | None = None,
         servers: int = 1,
         others: Others | None = None,
     ) -> None:
@@ -103,8 +101,6 @@ class LocalCluster:
         check_transport(transport)
         self._transport = transport
         self._partitions = servers
-        self._proxy_seed = proxy_seed
-        self._proxy: LocalProcess | None = None
         self._has_own_logs = logs is None
         self._logs = logs or Path(tempfile.mkdtemp(prefix="paramserver-"))
         self._count, self._base, self._state = workers, base or Path.cwd(), state
@@ -124,7 +120,7 @@ class LocalCluster:
             # The workers run any code, and every account of this machine can reach the port.
             self._key = new_key()
         try:
-            if self._partitions == 1 and self._proxy_seed is None and self._others is None:
+            if self._partitions == 1 and self._others is None:
                 # Processes take about a second to start, so the workers do not wait for the server.
                 server = self._launch_server(0, [])
                 self._start_workers([f"@{self._address_file(server)}"])
@@ -142,18 +138,15 @@ class LocalCluster:
         for partition in reversed(range(self._partitions)):
             addresses.insert(0, self._wait_for(self._launch_server(partition, addresses)))
         self.address = addresses[0]
-        proxy = [] if self._proxy_seed is None else [self._start_proxy(self._proxy_seed), *addresses[1:]]
-        self._start_workers(addresses, proxy)
+        self._start_workers(addresses)
 
-    def _start_workers(self, addresses: Sequence[str], through_proxy: Sequence[str] = ()) -> None:
+    def _start_workers(self, addresses: Sequence[str]) -> None:
         for number in range(self._count):
             name = f"worker-{number}"
-            # One of two workers with the same transport.
-            is_proxied = through_proxy and number % 4 in (0, 3)
             arguments = (
                 "--unrestricted",
                 "--server",
-                ",".join(through_proxy if is_proxied else addresses),
+                ",".join(addresses),
                 "--name",
                 name,
                 "--base",
@@ -194,8 +187,6 @@ class LocalCluster:
             # Without a state directory a restarted server would not have the job.
             if not server.alive and not (self._state and self._supervisor.keep_running(server)):
                 raise JobFailed(server.exit_report())
-        if self._proxy is not None and not self._proxy.alive:
-            raise JobFailed(self._proxy.exit_report())
         usable = [self._supervisor.keep_running(worker) for worker in self._workers]
         if self._workers and not any(usable):
             raise JobFailed("\n".join(worker.exit_report() for worker in self._workers))
@@ -205,21 +196,15 @@ class LocalCluster:
         members = (*reversed(self._servers), *self._workers)
         return {member.name: member.process.pid for member in members if member.alive}
 
-    @property
-    def proxy_pid(self) -> int | None:
-        """Process id of the proxy; None without one."""
-        return None if self._proxy is None else self._proxy.process.pid
-
     def stop(self) -> None:
         """Stop the workers, then the servers, with SIGTERM and, after `GRACE_S` seconds or Ctrl-C, with SIGKILL.
 
         The coordinator stops before the other servers, because it needs them for its last snapshot.
         """
         coordinator = self._servers[self._partitions - 1 :]
-        first = [*coordinator, *([] if self._proxy is None else [self._proxy])]
         others = self._servers[: self._partitions - 1]
         try:
-            for group in (self._workers, first, others):
+            for group in (self._workers, coordinator, others):
                 for member in group:
                     member.process.terminate()
                 deadline = time.monotonic() + GRACE_S
@@ -229,7 +214,7 @@ class LocalCluster:
                     except subprocess.TimeoutExpired:
                         member.process.kill()
         finally:
-            members = (*self._workers, *first, *others)
+            members = (*self._workers, *coordinator, *others)
             for member in members:
                 member.process.kill()
             for member in members:
@@ -270,13 +255,6 @@ class LocalCluster:
         server.arguments = ("--listen", f"{listen.rpartition(':')[0]}:{port}", *others)
         use_key_for(_listens_at(server), self._key)
         return f"127.0.0.1:{port}"
-
-    def _start_proxy(self, seed: int) -> str:
-        file = self._logs / "proxy.address"
-        file.unlink(missing_ok=True)
-        arguments = ("--server", self.address, "--seed", str(seed), "--address-file", str(file))
-        self._proxy = LocalProcess("proxy", self._logs, "paramserver.client.selftest.proxy", *arguments, key=self._key)
-        return _wait_for_address(self._proxy, file)
 
 
 def _listens_at(server: LocalProcess) -> str:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import tempfile
 import time
 import uuid
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 
-from paramserver.client.bench import rounds
 from paramserver.client.client import ENDED, Client, Point, Update
+from paramserver.client.local.cluster import LocalCluster
 from paramserver.client.local.in_process import InProcessClient
 from paramserver.client.planner.recipes import changed
 from paramserver.client.simulation import SimulatedWorker, simulate
@@ -100,10 +102,37 @@ def with_workers(job: Job, workers: int, seconds: float, transport: str = "auto"
     """
     began = time.monotonic()
     limited = changed(job, {"stop.max_seconds": seconds, "server.durability": "none"})
-    points, _, _ = rounds.run(limited, workers, transport, job.folder)
+    points, _, _ = run_locally(limited, workers, transport, job.folder)
     if not points:
         raise JobFailed(f"{workers} workers finished no step in {seconds:.3g} s")
     return Trial(points, time.monotonic() - began - points[-1].seconds)
+
+
+def run_locally(
+    job: Job, workers: int, transport: str = "auto", base: Path | None = None
+) -> tuple[list[Point], int, int]:
+    """Run a job on local processes. Return its history, and the tensor bytes that the server received and sent.
+
+    Raises:
+        JobFailed: if the job fails.
+    """
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        state = folder / "state" if job.server.durability != "none" else None
+        with (
+            LocalCluster(
+                workers, folder, base or folder, state, transport=transport, servers=job.server.partitions
+            ) as cluster,
+            Client(cluster.address, timeout_s=60.0) as client,
+        ):
+            cluster.wait_for_workers(client)
+            points: list[Point] = []
+            client.submit(job)
+            for update in client.watch(cluster.check):
+                points += update.points
+            if update.status.state == "failed":
+                raise JobFailed(update.status.reason)
+    return points, update.status.bytes_received, update.status.bytes_sent
 
 
 def workers_of(server: str, shards: int) -> int:

@@ -8,7 +8,8 @@ from typing import NamedTuple, Self
 
 import numpy as np
 
-from paramserver.server.parameters.store import BLOCK_BYTES, Store
+from paramserver.server.parameters.store import Store
+from paramserver.server.parameters.update import BLOCK_BYTES
 from paramserver.server.parameters.tables.rows import Contents
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError

@@ -15,7 +15,7 @@ from paramserver.server.parameters.decoder import Decoder
 from paramserver.server.parameters.global_norms import partial_squares
 from paramserver.server.parameters.noise import Noise
 from paramserver.server.parameters.round_sum import Reduction, RoundSum, Separate
-from paramserver.server.parameters.update import Update
+from paramserver.server.parameters.update import BLOCK_BYTES, Updater
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.codecs import Origin, chunk_elements, pull_codec
 from paramserver.wire.errors import StateError
@@ -32,17 +32,6 @@ if TYPE_CHECKING:
 
 #: Tensor bytes of a message: enough to spread its overhead, and below the usual limit of peers (4 MiB).
 CHUNK_BYTES = 1 << 21
-
-#: A chunk on a data channel is at most this many times as long as one on a stream.
-LONGER = 4
-
-#: Chunks on a data channel are short enough that a round of all shards has at least this many: while one is sent, the
-#: server can check another.
-CHUNKS_PER_ROUND = 4
-
-#: Bytes that are summed and applied while they are in cache. A power of two, so that it is a whole number of norm
-#: blocks, and a chunk is a whole number of it.
-BLOCK_BYTES = 1 << 20
 
 
 class Best(NamedTuple):
@@ -67,8 +56,8 @@ class Store:
     """The parameters of a job on this server. Decides nothing.
 
     `theta` is one flat vector of the layout's dtype and is updated in place. Workers on this machine may read it in
-    shared memory, either under the sequence lock, or, in rounds of all shards, only while their own contribution is
-    missing, without which no update happens. `settle` is the exception: gradients no longer count by then.
+    shared memory. In `sync`, θ does not change before every worker has pushed, so they read it in place. Otherwise,
+    they use the sequence lock. `settle` is the exception: gradients no longer count by then.
 
     Args:
         theta: the first parameters in consecutive pieces, or a complete draft of them.
@@ -96,9 +85,9 @@ class Store:
         self.is_whole = True
         #: Elements of a chunk on a stream, and how many times longer a chunk on a data channel is.
         self.chunk = chunk_elements(job, CHUNK_BYTES)
-        self._times = max(1, min(LONGER, layout.whole.size * job.data.shards // (CHUNKS_PER_ROUND * self.chunk)))
+        self._times = _chunks_at_once(layout.whole.size * job.data.shards // self.chunk)
         self.block = min(self.chunk, BLOCK_BYTES // layout.dtype.itemsize)
-        self.update = Update(job, layout, self.block, total_steps)
+        self.update = Updater(job, layout, self.block, total_steps)
         #: Whether θ can change while a worker reads it in shared memory.
         self.is_volatile = _is_volatile(job)
         self.incoming = self._reduction(job)
@@ -329,6 +318,14 @@ class Store:
 def draft_of(layout: Layout) -> SegmentWriter:
     """Return the memory for the first parameters of a layout, which a store takes over."""
     return SegmentWriter(layout.size, layout.dtype)
+
+
+def _chunks_at_once(chunks_of_round: int) -> int:
+    """Return how many chunks make one message on a data channel.
+
+    A round keeps at least four messages, so that the server can check one while another is being sent.
+    """
+    return max(1, min(4, chunks_of_round // 4))
 
 
 def _is_volatile(job: Job) -> bool:

@@ -25,6 +25,9 @@ from paramserver.wire import kernels
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout, is_finite
 
+#: Bytes that are summed and applied while they are in cache. A power of two, so that it divides a chunk.
+BLOCK_BYTES = 1 << 20
+
 #: A thread is worth starting for this many blocks.
 BLOCKS_PER_THREAD = 2
 
@@ -41,7 +44,7 @@ MAX_THREADS = min(4, os.cpu_count() or 1)
 COMPILED_FROM = 100_000
 
 
-class Update:
+class Updater:
     """Applies a job's optimizer to a flat θ in blocks of `block` elements; owns the optimizer's state."""
 
     def __init__(self, job: Job, layout: Layout, block: int, total_steps: int, fuse: bool | None = None) -> None:
@@ -115,7 +118,7 @@ class Update:
         if self._optimizer.search is not None:
             info = info._replace(loss=mean_loss(contributions))
             whole = self.gradient(blocks, contributions)
-            self._optimizer.update(theta, whole, self.state, info, theta, self.state, self._work[0][1])
+            self._optimizer.update(theta, whole, self.state, info, self._work[0][1])
             return None
         gradient_norm, takes_whole = None, self._optimizer.takes_whole
         needs_whole = self._needs_norm or takes_whole or self._job.train.is_robust
@@ -133,7 +136,7 @@ class Update:
                     gradient[place] *= factor
             if takes_whole:
                 info = info._replace(tensors=tuple(slice(t.offset, t.offset + t.size) for t in self._layout.tensors))
-                self._optimizer.update(theta, gradient, self.state, info, theta, self.state, self._work[0][1])
+                self._optimizer.update(theta, gradient, self.state, info, self._work[0][1])
                 return gradient_norm
             blocks, scale = [[gradient[place]] for place in self._places], 1.0
         scale *= freshness
@@ -155,7 +158,7 @@ class Update:
                     by_terms(block, _at_most_two(terms, summed), scale, state, info)
                 else:
                     _add_up(terms, scale, summed)
-                    optimizer.update(block, summed, state, info, block, state, scratch)
+                    optimizer.update(block, summed, state, info, scratch)
                 _sweep(info, state, summed)
 
         self.spread(update_share)

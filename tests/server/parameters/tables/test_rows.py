@@ -52,7 +52,7 @@ class Naive:
         scratch = np.empty((self.optimizer.scratch_rows, 3), DTYPE)
         for key, values in zip(keys, gradient.copy(), strict=True):
             theta, state = self.rows.get(key, (self.read(key), self.optimizer.init(3, DTYPE)))
-            self.optimizer.update(theta, values, state, info, theta, state, scratch)
+            self.optimizer.update(theta, values, state, info, scratch)
             self.rows[key] = theta, state
             self.touched[key] = info.number
         self.forget(info.number)

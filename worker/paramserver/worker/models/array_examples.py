@@ -47,11 +47,6 @@ class ArrayExamples(Examples):
         is_whole = isinstance(self._y, np.ndarray) and self._y.dtype.kind in "biu"
         return "whole" if is_whole else "float"
 
-    @property
-    def labels(self) -> NDArray[Any] | None:
-        """The targets of all examples, if they are one array."""
-        return self._y if isinstance(self._y, np.ndarray) and self._y.ndim == 1 else None
-
 
 def array_examples(data: Any, has_targets: bool = True, names: Sequence[str] = ()) -> ArrayExamples:
     """Return a pair (X, y) of arrays, or of pairs and dicts of arrays, as examples.

@@ -86,15 +86,6 @@ class TorchExamples(Examples):
             self._label_type = "float" if is_float else "whole"
         return self._label_type
 
-    @property
-    def labels(self) -> NDArray[Any] | None:
-        """The targets of all examples if they are a tensor, or the attribute `targets` of the `Dataset`."""
-        whole = self._source[-1] if self._collate is None else getattr(self._source, "targets", None)
-        if whole is None:
-            return None
-        found = np.asarray(whole)
-        return found if self._rows is None else found[self._rows]
-
 
 def has_repeats(data: Any) -> bool:
     """Return whether a `Subset`, perhaps inside another one or a `DataLoader`, has an index twice."""

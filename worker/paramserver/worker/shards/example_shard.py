@@ -17,7 +17,6 @@ from paramserver.worker.models.given import given_with
 from paramserver.worker.models.model import call
 from paramserver.worker.shards.batch_order import BatchOrder, batches_of
 from paramserver.worker.shards.batches import Batch, shard_range
-from paramserver.worker.shards.label_skew import dealt_rows
 from paramserver.worker.shards.mapped import MappedFile
 from paramserver.worker.shards.survey import Survey
 
@@ -37,17 +36,10 @@ class ExampleShard:
     def __init__(self, job: Job, shard: int, examples: Examples) -> None:
         self._job, self._shard, self._examples = job, shard, examples
         data = job.data
-        if data.label_skew is not None:
-            if examples.labels is None:
-                raise DataError(
-                    "label_skew needs the label of every example: give tensors, or a Dataset with `targets`"
-                )
-            self._rows = dealt_rows(job, shard, examples.labels)
-        else:
-            start, stop = 0, len(examples)
-            if not data.sites:
-                start, stop = shard_range(len(examples), data.shards, shard, data.shard_weights)
-            self._rows = np.arange(start, stop)
+        start, stop = 0, len(examples)
+        if not data.sites:
+            start, stop = shard_range(len(examples), data.shards, shard, data.shard_weights)
+        self._rows = np.arange(start, stop)
         self.rows = len(self._rows)
 
     def survey(self) -> Survey:

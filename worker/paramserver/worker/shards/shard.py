@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from paramserver.data import open_source
 from paramserver.data.encoding import Encoding, log_unknown, texts_in
-from paramserver.data.source import ArraySource, Rows, Source
+from paramserver.data.source import Rows, Source
 from paramserver.data.sparse import HASHED_FEATURES, Features, take_rows, with_features
 from paramserver.data.tables.cells import Kind
 from paramserver.data.tables.columns import Known
@@ -38,7 +38,6 @@ from paramserver.worker.models import Model, classifies, load_model
 from paramserver.worker.shards.batch_order import BatchOrder, batches_of
 from paramserver.worker.shards.batches import Batch, RowWeights, shard_range
 from paramserver.worker.shards.example_shard import all_examples, are_read_by_model
-from paramserver.worker.shards.label_skew import dealt_rows
 from paramserver.worker.shards.mapped import mapped_file
 from paramserver.worker.shards.statistics import LARGE_SCALE, large_feature, moments
 from paramserver.worker.shards.survey import Survey
@@ -99,17 +98,14 @@ class Shard:
             source: the result of `open_data`, if the caller reads several shards.
 
         Raises:
-            DataError: if the source is missing or malformed, a shard would be empty, or the job has a label
-                skew and the labels are not classes.
+            DataError: if the source is missing or malformed, or a shard would be empty.
         """
         data = job.data
         source = source or open_data(job, base)
         start, stop = 0, source.rows
-        if not data.sites and data.label_skew is None:
+        if not data.sites:
             start, stop = shard_range(source.rows, data.shards, shard, data.shard_weights)
         rows = Rows(*source.read(start, stop), source.weights(start, stop))
-        if data.label_skew is not None:
-            rows = _chosen(rows, dealt_rows(job, shard, rows.y))
         if data.missing == "drop":
             rows, notes = _without_gaps(rows, f"shard {shard}")
             return cls(job, shard, rows, source, notes)
@@ -296,15 +292,7 @@ def open_data(job: Job, base: Path | None = None, learnt: pb.Census | None = Non
         DataError: if the source is missing or malformed.
     """
     choice = column_choice(job.data) if learnt is None else known_columns(job, learnt)
-    source = open_source(job.data.source, job.data.label, base, **choice)
-    if job.data.label_skew is None or isinstance(source, ArraySource):
-        return source
-    # A shard can have rows from anywhere in the source, so each shard would read all of it.
-    x, y = source.read(0, source.rows)
-    weights, gaps = source.weights(0, source.rows), job.data.missing != "error"
-    held = ArraySource(job.data.source, x, y, weights=weights, gaps=gaps)
-    held.describe_as(source)
-    return held
+    return open_source(job.data.source, job.data.label, base, **choice)
 
 
 def column_choice(data: DataSection) -> dict[str, Any]:

@@ -34,23 +34,15 @@ def adagrad(epsilon: float = 1e-10, initial_accumulator: float = 0.0, weight_dec
     def init(size: int, dtype: npt.DTypeLike) -> AdagradState:
         return AdagradState(filled(size, dtype, initial_accumulator))
 
-    def update(
-        theta: Array,
-        gradient: Array,
-        state: AdagradState,
-        step: StepInfo,
-        new_theta: Array,
-        new_state: AdagradState,
-        scratch: Array,
-    ) -> None:
+    def update(theta: Array, gradient: Array, state: AdagradState, step: StepInfo, scratch: Array) -> None:
         work = scratch[0, : theta.size]
         add_decay(theta, gradient, weight_decay, work)
         np.multiply(gradient, gradient, out=work)
-        np.add(state.accumulator, work, out=new_state.accumulator)
-        np.sqrt(new_state.accumulator, out=work)
-        np.add(work, epsilon, out=work)
+        np.add(state.accumulator, work, out=state.accumulator)
+        np.sqrt(state.accumulator, out=work)
+        work += epsilon
         np.divide(gradient, work, out=work)
-        np.multiply(work, step.learning_rate, out=work)
-        np.subtract(theta, work, out=new_theta)
+        work *= step.learning_rate
+        theta -= work
 
     return Optimizer(init, update, scratch_rows=1)

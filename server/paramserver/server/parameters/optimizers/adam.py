@@ -25,11 +25,11 @@ def init_moments(size: int, dtype: npt.DTypeLike) -> MomentState:
     return MomentState(filled(size, dtype), filled(size, dtype))
 
 
-def moving_average(old: Array, value: Array, beta: float, new: Array) -> None:
-    """Write `beta·old + (1 − beta)·value` to `new`, which may be `old`; `value` is overwritten."""
-    np.multiply(value, 1.0 - beta, out=value)
-    np.multiply(old, beta, out=new)
-    np.add(new, value, out=new)
+def moving_average(average: Array, value: Array, beta: float) -> None:
+    """Replace `average` by `beta·average + (1 − beta)·value`; `value` is overwritten."""
+    value *= 1.0 - beta
+    average *= beta
+    average += value
 
 
 class BiasCorrection(NamedTuple):
@@ -67,29 +67,20 @@ def adam(
     (Reddi et al., 2018).
     """
 
-    def update(
-        theta: Array,
-        gradient: Array,
-        state: MomentState,
-        step: StepInfo,
-        new_theta: Array,
-        new_state: MomentState,
-        scratch: Array,
-    ) -> None:
+    def update(theta: Array, gradient: Array, state: MomentState, step: StepInfo, scratch: Array) -> None:
         work = scratch[0, : theta.size]
         if not decoupled:
             add_decay(theta, gradient, weight_decay, work)
         np.multiply(gradient, gradient, out=work)
-        moving_average(state.square, work, beta2, new_state.square)
-        moving_average(state.mean, gradient, beta1, new_state.mean)
+        moving_average(state.square, work, beta2)
+        moving_average(state.mean, gradient, beta1)
         corrected = bias_correction(step, beta1, beta2, epsilon)
-        np.sqrt(new_state.square, out=work)
-        np.add(work, corrected.epsilon, out=work)
-        np.divide(new_state.mean, work, out=work)
-        np.multiply(work, corrected.rate, out=work)
+        np.sqrt(state.square, out=work)
+        work += corrected.epsilon
+        np.divide(state.mean, work, out=work)
+        work *= corrected.rate
         if weight_decay and decoupled:
-            np.multiply(theta, 1.0 - step.learning_rate * weight_decay, out=new_theta)
-            theta = new_theta
-        np.subtract(theta, work, out=new_theta)
+            theta *= 1.0 - step.learning_rate * weight_decay
+        theta -= work
 
     return Optimizer(init_moments, update, scratch_rows=1)

@@ -41,46 +41,36 @@ def ftrl(l1: float = 0.0, l2: float = 0.0, beta: float = 1.0) -> Optimizer:
     def init(size: int, dtype: npt.DTypeLike) -> FtrlState:
         return FtrlState(filled(size, dtype), filled(size, dtype))
 
-    def update(
-        theta: Array,
-        gradient: Array,
-        state: FtrlState,
-        step: StepInfo,
-        new_theta: Array,
-        new_state: FtrlState,
-        scratch: Array,
-    ) -> None:
+    def update(theta: Array, gradient: Array, state: FtrlState, step: StepInfo, scratch: Array) -> None:
         work, root = scratch[0, : theta.size], scratch[1, : theta.size]
         fresh = np.equal(state.square_sum, 0, out=scratch[2].view(np.bool_)[: theta.size])
         has_fresh = fresh.any()
-        before, z, inverse_rate = state.shifted_sum, new_state.shifted_sum, 1.0 / step.learning_rate
+        z, inverse_rate = state.shifted_sum, 1.0 / step.learning_rate
         if has_fresh:
-            np.copyto(z, before)
             np.multiply(theta, beta * inverse_rate + l2, out=work)
             np.multiply(np.sign(theta, out=root), l1, out=root)
-            np.add(work, root, out=work)
+            work += root
             np.negative(work, out=z, where=fresh)
-            before = z
         np.sqrt(state.square_sum, out=root)
         np.multiply(gradient, gradient, out=work)
-        np.add(state.square_sum, work, out=new_state.square_sum)
-        np.sqrt(new_state.square_sum, out=work)
+        np.add(state.square_sum, work, out=state.square_sum)
+        np.sqrt(state.square_sum, out=work)
         np.subtract(work, root, out=root)
-        np.multiply(root, inverse_rate, out=root)
-        np.multiply(root, theta, out=root)
-        np.subtract(gradient, root, out=gradient)
-        np.add(before, gradient, out=z)
-        np.add(work, beta, out=work)
-        np.multiply(work, inverse_rate, out=work)
-        np.add(work, l2, out=work)
+        root *= inverse_rate
+        root *= theta
+        gradient -= root
+        z += gradient
+        work += beta
+        work *= inverse_rate
+        work += l2
         # z clipped to ±l1 less z is −(z − sign(z)·l1) outside the bounds and exactly zero within them.
         np.clip(z, -l1, l1, out=root)
-        np.subtract(root, z, out=root)
+        root -= z
         if not has_fresh:
-            np.divide(root, work, out=new_theta)
+            np.divide(root, work, out=theta)
             return
         np.divide(root, work, out=work)
-        np.copyto(work, theta, where=np.equal(new_state.square_sum, 0, out=fresh))
-        np.copyto(new_theta, work)
+        np.copyto(work, theta, where=np.equal(state.square_sum, 0, out=fresh))
+        np.copyto(theta, work)
 
     return Optimizer(init, update, scratch_rows=3)

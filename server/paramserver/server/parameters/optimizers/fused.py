@@ -6,8 +6,6 @@ same.
 
 SGD also sums and scales the last two contributions in the same pass. For Adam, that would be more vectors than the
 compiler checks for overlap, and it would not use SIMD.
-
-For the same reason kernels work in place. A double buffer is first copied, and then updated while it is in cache.
 """
 
 from __future__ import annotations
@@ -34,18 +32,8 @@ def fused_momentum(momentum: float, nesterov: bool = False, weight_decay: float 
         kernels(np.dtype(dtype))
         return MomentumState(filled(size, dtype))
 
-    def update(
-        theta: Array,
-        gradient: Array,
-        state: MomentumState,
-        step: StepInfo,
-        new_theta: Array,
-        new_state: MomentumState,
-        scratch: Array,  # noqa: ARG001 (part of the protocol)
-    ) -> None:
-        _place(theta, new_theta)
-        _place(state.velocity, new_state.velocity)
-        update_by_terms(new_theta, [gradient], 1.0, new_state, step)
+    def update(theta: Array, gradient: Array, state: MomentumState, step: StepInfo, _scratch: Array) -> None:
+        update_by_terms(theta, [gradient], 1.0, state, step)
 
     def update_by_terms(
         theta: Array, terms: Sequence[Array], scale: float, state: MomentumState, step: StepInfo
@@ -75,25 +63,14 @@ def fused_adam(
         kernel(np.dtype(dtype))
         return init_moments(size, dtype)
 
-    def update(
-        theta: Array,
-        gradient: Array,
-        state: MomentState,
-        step: StepInfo,
-        new_theta: Array,
-        new_state: MomentState,
-        scratch: Array,  # noqa: ARG001 (part of the protocol)
-    ) -> None:
-        _place(theta, new_theta)
-        _place(state.mean, new_state.mean)
-        _place(state.square, new_state.square)
+    def update(theta: Array, gradient: Array, state: MomentState, step: StepInfo, _scratch: Array) -> None:
         scalar = theta.dtype.type
         corrected = bias_correction(step, beta1, beta2, epsilon)
         kernel(theta.dtype)(
-            new_theta,
+            theta,
             gradient,
-            new_state.mean,
-            new_state.square,
+            state.mean,
+            state.square,
             scalar(beta1),
             scalar(1.0 - beta1),
             scalar(beta2),
@@ -135,12 +112,6 @@ def _squares_kernel(dtype: np.dtype[Any]) -> Callable[[Array], float]:
 
     # `reassoc` allows SIMD. A sum with a value that is not finite stays so in any order.
     return compiled(kernel, _given(scalar), fastmath={"reassoc"})
-
-
-def _place(old: Array, new: Array) -> None:
-    """Copy the old values to where the kernel updates them, unless they are there."""
-    if not np.may_share_memory(old, new):
-        np.copyto(new, old)
 
 
 def _given(scalar: Any) -> Any:

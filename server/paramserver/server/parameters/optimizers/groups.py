@@ -31,7 +31,7 @@ class Part(NamedTuple):
             return
         own = slice_state(state, self.place.start, self.place.stop)
         info = info._replace(learning_rate=info.learning_rate * self.rate)
-        self.optimizer.update(values, change, own, info, values, own, scratch)
+        self.optimizer.update(values, change, own, info, scratch)
 
 
 def optimizer_of(

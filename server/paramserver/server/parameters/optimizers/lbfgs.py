@@ -129,9 +129,7 @@ def _update(
     gradient: Array,
     state: LbfgsState,
     step: StepInfo,
-    new_theta: Array,
-    new_state: LbfgsState,  # noqa: ARG001 (the state is always changed in place)
-    scratch: Array,  # noqa: ARG001
+    _scratch: Array,
     *,
     has_curvature: bool = False,
 ) -> None:
@@ -155,7 +153,7 @@ def _update(
             now = _accept(state, now, reached, loss, slopes, slope, precision)
         else:
             now = _shorten(state, now, loss, slope, precision)
-        new_theta[:] = state.point + now.length * state.direction
+        theta[:] = state.point + now.length * state.direction
     state.progress[:] = now
 
 

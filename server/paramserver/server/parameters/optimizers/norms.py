@@ -33,7 +33,7 @@ def block_squares(values: Array) -> Squares:
             block = values[index * NORM_BLOCK : (index + 1) * NORM_BLOCK]
             squares = work[: block.size]
             np.copyto(squares, block)
-            np.multiply(squares, squares, out=squares)
+            squares *= squares
             sums[index] = np.add.reduce(squares)
     return sums
 

@@ -41,23 +41,13 @@ class StepInfo(NamedTuple):
 
 
 class Update(Protocol):
-    """Write the updated block of θ and of the state.
+    """Update a block of θ and of the state in place.
 
-    `new_theta` is `theta` itself (in place) or does not overlap it (double buffer), and likewise
-    `new_state` and `state`. `gradient` holds the mean or sum already scaled, and is overwritten. `scratch`
+    `gradient` holds the mean or sum already scaled, and is overwritten. `scratch`
     has shape `(Optimizer.scratch_rows, at least len(theta))`; its contents before and after the call do not matter.
     """
 
-    def __call__(
-        self,
-        theta: Array,
-        gradient: Array,
-        state: State,
-        step: StepInfo,
-        new_theta: Array,
-        new_state: State,
-        scratch: Array,
-    ) -> None: ...
+    def __call__(self, theta: Array, gradient: Array, state: State, step: StepInfo, scratch: Array, /) -> None: ...
 
 
 class UpdateByTerms(Protocol):
@@ -130,4 +120,4 @@ def add_decay(theta: Array, gradient: Array, weight_decay: float, work: Array) -
     """Add the gradient of `weight_decay·‖θ‖²/2` to `gradient` (coupled decay)."""
     if weight_decay:
         np.multiply(theta, weight_decay, out=work)
-        np.add(gradient, work, out=gradient)
+        gradient += work

@@ -19,15 +19,7 @@ def own_optimizer(name: str) -> Optimizer:
     def init(size: int, dtype: npt.DTypeLike) -> State:
         return fields(*[filled(size, dtype) for _ in fields._fields])
 
-    def update(
-        theta: Array,
-        gradient: Array,
-        state: State,
-        step: StepInfo,
-        new_theta: Array,
-        new_state: State,
-        scratch: Array,  # noqa: ARG001 (part of the protocol)
-    ) -> None:
+    def update(theta: Array, gradient: Array, state: State, step: StepInfo, _scratch: Array) -> None:
         arrays = {key: array.copy() for key, array in state._asdict().items()}
         with explained(what):
             found = method.update(
@@ -40,8 +32,8 @@ def own_optimizer(name: str) -> Optimizer:
         # Only when all values are known to be valid.
         values = checked(found, theta.shape, theta.dtype, what)
         kept = [checked(arrays.get(key), theta.shape, theta.dtype, f"{what}: state {key!r}") for key in state._fields]
-        np.copyto(new_theta, values)
-        for target, array in zip(new_state, kept, strict=True):
+        np.copyto(theta, values)
+        for target, array in zip(state, kept, strict=True):
             np.copyto(target, array)
 
     return Optimizer(init, update, scratch_rows=0, takes_whole=True)

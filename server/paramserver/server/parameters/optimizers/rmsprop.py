@@ -8,14 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.server.parameters.optimizers.adam import moving_average
-from paramserver.server.parameters.optimizers.optimizer import (
-    Array,
-    Optimizer,
-    State,
-    StepInfo,
-    add_decay,
-    filled,
-)
+from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, State, StepInfo, add_decay, filled
 
 
 class RmsState(NamedTuple):
@@ -53,28 +46,20 @@ def rmsprop(rho: float = 0.99, epsilon: float = 1e-8, momentum: float = 0.0, wei
             return RmsMomentumState(filled(size, dtype), filled(size, dtype))
         return RmsState(filled(size, dtype))
 
-    def update(
-        theta: Array,
-        gradient: Array,
-        state: State,
-        step: StepInfo,
-        new_theta: Array,
-        new_state: State,
-        scratch: Array,
-    ) -> None:
+    def update(theta: Array, gradient: Array, state: State, step: StepInfo, scratch: Array) -> None:
         work = scratch[0, : theta.size]
         add_decay(theta, gradient, weight_decay, work)
         np.multiply(gradient, gradient, out=work)
-        moving_average(state.square, work, rho, new_state.square)
-        np.sqrt(new_state.square, out=work)
-        np.add(work, epsilon, out=work)
+        moving_average(state.square, work, rho)
+        np.sqrt(state.square, out=work)
+        work += epsilon
         np.divide(gradient, work, out=work)
         if momentum:
-            np.multiply(state.velocity, momentum, out=new_state.velocity)
-            np.add(new_state.velocity, work, out=new_state.velocity)
-            np.multiply(new_state.velocity, step.learning_rate, out=work)
+            np.multiply(state.velocity, momentum, out=state.velocity)
+            np.add(state.velocity, work, out=state.velocity)
+            np.multiply(state.velocity, step.learning_rate, out=work)
         else:
-            np.multiply(work, step.learning_rate, out=work)
-        np.subtract(theta, work, out=new_theta)
+            work *= step.learning_rate
+        theta -= work
 
     return Optimizer(init, update, scratch_rows=1)

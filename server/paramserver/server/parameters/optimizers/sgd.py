@@ -42,42 +42,19 @@ def sgd(momentum: float = 0.0, nesterov: bool = False, weight_decay: float = 0.0
     In async mode, delays act like additional momentum: use less momentum or a smaller rate.
     """
 
-    def update(
-        theta: Array,
-        gradient: Array,
-        state: NoState,  # noqa: ARG001 (part of the protocol)
-        step: StepInfo,
-        new_theta: Array,
-        new_state: NoState,  # noqa: ARG001
-        scratch: Array,
-    ) -> None:
-        add_decay(theta, gradient, weight_decay, scratch[0, : theta.size])
-        np.multiply(gradient, step.learning_rate, out=gradient)
-        np.subtract(theta, gradient, out=new_theta)
-
-    def update_with_momentum(
-        theta: Array,
-        gradient: Array,
-        state: MomentumState,
-        step: StepInfo,
-        new_theta: Array,
-        new_state: MomentumState,
-        scratch: Array,
-    ) -> None:
-        add_decay(theta, gradient, weight_decay, scratch[0, : theta.size])
-        velocity = new_state.velocity
-        np.multiply(state.velocity, momentum, out=velocity)
-        np.add(velocity, gradient, out=velocity)
+    def update(theta: Array, gradient: Array, state: State, step: StepInfo, scratch: Array) -> None:
+        work, direction = scratch[0, : theta.size], gradient
+        add_decay(theta, gradient, weight_decay, work)
+        if momentum:
+            direction = state.velocity
+            direction *= momentum
+            direction += gradient
         if nesterov:
-            work = scratch[0, : theta.size]
-            np.multiply(velocity, momentum, out=work)
-            np.add(gradient, work, out=gradient)
-            np.multiply(gradient, step.learning_rate, out=gradient)
-        else:
-            np.multiply(velocity, step.learning_rate, out=gradient)
-        np.subtract(theta, gradient, out=new_theta)
+            gradient += np.multiply(state.velocity, momentum, out=work)
+            direction = gradient
+        theta -= np.multiply(direction, step.learning_rate, out=gradient)
 
     def init(size: int, dtype: npt.DTypeLike) -> State:
         return MomentumState(filled(size, dtype)) if momentum else NoState()
 
-    return Optimizer(init, update_with_momentum if momentum else update, scratch_rows=1)
+    return Optimizer(init, update, scratch_rows=1)

@@ -132,7 +132,7 @@ class Rows:
             state = [column.take(chosen) for column in self._state]
             theta, flat = block.reshape(-1), self._state_type(*(values.reshape(-1) for values in state))
             gradients = gradient[start : start + chosen.size].reshape(-1)
-            self._optimizer.update(theta, gradients, flat, info, theta, flat, self._scratch[:, : chosen.size * dim])
+            self._optimizer.update(theta, gradients, flat, info, self._scratch[:, : chosen.size * dim])
             self._rows.put(chosen, block)
             for column, values in zip(self._state, state, strict=True):
                 column.put(chosen, values)

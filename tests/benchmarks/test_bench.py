@@ -1,4 +1,4 @@
-"""`paramserver bench round`. No test says how long a round takes."""
+"""`python -m benchmarks.rounds`. No test says how long a round takes."""
 
 from __future__ import annotations
 
@@ -8,10 +8,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from benchmarks.constant import VALUE
+from benchmarks.rounds import constant_job, main, time_rounds
 from paramserver import RequestError
-from paramserver.client.bench.constant import VALUE
-from paramserver.client.bench.rounds import constant_job, time_rounds
-from paramserver.client.cli.app import main
 from paramserver.wire.layout import pack
 from paramserver.wire.transport import shared_memory
 from paramserver.worker.compute import GradientComputation, contribute
@@ -32,8 +31,7 @@ def test_workers_of_timed_rounds_write_their_gradient_once(tmp_path: Path) -> No
 def test_the_command_times_rounds_and_bare_sockets(transport: str, capsys: pytest.CaptureFixture[str]) -> None:
     if transport == "shm" and not shared_memory.AVAILABLE:
         pytest.skip("this system cannot share memory between processes")
-    with pytest.raises(SystemExit, match="0"):
-        main(["bench", "round", "--size", "1000", "--rounds", "20", "--transport", transport, "--json"])
+    main(size=1000, rounds=20, transport=transport, as_json=True)
     found = json.loads(capsys.readouterr().out)
     assert 0 < found["p10_ms"] <= found["median_ms"] <= found["p90_ms"]
     assert found["sockets_ms"] > 0
@@ -45,3 +43,7 @@ def test_numbers_out_of_range_and_unknown_transports_are_refused() -> None:
         time_rounds(1000, 2, 4)
     with pytest.raises(RequestError, match="'shn', allowed are auto, shm, stream, grpc, did you mean 'shm'"):
         time_rounds(1000, 2, 5, "shn")
+    with pytest.raises(RequestError, match="workers is 100000"):
+        time_rounds(1000, 100_000, 5)
+    with pytest.raises(RequestError, match="size is"):
+        time_rounds(2**64, 2, 5)

@@ -3,8 +3,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from experiments.label_skew import deal_by_label
 from paramserver.worker.shards.batches import shard_range
-from paramserver.worker.shards.label_skew import deal_by_label
 
 
 @given(

@@ -7,22 +7,24 @@ import os
 import random
 import signal
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
+from chaos.message_proxy import LOSE, REPEAT
 from paramserver.client.client import Update
 from paramserver.client.local.cluster import LocalCluster
+from paramserver.client.local.process import LocalProcess
 from paramserver.client.privacy import refuse_repeats
 from paramserver.client.progress import Progress
 from paramserver.client.result import Result
-from paramserver.client.run_directory import RunDirectory
-from paramserver.client.selftest.proxy import LOSE, REPEAT
 from paramserver.client.train_call import train
-from paramserver.client.training import train_here
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job import Job
+from processes.cluster import until
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +60,7 @@ class ChaosReport:
     undisturbed_sha256: str
 
     def summary(self) -> dict[str, Any]:
-        """Return what `paramserver chaos --json` prints."""
+        """Return what `chaos --json` prints."""
         return asdict(self)
 
 
@@ -133,6 +135,39 @@ class Chaos:
             log.info("%s (process %d) ended before %s", name, pid, number.name)
 
 
+@contextmanager
+def proxied(seed: int) -> Iterator[list[LocalProcess]]:
+    """Connect every second worker of a local cluster through a proxy. The list holds the proxy once it runs."""
+    proxies: list[LocalProcess] = []
+
+    def address_in(file: Path) -> str:
+        until(file.exists, str(file))
+        return file.read_text(encoding="utf-8").strip()
+
+    def start(name: str, logs: Path, module: str, *given: str, **named: Any) -> LocalProcess:
+        arguments, file = [*given], logs / "proxy.address"
+        # Workers alternate between two transports, and one of each kind gets the proxy.
+        if name.startswith("worker-") and int(name.removeprefix("worker-")) % 4 in (0, 3):
+            place = arguments.index("--server") + 1
+            server, *others = arguments[place].split(",")
+            if not proxies:
+                server = address_in(Path(server[1:])) if server.startswith("@") else server
+                own = "--server", server, "--seed", str(seed), "--address-file", str(file)
+                with patch.dict(os.environ, PYTHONPATH=str(Path(__file__).parents[1])):
+                    proxies.append(LocalProcess("proxy", logs, "chaos.message_proxy", *own, **named))
+            arguments[place] = ",".join([address_in(file), *others])
+        return LocalProcess(name, logs, module, *arguments, **named)
+
+    try:
+        with patch("paramserver.client.local.cluster.LocalProcess", start):
+            yield proxies
+        assert proxies[0].alive, proxies[0].exit_report()
+    finally:
+        for proxy in proxies:
+            proxy.process.kill()
+            proxy.process.wait()
+
+
 def run_chaos(
     job: Job,
     kills: int,
@@ -181,20 +216,19 @@ def run_chaos(
         if progress is not None:
             progress(update)
         step = update.points[-1].step if update.points else update.step
-        chaos.inject(step, clusters[0].pids(), clusters[0].proxy_pid)
+        chaos.inject(step, clusters[0].pids(), proxies[0].process.pid)
 
     try:
-        disturbed = train_here(
-            often,
-            workers,
-            RunDirectory(often, run / "disturbed"),
-            job.folder,
-            on_update,
-            restarts=2 * kills,
-            transport=transport,
-            on_start=clusters.append,
-            proxy_seed=seed,
-        )
+        with proxied(seed) as proxies:
+            disturbed = train(
+                often,
+                workers=workers,
+                run=run / "disturbed",
+                progress=on_update,
+                restarts=2 * kills,
+                transport=transport,
+                on_start=clusters.append,
+            )
     finally:
         chaos.end()
     difference = _difference(job, undisturbed, disturbed)

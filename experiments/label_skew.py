@@ -8,26 +8,35 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.wire.errors import DataError
-from paramserver.wire.job import Job
-from paramserver.wire.labels import distinct_labels
-from paramserver.worker.shards.batches import shard_range
+import paramserver as ps
+from paramserver.data import open_source
 
 
-def dealt_rows(job: Job, shard: int, labels: NDArray[Any]) -> NDArray[np.int64]:
-    """Return the rows of a shard of a job with `data.label_skew`; `labels` are those of all rows.
+def digits(shards: int, concentration: float | None, seed: int) -> tuple[NDArray[Any], NDArray[Any]]:
+    """Return the training digits in an order that makes their shards skewed; with None, in their usual order."""
+    source = open_source("builtin:digits/train")
+    x, y = source.read(0, source.rows)
+    if concentration is None:
+        return x, y
+    sizes = np.diff(np.arange(shards + 1) * len(y) // shards).tolist()
+    order = np.concatenate(deal_by_label(y, sizes, concentration, seed))
+    return x[order], y[order]
 
-    Raises:
-        DataError: if the labels are not classes.
-    """
-    data = job.data
-    assert data.label_skew is not None
-    if not distinct_labels(labels):
-        raise DataError(
-            f"data.label_skew = {data.label_skew:g} needs labels 0, 1, 2, … or -1/+1; {data.source} has others"
-        )
-    ranges = [shard_range(len(labels), data.shards, each, data.shard_weights) for each in range(data.shards)]
-    return deal_by_label(labels, [stop - start for start, stop in ranges], data.label_skew, job.train.seed)[shard]
+
+def compare_on_digits(
+    methods: dict[str, dict[str, Any]], model: str, shards: int, seeds: Sequence[int], **settings: Any
+) -> list[Any]:
+    """Return the runs of `ps.compare`. The key `label_skew` of a method is the concentration for `digits`."""
+
+    def with_data(seed: int, label_skew: float | None, **own: Any) -> dict[str, Any]:
+        return own | {"data": digits(shards, label_skew, seed)}
+
+    runs: list[Any] = []
+    for seed in seeds:
+        runs += ps.compare(
+            {name: with_data(seed, **own) for name, own in methods.items()}, model, seeds=[seed], **settings
+        ).runs
+    return sorted(runs, key=lambda run: list(methods).index(run.method))
 
 
 def deal_by_label(

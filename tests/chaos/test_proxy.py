@@ -8,11 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from chaos.faults import proxied
+from chaos.message_proxy import LOSE, REPEAT, Faults, Lost
 from paramserver import Job, Update, train
-from paramserver.client.local.cluster import LocalCluster
-from paramserver.client.run_directory import RunDirectory
-from paramserver.client.selftest.proxy import LOSE, REPEAT, Faults, Lost
-from paramserver.client.training import train_here
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.framing import encode
 
@@ -68,17 +66,16 @@ def test_lost_and_repeated_messages_of_either_transport_leave_the_bits(
         }
     )
     calm = train(job, workers=1, base=tmp_path, run=tmp_path / "calm")
-    clusters: list[LocalCluster] = []
     asked: list[int] = []
 
     def disturb(update: Update) -> None:
-        if update.points and clusters[0].proxy_pid is not None:
+        if update.points:
             kind = (LOSE, REPEAT, REPEAT)[len(asked) % 3]
             asked.append(kind)
-            os.kill(clusters[0].proxy_pid, kind)
+            os.kill(proxies[0].process.pid, kind)
 
-    run = RunDirectory(job, tmp_path / "run")
-    found = train_here(job, 2, run, tmp_path, disturb, 5, "mixed", on_start=clusters.append, proxy_seed=4)
+    with proxied(4) as proxies:
+        found = train(job, workers=2, base=tmp_path, run=tmp_path / "run", progress=disturb, transport="mixed")
     assert asked
     assert found.theta_sha256 == calm.theta_sha256
     logs = {path.name: path.read_text() for path in (tmp_path / "run" / "logs").glob("*.log")}

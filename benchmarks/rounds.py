@@ -1,0 +1,120 @@
+"""Times synchronous rounds with real server and worker processes: `python -m benchmarks.rounds --help`."""
+
+from __future__ import annotations
+
+import json
+import statistics
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from itertools import pairwise
+from typing import Annotated, get_args
+
+import typer
+
+from benchmarks import constant
+from benchmarks.sockets import time_sockets
+from paramserver.client.local.cluster import check_counts, check_transport
+from paramserver.client.planner.trials import run_locally
+from paramserver.wire.errors import RequestError
+from paramserver.wire.job import Job, WireSection
+from paramserver.wire.layout import MAX_ELEMENTS
+
+#: Share of the rounds that are not counted: the first ones touch memory for the first time.
+WARM_UP = 0.2
+
+
+@dataclass(frozen=True, slots=True)
+class Rounds:
+    """The duration of synchronous rounds, and their tensor bytes in messages (0 in shared memory)."""
+
+    median_ms: float
+    #: Tenth and ninetieth percentile.
+    p10_ms: float
+    p90_ms: float
+    #: Per round, from and to all workers.
+    bytes_pushed: float
+    bytes_pulled: float
+
+
+def time_rounds(
+    size: int, workers: int, rounds: int, transport: str = "auto", wire: str = "full", servers: int = 1
+) -> Rounds:
+    """Time `rounds` rounds of `size` float32 parameters, with one shard for each worker.
+
+    Raises:
+        RequestError: if a number is out of range, or the transport or codec is unknown.
+        JobFailed: if the run fails.
+    """
+    check_counts(workers, servers)
+    check_transport(transport)
+    for name, value, least in (("size", size, 1), ("rounds", rounds, 5)):
+        if not least <= value <= MAX_ELEMENTS:
+            raise RequestError(f"{name} is {value}, allowed are {least} to {MAX_ELEMENTS}")
+    pull = wire if wire in get_args(WireSection.model_fields["pull"].annotation) else "full"
+    job = constant_job(
+        size,
+        workers,
+        train={"steps": rounds},
+        server={"durability": "none", "partitions": servers},
+        wire={"push": wire, "pull": pull},
+    )
+    points, pushed, pulled = run_locally(job, workers, transport)
+    times = [later.seconds - earlier.seconds for earlier, later in pairwise(points)]
+    counted = times[int(len(times) * WARM_UP) :]
+    deciles = statistics.quantiles(counted, n=10, method="inclusive")
+    return Rounds(
+        median_ms=1e3 * statistics.median(counted),
+        p10_ms=1e3 * deciles[0],
+        p90_ms=1e3 * deciles[-1],
+        bytes_pushed=pushed / rounds,
+        bytes_pulled=pulled / rounds,
+    )
+
+
+def constant_job(size: int, shards: int, **sections: Mapping[str, object]) -> Job:
+    """Return a job whose model has `size` parameters and a constant gradient."""
+    return Job.from_dict(
+        {
+            "task": {"use": f"{constant.__file__}:Constant", "options": {"size": size}},
+            "data": {"source": f"{constant.__file__}:rows", "shards": shards, "batch_size": 1},
+            "optimizer": {"learning_rate": 0.01},
+            **sections,
+        }
+    ).with_all_set()
+
+
+def main(
+    size: Annotated[int, typer.Option(help="Number of float32 parameters.")] = 1_000_000,
+    workers: Annotated[int, typer.Option(help="Number of worker processes, with one shard each.")] = 2,
+    rounds: Annotated[int, typer.Option(help="Number of synchronous rounds.")] = 200,
+    servers: Annotated[int, typer.Option(help="Number of server processes that share the parameters.")] = 1,
+    transport: Annotated[
+        str, typer.Option(help="shm (shared memory), stream (TCP) or auto (shm if possible).")
+    ] = "auto",
+    wire: Annotated[
+        str,
+        typer.Option(help="Codec. full: none. bf16, fp16: in both directions. int8: for gradients only."),
+    ] = "full",
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+) -> None:
+    """Time a synchronous round: push gradients, update the parameters, pull them.
+
+    The time to compute gradients is not included. More workers pay off only if computing a gradient takes longer than a
+    round.
+    """
+
+    found = time_rounds(size, workers, rounds, transport, wire, servers)
+    sockets_ms = 1e3 * sorted(time_sockets(size, workers, rounds))[rounds // 2]
+    if as_json:
+        print(
+            json.dumps({"size": size, "workers": workers, "rounds": rounds, **asdict(found), "sockets_ms": sockets_ms})
+        )
+        return
+    print(f"{size:,} parameters, {workers} workers, {transport}, {rounds} rounds")
+    print(f"round         median {found.median_ms:.3f} ms, p10 {found.p10_ms:.3f}, p90 {found.p90_ms:.3f}")
+    print(f"bare sockets  median {sockets_ms:.3f} ms, float32 over TCP")
+    print(f"messages      {found.bytes_pushed:,.0f} bytes pushed and {found.bytes_pulled:,.0f} pulled in a round")
+
+
+if __name__ == "__main__":
+    typer.run(main)

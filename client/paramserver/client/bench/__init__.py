@@ -1,1 +1,0 @@
-"""`paramserver bench`: times synchronous rounds on this machine."""

@@ -1,0 +1,88 @@
+"""`make chaos`: kills random processes during a training, and checks that the result is the same."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from chaos.faults import ChaosReport, run_chaos
+from paramserver.client.cli.output import print_json
+from paramserver.client.cli.progress import progress_on_stderr
+from paramserver.client.new_run import new_run
+from paramserver.wire.job import Job
+
+
+def chaos(
+    job_file: Annotated[Path, typer.Argument(metavar="JOB.toml", help="The job file.")],
+    kills: Annotated[int, typer.Option(help="Number of processes to kill.")] = 20,
+    seed: Annotated[int, typer.Option(help="Seed of the random faults.")] = 0,
+    workers: Annotated[int, typer.Option(help="Number of worker processes.")] = 3,
+    run: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR",
+            help="Directory for both runs; must be empty or new.",
+            show_default="runs/<timestamp>-<model>",
+        ),
+    ] = None,
+    transport: Annotated[
+        str,
+        typer.Option(
+            metavar="auto|stream|mixed",
+            help="How workers exchange tensors with the server. mixed: alternate between auto and stream.",
+        ),
+    ] = "mixed",
+    mode: Annotated[
+        str | None, typer.Option(metavar="MODE", help="sync, async or ssp.", show_default="as in the job")
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json")] = False,
+) -> None:
+    """Kill random processes during training and check that the result is the same.
+
+    Trains the job twice. During the second run, processes are killed or frozen, and messages are lost or sent twice.
+    """
+
+    job = Job.from_toml(job_file)
+    if mode is not None:
+        tables = job.model_dump(exclude_unset=True)
+        tables.setdefault("train", {})["mode"] = mode
+        job = Job.from_dict(tables, origin=str(job_file)).in_folder(job.folder)
+    with (
+        new_run(job) if run is None else nullcontext(run) as directory,
+        progress_on_stderr() as progress,
+    ):
+        found = run_chaos(
+            job,
+            kills,
+            seed,
+            directory,
+            workers,
+            progress=progress,
+            on_event=lambda event: print(f"chaos: {event}", file=sys.stderr),
+            transport=transport,
+        )
+    if as_json:
+        print_json(found.summary())
+    else:
+        print_chaos(found)
+    if not found.passed:
+        raise typer.Exit(1)
+
+
+def print_chaos(report: ChaosReport) -> None:
+    """Print whether the results are the same, and which faults were injected."""
+    killed = ", ".join(f"{name} {count}" for name, count in sorted(report.kills.items()))
+    print(f"{'PASS' if report.passed else 'FAIL'}: {report.reason}")
+    print(f"seed {report.seed}, kill -9: {killed}; frozen and woken: {report.freezes}")
+    print(f"messages lost: {report.lost}, sent twice: {report.repeated}")
+    print(f"θ sha256 {report.theta_sha256}")
+    if report.undisturbed_sha256:
+        print(f"undisturbed {report.undisturbed_sha256}")
+
+
+if __name__ == "__main__":
+    typer.run(chaos)
