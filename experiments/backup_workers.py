@@ -23,8 +23,8 @@ WORKERS = [[1.0] * 9 + [10.0]] * 8
 
 METHODS: dict[str, dict[str, Any]] = {
     "sync": {},
-    "1 backup worker": {"quorum": 7},
-    "2 backup workers": {"quorum": 6},
+    "1 backup worker": {"backup_workers": 1},
+    "2 backup workers": {"backup_workers": 2},
     "ssp, staleness 3": {"mode": "ssp", "staleness": 3},
     "async": {"mode": "async"},
 }

@@ -23,7 +23,7 @@ Array = NDArray[np.float32]
 
 AGGREGATORS: dict[str, dict[str, Any]] = {
     "mean": {},
-    "mean, clipped": {"clip_contribution": 1.0},
+    "mean, clipped": {"clip_shard_norm": 1.0},
     "median": {"aggregate": "median"},
     "trimmed mean": {"aggregate": "trimmed_mean", "trim": HOSTILE},
     "krum": {"aggregate": "krum", "byzantine": HOSTILE},

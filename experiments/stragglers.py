@@ -49,7 +49,7 @@ class Mode(NamedTuple):
 
 MODES = {
     "sync": Mode({"mode": "sync"}, 0.8),
-    "sync, quorum 3 of 4": Mode({"mode": "sync", "quorum": FAST_WORKERS}, 0.8),
+    "sync, 1 backup worker": Mode({"mode": "sync", "backup_workers": 1}, 0.8),
     "ssp, staleness 3": Mode({"mode": "ssp", "staleness": 3}, 0.2),
     "async": Mode({"mode": "async"}, 0.2),
     "async, max_delay 8": Mode({"mode": "async", "max_delay": 8}, 0.2),

@@ -32,7 +32,7 @@ class Line:
 def test_the_time_to_a_target_is_that_of_the_first_version_that_reaches_it(tmp_path: Path) -> None:
     methods = {
         "sync": {},
-        "backup worker": {"quorum": 3},
+        "backup worker": {"backup_workers": 1},
         "hopeless": {"learning_rate": 1e-9},
         "wild": {"learning_rate": 1e9},
     }

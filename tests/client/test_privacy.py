@@ -159,7 +159,7 @@ def test_a_run_reports_epsilon_but_neither_losses_nor_batch_sizes(tmp_path: Path
     ("key", "value"),
     {
         "mode": "async",
-        "quorum": 3,
+        "backup_workers": 1,
         "aggregate": "median",
         "reduce": "sum",
         "local_steps": 2,

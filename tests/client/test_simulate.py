@@ -52,8 +52,8 @@ def test_workers_that_take_turns_are_each_as_late_as_there_are_others(delay: int
         assert is_refused == (0 < max_delay < delay)
 
 
-def test_equally_fast_workers_take_turns_in_a_quorum() -> None:
-    result = simulate([1, 1, 1, 1], quorum=2, steps=40)
+def test_equally_fast_workers_take_turns_in_a_backup_worker() -> None:
+    result = simulate([1, 1, 1, 1], backup_workers=2, steps=40)
     counted = {span.worker for span in result.timeline if not span.lost}
     assert counted == {"w0", "w1", "w2", "w3"}
 
@@ -88,7 +88,7 @@ def test_a_function_sees_every_version_and_can_end_the_training() -> None:
         return moment.version == 7
 
     # The worker with shard 0, which scores the parameters of a real training, is slow.
-    result = simulate([9, 1, 1, 1], quorum=3, steps=20, until=until, validation=(X, Y))
+    result = simulate([9, 1, 1, 1], backup_workers=1, steps=20, until=until, validation=(X, Y))
     assert [(moment.version, moment.seconds) for moment in seen] == [(n, n) for n in range(1, 8)]
     assert result.reason == "stopped by the function until"
     assert losses[-1] == pytest.approx(float(np.mean((result.predict(X) - Y) ** 2)), rel=1e-4)

@@ -110,7 +110,7 @@ AVERAGED = {"tensors": ["b0"], "average": True}
 FEATURES = [
     # Policies.
     rounds("sync"),
-    in_order("quorum", train={"quorum": 3}),
+    in_order("backup_workers", train={"backup_workers": 1}),
     in_order("async", train={"mode": "async"}, optimizer={"name": "adam"}),
     in_order("async-log", train={"mode": "async"}, server={"durability": "log"}),
     in_order("async-log-clipped", train={"mode": "async"}, optimizer={"clip_norm": 0.3}, server={"durability": "log"}),
@@ -159,9 +159,9 @@ FEATURES = [
     rounds("median", train={"aggregate": "median"}),
     rounds("trimmed-mean", train={"aggregate": "trimmed_mean", "trim": 1}),
     rounds("krum", train={"aggregate": "krum"}),
-    rounds("multi-krum", train={"aggregate": "multi_krum", "clip_contribution": 0.5}),
-    in_order("quorum-median", train={"quorum": 3, "aggregate": "median"}),
-    rounds("clip-contribution", train={"clip_contribution": 0.1}),
+    rounds("multi-krum", train={"aggregate": "multi_krum", "clip_shard_norm": 0.5}),
+    in_order("backup_workers-median", train={"backup_workers": 1, "aggregate": "median"}),
+    rounds("clip-contribution", train={"clip_shard_norm": 0.1}),
     rounds("refuse-norm", train={"refuse_norm": 1e6}),
     # Codecs.
     rounds("bf16", wire={"push": "bf16", "pull": "bf16"}),
@@ -257,7 +257,7 @@ FEATURES = [
 REFUSED: dict[str, str] = {
     "krum": r"train\.aggregate = 'krum' needs whole gradients",
     "multi-krum": r"train\.aggregate = 'multi_krum' needs whole gradients",
-    "clip-contribution": r"train\.clip_contribution = 0\.1 needs whole gradients",
+    "clip-contribution": r"train\.clip_shard_norm = 0\.1 needs whole gradients",
     "refuse-norm": r"train\.refuse_norm = 1e\+06 needs whole gradients",
     "topk": r"wire\.push = '.*TopK' needs whole gradients",
     "async-topk": r"wire\.push = '.*TopK' needs whole gradients",

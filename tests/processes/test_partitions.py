@@ -140,8 +140,8 @@ def test_servers_and_workers_that_are_killed_end_with_the_same_bits(cluster: Clu
     assert cluster.logs().count("continues at version 0") == 0
 
 
-def test_a_quorum_a_switched_policy_and_a_stop_reach_all_servers(cluster: Cluster) -> None:
-    tables = slow_job(cluster, train__quorum=3, train__steps=10_000)
+def test_a_backup_worker_a_switched_policy_and_a_stop_reach_all_servers(cluster: Cluster) -> None:
+    tables = slow_job(cluster, train__backup_workers=1, train__steps=10_000)
     servers = Servers(cluster, 2, keep=True)
     servers.workers("a", "b", "c")
     coordinator = servers.coordinator

@@ -53,10 +53,10 @@ def start_workers(cluster: Cluster, control: Control, count: int) -> list[Any]:
     return processes
 
 
-def test_a_quorum_goes_on_without_a_frozen_worker_and_the_late_one_finds_its_way_back(cluster: Cluster) -> None:
+def test_a_backup_worker_goes_on_without_a_frozen_worker_and_the_late_one_finds_its_way_back(cluster: Cluster) -> None:
     control = cluster.server()
     workers = start_workers(cluster, control, SHARDS)
-    control.submit(job(cluster.folder, {"quorum": 3, "steps": 300}, "slow.py:Slow", server={"lease_s": 60.0}))
+    control.submit(job(cluster.folder, {"backup_workers": 1, "steps": 300}, "slow.py:Slow", server={"lease_s": 60.0}))
     control.when(lambda status: status.version >= 10)
     workers[1].send_signal(signal.SIGSTOP)
     frozen_at = control.status().version
@@ -87,10 +87,10 @@ def test_the_policy_of_a_running_job_is_set_from_the_command_line(cluster: Clust
     start_workers(cluster, control, 2)
     control.submit(job(cluster.folder, {"steps": 100_000}, "slow.py:Slow"))
     for expected in (
-        {"mode": "async", "quorum": 0, "staleness": 3, "max_delay": 9},
-        {"mode": "ssp", "quorum": 0, "staleness": 2, "max_delay": 9},
-        {"mode": "sync", "quorum": 3, "staleness": 2, "max_delay": 9},
-        {"mode": "sync", "quorum": 0, "staleness": 2, "max_delay": 9},
+        {"mode": "async", "backup_workers": 0, "staleness": 3, "max_delay": 9},
+        {"mode": "ssp", "backup_workers": 0, "staleness": 2, "max_delay": 9},
+        {"mode": "sync", "backup_workers": 1, "staleness": 2, "max_delay": 9},
+        {"mode": "sync", "backup_workers": 0, "staleness": 2, "max_delay": 9},
     ):
         before = control.status()
         keys = [part for key, value in expected.items() for part in (f"--{key.replace('_', '-')}", str(value))]
@@ -100,9 +100,9 @@ def test_the_policy_of_a_running_job_is_set_from_the_command_line(cluster: Clust
         assert running | expected == running
         slowest = min(before.clock)
         control.when(lambda status, slowest=slowest: min(status.clock) >= slowest + 5)  # type: ignore[misc]
-    status, said = cluster.run("client.cli", "set", "--server", control.address, "--quorum", "9")
+    status, said = cluster.run("client.cli", "set", "--server", control.address, "--backup-workers", "9")
     assert status == 2
-    assert "train.quorum = 9 is above data.shards = 4" in said
+    assert "train.backup_workers = 9 must be below data.shards = 4" in said
     assert_solved(control.theta(), atol=0.1)
     control.stub.Stop(pb.StopRequest(), timeout=10)
     assert set(control.status().rejected) <= {"stale", "superseded"}

@@ -105,7 +105,7 @@ APART = Focus(
 )
 #: Rounds, with nothing worse than that.
 ROUNDS = Focus(
-    modes=("sync", "quorum"), faults=("slow worker", "kill worker"), workers=(2, 3, 5), shards=(3, 4), wild=0.0
+    modes=("sync", "backup_workers"), faults=("slow worker", "kill worker"), workers=(2, 3, 5), shards=(3, 4), wild=0.0
 )
 #: The machine loses its power while contributions are being logged, on a disk that lags behind.
 LOGGED = Focus(
@@ -176,8 +176,13 @@ FALLEN = replace(
     compute_s=(0.005,),
 )
 #: Rounds of several servers close without some shards.
-QUORUMS = replace(
-    TORN, modes=("quorum",), faults=("slow worker", "slow worker", "join"), shards=(2,), steps=(20,), spread=(1.0,)
+BACKUPS = replace(
+    TORN,
+    modes=("backup_workers",),
+    faults=("slow worker", "slow worker", "join"),
+    shards=(2,),
+    steps=(20,),
+    spread=(1.0,),
 )
 #: Workers of several servers go at different speeds.
 SPREAD = replace(APART, partitions=(2, 3))
@@ -186,7 +191,9 @@ WILD_SERVERS = replace(WILD, partitions=(2, 3), modes=("sync", "ssp", "async"))
 #: Their job has a new policy every other moment.
 SERVER_SWITCHES = replace(SWITCHES, partitions=(2, 3), spread=(1.0, 4.0))
 #: So has one of rounds with more workers, of whose contributions some are mostly held.
-ROUND_SWITCHES = replace(SERVER_SWITCHES, modes=("sync", "quorum"), faults=("switch",), troubles=(12,), workers=(3, 5))
+ROUND_SWITCHES = replace(
+    SERVER_SWITCHES, modes=("sync", "backup_workers"), faults=("switch",), troubles=(12,), workers=(3, 5)
+)
 #: The power goes soon after a switch, while the first snapshot is long in coming: the job begins anew.
 NEW_BEGINNINGS = replace(
     SERVER_SWITCHES,
@@ -269,15 +276,15 @@ MUTATIONS = (
     Mutation(
         "release the barrier by the count of contributions",
         "server.engine.policies:closes_round",
-        "0 < policy.quorum <= contributions",
-        "(policy.quorum or len(clocks) - 1) <= contributions",
+        "0 < policy.enough <= contributions",
+        "(policy.enough or len(clocks) - 1) <= contributions",
         ROUNDS,
     ),
     Mutation(
-        "close a round one contribution below the quorum",
+        "close a round one contribution before there are enough",
         "server.engine.policies:closes_round",
-        "policy.quorum <= contributions",
-        "policy.quorum <= contributions + 1",
+        "policy.enough <= contributions",
+        "policy.enough <= contributions + 1",
         ROUNDS,
     ),
     Mutation(
@@ -579,7 +586,7 @@ MUTATIONS = (
         "server.cluster.coordinator_run:CoordinatorRun.take_report",
         "held.step >= self.engine.clocks[held.shard] or self._arrivals.is_here(name)",
         "True",
-        QUORUMS,
+        BACKUPS,
     ),
     Mutation(
         "take an answer to what was asked before",

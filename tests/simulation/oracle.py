@@ -100,7 +100,7 @@ class Oracle:
         self._decisions: dict[Origin, Decision] = {}
         #: (step, number of the worker process) of the last work on each shard that the server sent.
         self._assigned: dict[int, tuple[int, int]] = {}
-        self.undisturbed = job.train.mode == "sync" and not job.train.quorum
+        self.undisturbed = job.train.mode == "sync" and not job.train.backup_workers
         self._reference, self._losses = reference(self.shape) if self.undisturbed else ([], [])
         #: Has any round closed without a shard?
         self._missed = False
@@ -252,9 +252,11 @@ class Oracle:
         if is_in_rounds:
             slowest = min(clocks)
             expected = [(s, slowest) for s, clock in enumerate(clocks) if clock == slowest]
-            enough = min(train.quorum or len(expected), len(expected))
+            enough = min(len(clocks) - train.backup_workers, len(expected))
             if not set(named) <= set(expected) or len(named) != enough:
-                raise self._broken(f"a round of {expected} with quorum {train.quorum} was made of {named}")
+                raise self._broken(
+                    f"a round of {expected} with backup_workers {train.backup_workers} was made of {named}"
+                )
             self._missed |= len(named) < len(expected)
             moved = {shard for shard, _ in expected}
         else:

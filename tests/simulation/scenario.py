@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from paramserver.wire.job import Job
 
-MODES = ("sync", "sync", "sync", "quorum", "ssp", "async", "async")
+MODES = ("sync", "sync", "sync", "backup_workers", "ssp", "async", "async")
 
 #: What `log` promises beyond `snapshot` raises `Oracle.promised_version` with every contribution that is acknowledged.
 DURABILITIES = ("snapshot",) * 5 + ("log",) * 3 + ("none",)
@@ -110,7 +110,8 @@ class Scenario:
     def describe(self) -> str:
         """Say what it is about in one line."""
         jobs = ", ".join(
-            f"{j.train.mode} (quorum {j.train.quorum}, staleness {j.train.staleness}, max_delay {j.train.max_delay}), "
+            f"{j.train.mode} (backup_workers {j.train.backup_workers}, staleness {j.train.staleness}, "
+            f"max_delay {j.train.max_delay}), "
             f"{j.data.shards} shards, {j.task.options['steps']} steps, momentum {j.optimizer.momentum}, "
             f"durability {j.server.durability}, lease {j.server.lease_s} s, snapshots every "
             f"{j.server.snapshot_every_s} s"
@@ -165,8 +166,8 @@ def draw_job(rng: Random, focus: Focus, number: int, durability: str, wild: bool
     """Return a job of which nothing is left to chance but its shape."""
     mode, shards, steps = rng.choice(focus.modes), rng.choice(focus.shards), rng.choice(focus.steps)
     train: dict[str, object] = {"mode": mode, "steps": steps, "dtype": "float64", "reduce": "sum"}
-    if mode == "quorum":
-        train |= {"mode": "sync", "quorum": rng.randint(1, shards)}
+    if mode == "backup_workers":
+        train |= {"mode": "sync", "backup_workers": shards - rng.randint(1, shards)}
     if mode in ("ssp", "async"):
         train |= {"staleness": rng.choice((0, 1, 3)), "max_delay": rng.choice((0, 0, 1, 3))}
     refuse_norm = 1e6 * (rng.random() < focus.asks)

@@ -589,7 +589,7 @@ class World:
         rng = Random(number)
         changes: dict[str, Any] = {
             "mode": rng.choice(("sync", "ssp", "async")),
-            "quorum": rng.randint(0, job.data.shards),
+            "backup_workers": -rng.randint(0, job.data.shards) % job.data.shards,
             "staleness": rng.randint(0, 2),
             "max_delay": rng.choice((0, 1, 3)),
         }

@@ -156,8 +156,8 @@ def test_all_that_is_wrong_is_said_at_once() -> None:
         "job: 'data' is missing",
         "job: 'train.mode' is 'x'. Allowed: 'sync', 'async' or 'ssp'",
         "job: unknown key 'train.sed', did you mean 'seed'? "
-        "Allowed: aggregate, byzantine, clip_contribution, dtype, epochs, "
-        "local_learning_rate, local_steps, local_update, max_delay, mode, quorum, reduce, refuse_norm, seed, "
+        "Allowed: aggregate, backup_workers, byzantine, clip_shard_norm, dtype, epochs, "
+        "local_learning_rate, local_steps, local_update, max_delay, mode, reduce, refuse_norm, seed, "
         "staleness, staleness_scaling, steps, trim",
     ]
 

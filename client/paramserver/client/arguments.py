@@ -29,6 +29,7 @@ from paramserver.wire.errors import DataError, JobError, ModelError, nearest
 from paramserver.wire.job import Job
 from paramserver.wire.methods import METHODS
 from paramserver.wire.optimizer_section import OPTIMIZER_OPTIONS
+from paramserver.wire.renamed import RENAMED
 from paramserver.worker.models.loading import BUILT_IN
 from paramserver.worker.shards.shard import column_choice
 from paramserver.worker.versions import with_versions
@@ -294,6 +295,8 @@ class Arguments:
                 )
             self._set("task", "start", model.saved)
             return
+        if key in RENAMED:
+            key, value = "train", {key: value}
         if key in Job.model_fields:
             # The optimizer is usually given by its name.
             table = {"name": value} if key == "optimizer" and isinstance(value, str) else value

@@ -29,6 +29,7 @@ from paramserver.wire.errors import Busy, JobFailed, NotReady, ProtocolError, Re
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout, read_values
 from paramserver.wire.printable import make_printable
+from paramserver.wire.renamed import with_new_names
 from paramserver.wire.security import own_certificate
 from paramserver.wire.tables import tables_from_proto
 from paramserver.wire.transport.address import Server, addresses_of, check_name
@@ -380,25 +381,30 @@ class Client:
         self,
         mode: str | None = None,
         *,
-        quorum: int | None = None,
+        backup_workers: int | None = None,
         staleness: int | None = None,
         max_delay: int | None = None,
+        quorum: int | None = None,
     ) -> Job:
         """Change the policy of the running job and return the changed job.
 
         Arguments that are left out keep their value. θ does not change. Workers repeat the steps in progress.
+        `quorum` is deprecated: use `backup_workers`.
 
         Raises:
             RequestError: if a value is out of range. Nothing is changed then.
             NotReady: if no job is running.
             NotSaved: if the policy has changed, but the server could not write that to disk.
         """
-        for name, value in (("quorum", quorum), ("staleness", staleness), ("max_delay", max_delay)):
+        if quorum is not None:
+            given = {"quorum": quorum, "backup_workers": backup_workers}
+            backup_workers = with_new_names(given, len(self.status().clock))["backup_workers"]
+        for name, value in (("backup_workers", backup_workers), ("staleness", staleness), ("max_delay", max_delay)):
             if value is not None and not 0 <= value < 2**63:
                 raise RequestError(f"{name} = {value}: allowed are 0 to {2**63 - 1}")
         request = pb.SetPolicyRequest(
             mode=mode,
-            quorum=quorum,
+            backup_workers=backup_workers,
             staleness=staleness,
             max_delay=max_delay,
             job_id=self._job_id,

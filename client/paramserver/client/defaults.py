@@ -23,6 +23,7 @@ from paramserver.wire.job import NEEDED_BY_SEARCH, DataSection, Job, TrainSectio
 from paramserver.wire.labels import MAX_CATEGORIES
 from paramserver.wire.methods import is_own
 from paramserver.wire.optimizer_section import OPTIMIZER_OPTIONS, OptimizerSection
+from paramserver.wire.renamed import RENAMED
 from paramserver.wire.section import Section
 from paramserver.worker.models import load_model, reads_examples
 from paramserver.worker.models.loading import BUILT_IN
@@ -202,7 +203,7 @@ def _has_minimum(model: Any, tables: Tables, base: Path) -> bool:
     train = tables.get("train", {})
     if not _is_linear(model, tables) or tables.get("privacy") is not None:
         return False
-    if tables["optimizer"] or tables["data"].get("hash") or "steps" in train:
+    if tables["optimizer"] or tables["data"].get("hash") or "steps" in train or any(map(train.get, RENAMED)):
         return False
     if are_few(train.get("epochs")):
         return False

@@ -24,8 +24,8 @@ class Settings(TypedDict, total=False):
     Optimizer: optimizer, learning_rate, momentum, nesterov, weight_decay, beta1, beta2, epsilon, rho,
         initial_accumulator, l1, l2, beta, curvature, clip_norm, groups.
     Learning rate: schedule, warmup_steps, decay_steps, decay_rate, final_learning_rate.
-    Workers: mode, quorum, staleness, max_delay, staleness_scaling, reduce, aggregate, trim, byzantine,
-        clip_contribution, refuse_norm, local_steps, local_update, local_learning_rate.
+    Workers: mode, backup_workers, staleness, max_delay, staleness_scaling, reduce, aggregate, trim, byzantine,
+        clip_shard_norm, refuse_norm, local_steps, local_update, local_learning_rate.
     Messages: push, pull, exact_every.
     Servers: partitions, durability, snapshot_every_s, hash_every, lease_s, stuck_s, absent_s, max_bad_pushes,
         table_max_rows, table_max_age.
@@ -65,7 +65,7 @@ class Settings(TypedDict, total=False):
 
     train: Mapping[str, Any]
     mode: Literal["sync", "async", "ssp"] | str | Consistency | type[Consistency]
-    quorum: int
+    backup_workers: int
     staleness: int
     max_delay: int
     staleness_scaling: bool
@@ -73,7 +73,7 @@ class Settings(TypedDict, total=False):
     aggregate: Literal["mean", "median", "trimmed_mean", "krum", "multi_krum"] | str | Aggregation | type[Aggregation]
     trim: int
     byzantine: int
-    clip_contribution: float
+    clip_shard_norm: float
     refuse_norm: float
     local_steps: int
     local_update: Literal["gradient", "difference"]

@@ -144,8 +144,8 @@ class SimulatedClient(InProcessClient):
         workers: Sequence[SimulatedWorker],
         until: Callable[[Moment], object] | None = None,
     ) -> None:
-        # Workers of equal speed push at the same time. In their old order, a quorum would always count the same ones.
-        self._time = VirtualTime(np.random.default_rng(job.train.seed) if job.train.quorum else None)
+        # Workers of equal speed push at the same time. In their old order, the same ones would always be too late.
+        self._time = VirtualTime(np.random.default_rng(job.train.seed) if job.train.backup_workers else None)
         self._until, self._seen_version = until, 0
         self._limit: asyncio.Task[None] | None = None
         self._base = base

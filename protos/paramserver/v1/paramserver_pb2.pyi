@@ -819,20 +819,20 @@ class StopResponse(_message.Message):
     def __init__(self, version: _Optional[int] = ...) -> None: ...
 
 class SetPolicyRequest(_message.Message):
-    __slots__ = ("mode", "quorum", "staleness", "max_delay", "job_id", "user")
+    __slots__ = ("mode", "backup_workers", "staleness", "max_delay", "job_id", "user")
     MODE_FIELD_NUMBER: _ClassVar[int]
-    QUORUM_FIELD_NUMBER: _ClassVar[int]
+    BACKUP_WORKERS_FIELD_NUMBER: _ClassVar[int]
     STALENESS_FIELD_NUMBER: _ClassVar[int]
     MAX_DELAY_FIELD_NUMBER: _ClassVar[int]
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
     mode: str
-    quorum: int
+    backup_workers: int
     staleness: int
     max_delay: int
     job_id: str
     user: str
-    def __init__(self, mode: _Optional[str] = ..., quorum: _Optional[int] = ..., staleness: _Optional[int] = ..., max_delay: _Optional[int] = ..., job_id: _Optional[str] = ..., user: _Optional[str] = ...) -> None: ...
+    def __init__(self, mode: _Optional[str] = ..., backup_workers: _Optional[int] = ..., staleness: _Optional[int] = ..., max_delay: _Optional[int] = ..., job_id: _Optional[str] = ..., user: _Optional[str] = ...) -> None: ...
 
 class SetPolicyResponse(_message.Message):
     __slots__ = ("version", "job_json")

@@ -22,7 +22,7 @@ from paramserver.client.local.in_process import Training, at_once
         {"train": {"steps": 30, "mode": "async"}},
         {"train": {"steps": 30, "mode": "ssp", "staleness": 0}},
         {"train": {"steps": 10, "local_steps": 3, "aggregate": "median"}},
-        {"train": {"steps": 30, "quorum": 2}},
+        {"train": {"steps": 30, "backup_workers": 2}},
         {"data": {"validation": "builtin:linear", "validate_every": 2}, "train": {"epochs": 9}},
         {"wire": {"push": "int8"}},
         {"train": {"steps": 10, "refuse_norm": 100.0}},

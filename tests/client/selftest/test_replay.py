@@ -22,7 +22,7 @@ from training import slower
 JOBS: dict[str, dict[str, Any]] = {
     "sync": {"train__mode": "sync"},
     "schedule": {"train__mode": "sync", "optimizer__schedule": "cosine", "optimizer__warmup_steps": 2},
-    "quorum": {"train__mode": "sync", "train__quorum": 2},
+    "backup_workers": {"train__mode": "sync", "train__backup_workers": 1},
     "local": {"train__mode": "sync", "train__local_steps": 2},
     "async": {},
     "ssp": {"train__mode": "ssp", "train__staleness": 2},

@@ -36,9 +36,9 @@ def test_of_each_server_a_worker_asks_once_and_the_bits_are_those_of_one(
     "tables",
     [
         {"train": {"mode": "async"}, "data": {"shards": 1}},
-        {"train": {"quorum": 1}},
+        {"train": {"backup_workers": 1}},
     ],
-    ids=["async", "quorum"],
+    ids=["async", "backup_workers"],
 )
 def test_where_it_is_not_certain_what_comes_next_they_ask_when_it_has_come(
     monkeypatch: pytest.MonkeyPatch, tables: dict[str, Any]

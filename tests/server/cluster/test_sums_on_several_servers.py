@@ -86,7 +86,7 @@ def test_a_contribution_of_too_large_a_norm_is_refused_and_changes_nothing(monke
     ("feature", "message"),
     [
         ({"train": {"aggregate": "krum"}}, "train.aggregate = 'krum' needs whole gradients"),
-        ({"train": {"clip_contribution": 1.0}}, "use optimizer.clip_norm, or one server"),
+        ({"train": {"clip_shard_norm": 1.0}}, "use optimizer.clip_norm, or one server"),
         ({"train": {"refuse_norm": 1.0}}, "train.refuse_norm = 1 needs whole gradients"),
         (
             {"optimizer": {"name": "lamb.py:Lamb"}},

@@ -250,8 +250,8 @@ def test_a_step_that_hangs_on_every_worker_fails_the_job_at_the_announced_time(n
     assert "it probably hangs" in end.reason
 
 
-def test_with_a_quorum_a_worker_that_hangs_does_not_end_the_job() -> None:
-    cluster = Cluster(ev.Joined("a", frozenset({0})), ev.Joined("b", frozenset({1})), quorum=1)
+def test_with_a_backup_worker_a_worker_that_hangs_does_not_end_the_job() -> None:
+    cluster = Cluster(ev.Joined("a", frozenset({0})), ev.Joined("b", frozenset({1})), backup_workers=1)
     end = cluster.now + 3 * ABSENT_S
     while cluster.now < end:
         cluster.turn("a", 1.0)
@@ -303,8 +303,8 @@ def test_a_shard_that_another_may_read_does_not_end_the_job_even_while_that_one_
     assert cluster.ended() is None, "b may come back"
 
 
-def test_with_a_quorum_the_round_goes_on_without_what_nobody_can_read() -> None:
-    cluster = Cluster(ev.Joined("a", frozenset({0})), ev.Joined("p", frozenset({1}), frozenset({1})), quorum=1)
+def test_with_a_backup_worker_the_round_goes_on_without_what_nobody_can_read() -> None:
+    cluster = Cluster(ev.Joined("a", frozenset({0})), ev.Joined("p", frozenset({1}), frozenset({1})), backup_workers=1)
     cluster.feed(ev.Failed("p", "its disk is gone"))
     assert cluster.ended() is None
     cluster.turn("a", 0.1)

@@ -28,10 +28,16 @@ class Cluster:
         steps: int = 50,
         staleness: int = 1,
         local_steps: int = 1,
-        quorum: int = 0,
+        backup_workers: int = 0,
         **stop: Any,
     ) -> None:
-        train = {"mode": mode, "steps": steps, "staleness": staleness, "local_steps": local_steps, "quorum": quorum}
+        train = {
+            "mode": mode,
+            "steps": steps,
+            "staleness": staleness,
+            "local_steps": local_steps,
+            "backup_workers": backup_workers,
+        }
         tables = {
             "task": {"use": "anything"},
             "data": {"source": "anywhere", "shards": shards},
@@ -159,7 +165,7 @@ def test_a_push_that_was_not_assigned_never_counts() -> None:
 
 
 def test_the_close_of_a_round_asks_nobody_for_the_next() -> None:
-    cluster = training("a", "b", quorum=1)
+    cluster = training("a", "b", backup_workers=1)
     late, guessed = cluster.contribution("b"), cluster.contribution("b", step=1, version=1)
     together = cluster.feed(ev.Pushed((cluster.contribution("a"),)))
     assert any(isinstance(e, ev.Apply) for e in together)
@@ -367,12 +373,12 @@ def test_async_never_waits() -> None:
 
 
 def test_policies_explain_a_wait_with_its_numbers() -> None:
-    ssp = make_policy(TrainSection(mode="ssp", staleness=3))
+    ssp = make_policy(TrainSection(mode="ssp", staleness=3), 3)
     assert slowest_shards([1, 0, 1, 0]) == [1, 3]
     assert (
         why_it_waits(ssp, [9, 4, 5, 9], 3, [1]) == "shard 3 at step 9 waits: slowest shard 1 is at 4, staleness bound 3"
     )
-    sync = make_policy(TrainSection(mode="sync"))
+    sync = make_policy(TrainSection(mode="sync"), 3)
     assert why_it_waits(sync, [1, 0, 1, 0], 1, [1, 3]) == ""
     assert why_it_waits(sync, [1, 0, 1, 0], 2, [1, 3]) == "shard 2 at step 1 waits: round 0 misses shards 1, 3"
 

@@ -46,7 +46,7 @@ class PolicyChoice(NamedTuple):
     """The keys of a job that make its policy."""
 
     mode: str
-    quorum: int
+    backup_workers: int
     staleness: int
     max_delay: int
 
@@ -55,7 +55,7 @@ def policies() -> st.SearchStrategy[PolicyChoice]:
     return st.builds(
         PolicyChoice,
         mode=st.sampled_from(["sync", "sync", "async", "ssp"]),
-        quorum=st.sampled_from([0, 0, 1, 2, 3]),
+        backup_workers=st.sampled_from([0, 0, 1, 2, 3]),
         staleness=st.integers(0, 3),
         max_delay=st.sampled_from([0, 0, 1, 2, 5]),
     )
@@ -112,7 +112,7 @@ class Naive:
                 if (accepts is None or shard in accepts) and self.pins.get(shard, w) == w
             ]
             lost += bool(may) and all(w in self.failed for w in may)
-        return self.shards - lost < ((self.policy.mode == "sync" and self.policy.quorum) or self.shards)
+        return self.shards - lost < self.shards - (self.policy.backup_workers if self.policy.mode == "sync" else 0)
 
     def clock(self, shard: int) -> int:
         return sum(1 for settled_shard, _ in [*self.counted, *self.missed] if settled_shard == shard)
@@ -164,7 +164,7 @@ class Naive:
             round_now = {(s, c.step) for s in range(self.shards)} - set(self.applied)
             together = tuple(self.counted[name] for name in sorted(round_now & set(self.counted)))
             absent = round_now - set(self.counted)
-            if absent and (self.policy.quorum == 0 or len(together) < self.policy.quorum):
+            if absent and (self.policy.backup_workers == 0 or len(together) < self.shards - self.policy.backup_workers):
                 return []
             self.missed |= absent
         else:
@@ -196,7 +196,7 @@ class EngineMachine(RuleBasedStateMachine):
     def begin(
         self, policy: PolicyChoice, shards: int, total: int, first_epoch: int, workers: int, started: bool
     ) -> None:
-        policy = policy._replace(quorum=min(policy.quorum, shards))
+        policy = policy._replace(backup_workers=min(policy.backup_workers, shards - 1))
         self.engine = Engine(make_job(policy, shards, total), first_epoch)
         self.first_epoch = first_epoch
         self.model = Naive(policy, shards, total)
@@ -588,7 +588,7 @@ class EngineMachine(RuleBasedStateMachine):
     @rule(policy=policies(), really=st.integers(0, 3))
     def switch_policy(self, policy: PolicyChoice, really: int) -> None:
         if really == 3 and not self.model.over:
-            policy = policy._replace(quorum=min(policy.quorum, self.model.shards))
+            policy = policy._replace(backup_workers=min(policy.backup_workers, self.model.shards - 1))
             self.model.switch(policy)
             train = make_job(policy, self.model.shards, self.model.total).train
             effects = self.feed(ev.PolicyChanged(train))

@@ -21,12 +21,12 @@ from paramserver.wire.job import Job
 SHARDS, STEPS, WORKERS = 3, 5, ("a", "b")
 
 
-def make_job(mode: str, quorum: int = 0, **stop: Any) -> Job:
+def make_job(mode: str, backup_workers: int = 0, **stop: Any) -> Job:
     return Job.from_dict(
         {
             "task": {"use": "t"},
             "data": {"source": "d", "shards": SHARDS, "batch_size": 4},
-            "train": {"mode": mode, "steps": STEPS, "staleness": 1, "quorum": quorum},
+            "train": {"mode": mode, "steps": STEPS, "staleness": 1, "backup_workers": backup_workers},
             "stop": stop,
         }
     )
@@ -167,8 +167,8 @@ def test_in_async_and_ssp_every_step_counts_once(seed: int, mode: str) -> None:
 
 @settings(max_examples=100, deadline=None)
 @given(seed=st.integers(0, 2**32 - 1))
-def test_with_a_quorum_every_round_is_applied_once(seed: int) -> None:
-    world = run(make_job("sync", quorum=2), random.Random(seed).randrange)
+def test_with_a_backup_worker_every_round_is_applied_once(seed: int) -> None:
+    world = run(make_job("sync", backup_workers=1), random.Random(seed).randrange)
     assert len(set(world.counted)) == len(world.counted)
     by_step = Counter(step for _, step in world.counted)
     assert sorted(by_step) == list(range(STEPS))

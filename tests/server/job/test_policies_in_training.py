@@ -1,4 +1,4 @@
-"""Quorum, bounded delay and a policy that changes, in whole trainings, against one process that does the same."""
+"""Backup workers, bounded delay and a policy that changes, against one process that does the same."""
 
 from __future__ import annotations
 
@@ -61,8 +61,8 @@ def assert_same(theta: dict[str, np.ndarray], expected: dict[str, np.ndarray]) -
         np.testing.assert_allclose(theta[name], value, rtol=1e-12, err_msg=name)
 
 
-def test_a_quorum_does_not_wait_for_who_is_late_and_never_applies_what_comes_late() -> None:
-    job = make_job(quorum=3)
+def test_a_backup_worker_does_not_wait_for_who_is_late_and_never_applies_what_comes_late() -> None:
+    job = make_job(backup_workers=1)
     training = Training(job)
     applied = recorded(training)
     training.finish(at_once, at_once, at_once, slower(9))
@@ -77,7 +77,7 @@ def test_a_quorum_does_not_wait_for_who_is_late_and_never_applies_what_comes_lat
     assert_same(training.theta, replay(job, applied))
 
 
-def test_a_quorum_of_all_shards_has_the_bits_of_no_quorum() -> None:
+def test_a_quorum_of_all_shards_means_no_backup_workers() -> None:
     thetas = [Training(make_job(quorum=q)).finish(at_once, slower(3)).theta for q in (0, SHARDS)]
     for name, value in thetas[0].items():
         assert value.tobytes() == thetas[1][name].tobytes()
@@ -113,7 +113,7 @@ def test_the_policy_changes_in_the_middle_and_every_step_still_counts_once() -> 
         40: {"mode": "ssp", "staleness": 1},
         70: {"mode": "sync"},
         75: {"mode": "async", "max_delay": 0},
-        100: {"mode": "sync", "quorum": 3},
+        100: {"mode": "sync", "backup_workers": 1},
     }
     modes = []
 
@@ -137,7 +137,7 @@ def test_the_policy_changes_in_the_middle_and_every_step_still_counts_once() -> 
     names = [(c.shard, c.step) for update in applied for c in update.contributions]
     assert len(names) == len(set(names))
     assert_same(training.theta, replay(job, applied))
-    assert Job.from_json(training.run.job.to_json()).train.quorum == 3
+    assert Job.from_json(training.run.job.to_json()).train.backup_workers == 1
     assert training.run.submitted == job
 
 
@@ -171,7 +171,7 @@ def test_a_snapshot_after_a_switch_goes_on_under_the_new_policy() -> None:
     ("changes", "told"),
     [
         ({"mode": "bsp"}, "'train.mode' is 'bsp'"),
-        ({"quorum": 5}, "train.quorum = 5 is above data.shards = 4"),
+        ({"backup_workers": 5}, "train.backup_workers = 5 must be below data.shards = 4"),
         ({"mode": "ssp", "staleness": -1}, "'train.staleness' is -1"),
     ],
 )
@@ -186,8 +186,8 @@ def test_a_wrong_policy_is_refused_and_changes_nothing(changes: dict[str, Any], 
 @pytest.mark.parametrize(
     ("train", "told"),
     [
-        ({"quorum": 5}, "quorum = 5 is above data.shards = 4: no round would ever close"),
-        ({"quorum": -1}, "train.quorum"),
+        ({"backup_workers": 5}, "backup_workers = 5 must be below data.shards = 4"),
+        ({"backup_workers": -1}, "train.backup_workers"),
         ({"max_delay": -1}, "train.max_delay"),
         ({"staleness_scaling": 1}, "train.staleness_scaling"),
         ({"max_dely": 1}, "did you mean"),
@@ -223,7 +223,7 @@ def push(engine: Engine, shard: int, step: int = 0, version: int = 0) -> list[ev
 
 
 def test_who_is_late_for_a_round_is_told_and_goes_on_with_the_round_of_the_others() -> None:
-    engine = engine_in_training(quorum=2)
+    engine = engine_in_training(backup_workers=2)
     assert not any(isinstance(effect, ev.Apply) for effect in push(engine, 3))
     (wait, *_) = engine.waits(0.0)
     assert "1 contributions have arrived, 2 close the round" in wait.reason

@@ -85,7 +85,7 @@ def test_without_residuals_the_number_of_workers_does_not_show() -> None:
 
 
 @pytest.mark.parametrize("wire", WIRES, ids=str)
-@pytest.mark.parametrize("policy", [{}, {"mode": "async"}, {"quorum": 3}], ids=str)
+@pytest.mark.parametrize("policy", [{}, {"mode": "async"}, {"backup_workers": 1}], ids=str)
 def test_a_worker_that_dies_takes_its_residuals_along_and_no_step(wire: dict[str, Any], policy: dict[str, Any]) -> None:
     plan = {8: "b", 9: "a", 20: "b'"}
     training, versions = disturbed(job(wire, **policy), plan)

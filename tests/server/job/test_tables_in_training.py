@@ -141,7 +141,7 @@ def test_the_bits_do_not_depend_on_the_number_of_workers(task: str, optimizer: s
         {"mode": "async"},
         {"mode": "async", "max_delay": 2, "staleness_scaling": True},
         {"mode": "ssp", "staleness": 1},
-        {"mode": "sync", "quorum": 2},
+        {"mode": "sync", "backup_workers": 2},
     ],
     ids=lambda train: "-".join(map(str, train.values())),
 )

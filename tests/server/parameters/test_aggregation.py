@@ -95,7 +95,7 @@ def test_clipping_shortens_what_is_too_long_and_touches_nothing_else(stack: Arra
 @pytest.mark.parametrize("how", ["multi_krum", "mean"])
 def test_how_contributions_are_cut_into_chunks_does_not_show_in_the_bits(how: str, seed: int, chunk: int) -> None:
     rows = np.random.default_rng(seed).normal(size=(5, 150_000)).astype(np.float32)
-    train = make_job(aggregate=how, clip_contribution=100.0).train
+    train = make_job(aggregate=how, clip_shard_norm=100.0).train
     layout, samples = Layout([("a", (70_001,)), ("b", (79_999,))], "float32"), [1, 2, 3, 4, 5]
     whole = aggregate(train, [list(rows)], samples, layout, 0)
     cut = [[row[i : i + chunk] for row in rows] for i in range(0, 150_000, chunk)]
@@ -167,7 +167,7 @@ def test_the_mean_is_led_astray(factor: float) -> None:
         {"aggregate": "trimmed_mean", "trim": 2},
         {"aggregate": "krum", "byzantine": 2},
         {"aggregate": "multi_krum", "byzantine": 2},
-        {"aggregate": "median", "clip_contribution": 1.0},
+        {"aggregate": "median", "clip_shard_norm": 1.0},
     ],
     ids=lambda train: "-".join(map(str, train.values())),
 )
@@ -176,11 +176,11 @@ def test_robust_aggregation_comes_near_the_truth(train: dict[str, Any], factor: 
 
 
 def test_clipping_each_contribution_bounds_what_a_large_one_does() -> None:
-    assert distance_to_the_truth(1e4, clip_contribution=0.5) < 0.4
+    assert distance_to_the_truth(1e4, clip_shard_norm=0.5) < 0.4
 
 
 def test_robust_rounds_have_the_same_bits_for_any_number_of_workers() -> None:
-    job = make_job(aggregate="multi_krum", byzantine=2, clip_contribution=2.0)
+    job = make_job(aggregate="multi_krum", byzantine=2, clip_shard_norm=2.0)
     thetas = [Training(job).finish(*[attacked(-4.0)] * workers).theta for workers in (1, 3)]
     assert all(value.tobytes() == thetas[1][name].tobytes() for name, value in thetas[0].items())
 
@@ -190,17 +190,17 @@ def test_robust_rounds_have_the_same_bits_for_any_number_of_workers() -> None:
     [
         ({"aggregate": "mode"}, "Allowed: 'mean', 'median'"),
         ({"aggregate": "median", "mode": "async"}, "needs mode = 'sync'"),
-        ({"clip_contribution": 1.0, "mode": "ssp"}, "needs mode = 'sync'"),
+        ({"clip_shard_norm": 1.0, "mode": "ssp"}, "needs mode = 'sync'"),
         ({"aggregate": "median", "reduce": "sum"}, "reduce = 'mean'"),
         (
             {"aggregate": "trimmed_mean", "trim": 4},
             "drops all 7 gradients of a round; the maximum is 3",
         ),
-        ({"aggregate": "trimmed_mean", "trim": 2, "quorum": 4}, "all 4 gradients"),
+        ({"aggregate": "trimmed_mean", "trim": 2, "backup_workers": 3}, "all 4 gradients"),
         ({"trim": 1}, "trim = 1 has no meaning for 'mean'"),
         ({"byzantine": 1}, "byzantine = 1 has no meaning for 'mean'"),
         ({"aggregate": "krum", "byzantine": 3}, "needs 9 gradients in a round for 'krum', found 7"),
-        ({"clip_contribution": -1.0}, "train.clip_contribution"),
+        ({"clip_shard_norm": -1.0}, "train.clip_shard_norm"),
     ],
 )
 def test_what_cannot_work_is_refused(train: dict[str, Any], told: str) -> None:

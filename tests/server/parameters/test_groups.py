@@ -109,7 +109,7 @@ def test_a_robust_aggregate_is_that_of_the_averaged_values(aggregate: str) -> No
     [
         ("train", {"reduce": "sum"}, r"train\.reduce = 'sum' cannot be combined with optimizer\.groups .*: use 'mean'"),
         ("train", {"aggregate": "krum"}, "'krum' cannot be combined .*: use 'median'"),
-        ("train", {"clip_contribution": 1.0}, r"clip_contribution = 1 cannot be combined .*: use optimizer\.clip_norm"),
+        ("train", {"clip_shard_norm": 1.0}, r"clip_shard_norm = 1 cannot be combined .*: use optimizer\.clip_norm"),
         ("wire", {"push": "int8"}, "'int8' cannot be combined .*: use 'bf16'"),
     ],
 )

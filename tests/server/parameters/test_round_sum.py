@@ -100,7 +100,7 @@ def test_separate_hands_out_each_contribution_alone() -> None:
 @given(data=st.data())
 @pytest.mark.parametrize("kind", ["RoundSum", "Separate"])
 def test_a_round_of_some_shards_is_their_sum(kind: str, data: st.DataObject) -> None:
-    """Those behind, after a switch to rounds; or those that made the quorum."""
+    """Those behind, after a switch to rounds; or those that arrived in time."""
     shards = data.draw(st.integers(2, 5), "shards")
     reduction = RoundSum(shards, 5, 2, np.dtype("float32")) if kind == "RoundSum" else Separate()
     for round_number in range(2):

@@ -22,6 +22,7 @@ from paramserver.wire.labels import FEW_CATEGORIES, MAX_CATEGORIES
 from paramserver.wire.methods import is_own
 from paramserver.wire.optimizer_section import OptimizerSection
 from paramserver.wire.privacy import PrivacySection, check_private
+from paramserver.wire.renamed import with_new_names
 from paramserver.wire.section import OR_OWN, Section
 from paramserver.wire.watched import Watched
 
@@ -148,8 +149,8 @@ class TrainSection(Section):
 
     #: When a shard waits for others, or the name of a `methods.Consistency`.
     mode: Annotated[Literal["sync", "async", "ssp"], *OR_OWN] = "sync"
-    #: sync: number of gradients that close a round; 0: one from every shard.
-    quorum: int = Field(default=0, ge=0)
+    #: sync: number of slowest shards that a round does not wait for.
+    backup_workers: int = Field(default=0, ge=0)
     #: ssp: how many steps a shard may be ahead of the slowest.
     staleness: int = Field(default=3, ge=0)
     #: async, ssp: maximum number of updates of θ between pull and push of a gradient; 0: no limit.
@@ -164,7 +165,7 @@ class TrainSection(Section):
     #: krum, multi_krum: number of gradients in a round that may be hostile.
     byzantine: int = Field(default=0, ge=0)
     #: sync: maximum norm of each gradient, which is scaled down to it; 0: no limit.
-    clip_contribution: float = Field(default=0.0, ge=0)
+    clip_shard_norm: float = Field(default=0.0, ge=0)
     #: A gradient with a larger norm is refused; 0: no limit.
     refuse_norm: float = Field(default=0.0, ge=0)
     #: Number of steps that a worker takes on a local copy of θ before it pushes.
@@ -195,7 +196,7 @@ class TrainSection(Section):
             )
         if self.is_robust and (self.mode, self.reduce) != ("sync", "mean"):
             raise ValueError(
-                f"aggregate = {how!r} with clip_contribution = {self.clip_contribution:g} needs mode = 'sync'"
+                f"aggregate = {how!r} with clip_shard_norm = {self.clip_shard_norm:g} needs mode = 'sync'"
                 f" and reduce = 'mean', found {self.mode!r} and {self.reduce!r}"
             )
         return self
@@ -221,7 +222,7 @@ class TrainSection(Section):
     @property
     def is_robust(self) -> bool:
         """Whether the gradients of a round are combined in another way than by their sum."""
-        return self.aggregate != "mean" or self.clip_contribution > 0
+        return self.aggregate != "mean" or self.clip_shard_norm > 0
 
 
 class StopSection(Section):
@@ -299,10 +300,10 @@ class WireSection(Section):
 NEEDED_BY_SEARCH: dict[str, str | int] = {
     "data.batch_size": 0,
     "train.mode": "sync",
-    "train.quorum": 0,
+    "train.backup_workers": 0,
     "train.reduce": "mean",
     "train.aggregate": "mean",
-    "train.clip_contribution": 0,
+    "train.clip_shard_norm": 0,
     "train.refuse_norm": 0,
     "train.local_steps": 1,
     "train.local_update": "gradient",
@@ -375,12 +376,12 @@ class Job(Section):
 
     @model_validator(mode="after")
     def _can_make_progress(self) -> Self:
-        if self.train.quorum > self.data.shards:
+        if self.train.backup_workers >= self.data.shards:
             raise ValueError(
-                f"train.quorum = {self.train.quorum} is above data.shards = {self.data.shards}:"
-                " no round would ever close"
+                f"train.backup_workers = {self.train.backup_workers} must be below data.shards = {self.data.shards}:"
+                " a round needs at least one gradient"
             )
-        train, found = self.train, self.train.quorum or self.data.shards
+        train, found = self.train, self.data.shards - self.train.backup_workers
         if 2 * train.trim >= found:
             raise ValueError(
                 f"train.trim = {train.trim} drops all {found} gradients of a round; the maximum is {(found - 1) // 2}"
@@ -396,12 +397,12 @@ class Job(Section):
     def _averages_fit(self) -> Self:
         """Refuse what would not average the tensors of a group with `average`, or would count them in a norm."""
         train, push = self.train, self.wire.push
-        limit = f"train.clip_contribution = {train.clip_contribution:g}"
+        limit = f"train.clip_shard_norm = {train.clip_shard_norm:g}"
         for is_set, found, instead in (
             (train.reduce != "mean", f"train.reduce = {train.reduce!r}", "'mean'"),
             (train.aggregate in ("krum", "multi_krum"), f"train.aggregate = {train.aggregate!r}", "'median'"),
             (is_own(train.aggregate), f"train.aggregate = {train.aggregate!r}", "'median'"),
-            (train.clip_contribution, limit, "optimizer.clip_norm, or train.aggregate = 'median'"),
+            (train.clip_shard_norm, limit, "optimizer.clip_norm, or train.aggregate = 'median'"),
             (push not in ("full", "bf16", "fp16"), f"wire.push = {push!r}", "'bf16'"),
         ):
             if is_set and any(group.average for group in self.optimizer.groups):
@@ -434,7 +435,7 @@ class Job(Section):
         for is_set, found, instead in (
             (train.aggregate in ("krum", "multi_krum"), f"train.aggregate = {train.aggregate!r}", "'trimmed_mean'"),
             (is_own(train.aggregate), f"train.aggregate = {train.aggregate!r}", "'trimmed_mean'"),
-            (train.clip_contribution, f"train.clip_contribution = {train.clip_contribution:g}", "optimizer.clip_norm"),
+            (train.clip_shard_norm, f"train.clip_shard_norm = {train.clip_shard_norm:g}", "optimizer.clip_norm"),
             (train.refuse_norm, f"train.refuse_norm = {train.refuse_norm:g}", "train.aggregate = 'trimmed_mean'"),
             (is_own(name), f"optimizer.name = {name!r}", "'sgd'"),
             (self.wire.has_residual, f"wire.push = {push!r}", "'int8'"),
@@ -449,6 +450,12 @@ class Job(Section):
     @classmethod
     def from_dict(cls, tables: dict[str, Any], origin: str = "job") -> Job:
         """Return the job from nested dicts, as in a parsed job file; `origin` starts every error message."""
+        match tables:
+            case {"train": dict(train), "data": dict(data)}:
+                if train.get("quorum"):
+                    # The client must not choose another number of shards afterwards.
+                    data = {"shards": DataSection.model_fields["shards"].default} | data
+                tables = tables | {"data": data, "train": with_new_names(train, data.get("shards"))}
         try:
             return cls.model_validate(tables)
         except ValidationError as error:

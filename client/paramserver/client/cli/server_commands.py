@@ -179,8 +179,8 @@ def export(
 def set_policy(
     server: Server = SERVER,
     mode: Annotated[str | None, typer.Option(metavar="MODE", help="sync, async or ssp.")] = None,
-    quorum: Annotated[
-        int | None, typer.Option(help="sync: number of shards whose gradients complete a round. 0: all.")
+    backup_workers: Annotated[
+        int | None, typer.Option(help="sync: number of slowest shards that a round does not wait for.")
     ] = None,
     staleness: Annotated[
         int | None, typer.Option(help="ssp: maximum number of steps between the fastest and the slowest shard.")
@@ -188,13 +188,16 @@ def set_policy(
     max_delay: Annotated[
         int | None, typer.Option(help="async, ssp: maximum age of a gradient in versions. 0: no limit.")
     ] = None,
+    quorum: Annotated[int | None, typer.Option(hidden=True)] = None,
     timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
 ) -> None:
     """Change the mode or the limits of the running job. Options that you leave out keep their values."""
     with Client(server, timeout) as client:
-        train = client.set_policy(mode, quorum=quorum, staleness=staleness, max_delay=max_delay).train
-    policy = train.model_dump(include={"mode", "quorum", "staleness", "max_delay"})
+        train = client.set_policy(
+            mode, backup_workers=backup_workers, staleness=staleness, max_delay=max_delay, quorum=quorum
+        ).train
+    policy = train.model_dump(include={"mode", "backup_workers", "staleness", "max_delay"})
     if as_json:
         print_json(policy)
     else:

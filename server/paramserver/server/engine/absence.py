@@ -15,19 +15,19 @@ from paramserver.server.engine.waiting import missing_worker
 
 
 def why_give_up(
-    leases: Leases, deadlines: Deadlines, needed: Iterable[int], quorum: int, absent_s: float, now: float
+    leases: Leases, deadlines: Deadlines, needed: Iterable[int], enough: int, absent_s: float, now: float
 ) -> str:
     """Return why a job fails because a shard has waited for `absent_s`; empty if the job may continue.
 
     Args:
         needed: the shards without which the job cannot end.
-        quorum: number of shards that are enough; 0: all are needed.
+        enough: number of shards that are enough; 0: all are needed.
         absent_s: 0 for no limit.
     """
     if not absent_s:
         return ""
     waited = [_waited_s(leases, deadlines, shard, now) for shard in range(len(leases.shards))]
-    if 0 < quorum <= sum(waited_s <= 0 for waited_s in waited):
+    if 0 < enough <= sum(waited_s <= 0 for waited_s in waited):
         return ""
     shard = next((shard for shard in needed if waited[shard] >= absent_s), None)
     if shard is None:

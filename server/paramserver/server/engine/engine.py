@@ -49,7 +49,7 @@ class Engine:
 
     def __init__(self, job: Job, epoch: int = 0) -> None:
         self._job = job
-        self._policy = policies.make_policy(job.train)
+        self._policy = policies.make_policy(job.train, job.data.shards)
         self._stop_rule = StopRule(job.stop)
         #: New in every phase, since steps of different phases take different times.
         self._deadlines = Deadlines(job.server)
@@ -266,8 +266,8 @@ class Engine:
         if self.ended:
             return []
         late, what = late_shards(self.phase, self.shards, self.clocks, self._is_finishing)
-        if self.phase == "train" and self._policy.quorum and not self._is_finishing:
-            what += f" ({len(self._round)} contributions have arrived, {self._policy.quorum} close the round)"
+        if self.phase == "train" and self._policy.enough and not self._is_finishing:
+            what += f" ({len(self._round)} contributions have arrived, {self._policy.enough} close the round)"
         absent_s = self._job.server.absent_s
         chosen = longest_waits(self.leases, late)
         return [explain(self.leases, self._deadlines, shard, what, absent_s, now) for shard in chosen]
@@ -366,7 +366,7 @@ class Engine:
         costs each shard at most one step.
         """
         self._job = self._job.model_copy(update={"train": train})
-        self._policy = policies.make_policy(train)
+        self._policy = policies.make_policy(train, len(self.shards))
         self.staleness -= Counter(self.version - c.version for c in self._round.values())
         for c in self._round.values():
             self.clocks[c.shard] -= 1
@@ -446,7 +446,7 @@ class Engine:
         unreadable = self.leases.unreadable()
         if not any(w.usable for w in self.workers.values()):
             cause = ""
-        elif len(self.shards) - len(unreadable) < (self._policy.quorum or len(self.shards)):
+        elif len(self.shards) - len(unreadable) < (self._policy.enough or len(self.shards)):
             cause = f"every worker that can read shard {unreadable[0]} has failed; "
         else:
             return
@@ -479,12 +479,12 @@ class Engine:
             self._end("failed", reason, effects, now)
 
     def _why_give_up(self, now: float) -> str:
-        needed, quorum = list(range(len(self.shards))), 0
+        needed, enough = list(range(len(self.shards))), 0
         if self._is_finishing:
             needed = [VALIDATING_SHARD]
         elif self.phase == "train":
-            needed, quorum = [s for s in needed if self.clocks[s] < self.total_steps], self._policy.quorum
-        return why_give_up(self.leases, self._deadlines, needed, quorum, self._job.server.absent_s, now)
+            needed, enough = [s for s in needed if self.clocks[s] < self.total_steps], self._policy.enough
+        return why_give_up(self.leases, self._deadlines, needed, enough, self._job.server.absent_s, now)
 
     def _note_death(self, worker: str, reason: str, effects: list[Effect], now: float) -> None:
         """Count a death, and end the job if the step has killed too many workers."""

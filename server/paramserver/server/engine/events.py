@@ -225,8 +225,8 @@ class Accept(NamedTuple):
 class Apply(NamedTuple):
     """Sum these contributions in this order and update θ to `version`.
 
-    `step` numbers the update in the learning-rate schedule, from 1. With a quorum, timing decides which contributions
-    take part, and this is the only record of them.
+    `step` numbers the update in the learning-rate schedule, from 1. With backup workers, timing decides which
+    contributions take part, and this is the only record of them.
     """
 
     version: int

@@ -33,18 +33,18 @@ class Policy(NamedTuple):
     #: Whether the contributions of all shards to one step are applied together.
     rounds: bool
     #: Contributions that close a round; later ones are superseded. 0: one of every shard.
-    quorum: int = 0
+    enough: int = 0
     #: Why a shard waits, in words; empty if only a round or nothing holds it up.
     bound: str = ""
     #: Whether `may_start` looks at more clocks than those of its shard and of the slowest one.
     compares_all: bool = False
 
 
-def make_policy(train: TrainSection) -> Policy:
+def make_policy(train: TrainSection, shards: int) -> Policy:
     """Return the policy that a job asks for.
 
     sync: rounds of all shards (Valiant, "A Bridging Model for Parallel Computation", 1990). Warning: a round takes as
-    long as its slowest shard. With a quorum the other shards are backups (Chen et al., "Revisiting Distributed
+    long as its slowest shard. Backup workers are not waited for (Chen et al., "Revisiting Distributed
     Synchronous SGD", 2016). Warning: timing decides which contributions count. A shard that is always late hardly ever
     counts, which biases θ if the shards differ.
 
@@ -63,7 +63,8 @@ def make_policy(train: TrainSection) -> Policy:
         return Policy(train.mode, _by_own(train), may_count, rounds=False, bound=bound, compares_all=True)
     match train.mode:
         case "sync":
-            return Policy("sync", _within(0), _any_delay, rounds=True, quorum=train.quorum)
+            enough = shards - train.backup_workers if train.backup_workers else 0
+            return Policy("sync", _within(0), _any_delay, rounds=True, enough=enough)
         case "ssp":
             bound = f"staleness bound {train.staleness}"
             return Policy("ssp", _within(train.staleness), may_count, rounds=False, bound=bound)
@@ -72,8 +73,8 @@ def make_policy(train: TrainSection) -> Policy:
 
 
 def closes_round(policy: Policy, clocks: Sequence[int], step: int, contributions: int) -> bool:
-    """Return whether the round of `step` closes: no shard is missing, or the quorum of contributions is reached."""
-    return step not in clocks or 0 < policy.quorum <= contributions
+    """Return whether the round of `step` closes: no shard is missing, or enough contributions have arrived."""
+    return step not in clocks or 0 < policy.enough <= contributions
 
 
 def slowest_shards(clocks: Sequence[int]) -> list[int]:

@@ -9,8 +9,8 @@ from typing import NamedTuple, Self
 import numpy as np
 
 from paramserver.server.parameters.store import Store
-from paramserver.server.parameters.update import BLOCK_BYTES
 from paramserver.server.parameters.tables.rows import Contents
+from paramserver.server.parameters.update import BLOCK_BYTES
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError
 from paramserver.wire.layout import Array

@@ -36,8 +36,8 @@ def aggregate(
     stack = np.stack(rows or [np.empty(0, layout.dtype)] * len(samples))
     for row, count in zip(stack, samples, strict=True):
         np.multiply(row, 1.0 / count, out=row)
-    if train.clip_contribution:
-        clip_rows(stack, train.clip_contribution, layout)
+    if train.clip_shard_norm:
+        clip_rows(stack, train.clip_shard_norm, layout)
     if is_own(train.aggregate):
         return _by_own(train, stack, samples, step)
     match train.aggregate:

@@ -330,4 +330,4 @@ def _chunks_at_once(chunks_of_round: int) -> int:
 
 def _is_volatile(job: Job) -> bool:
     """Return whether an update can happen without the contribution of every shard."""
-    return job.train.mode != "sync" or job.train.quorum > 0
+    return job.train.mode != "sync" or job.train.backup_workers > 0
