@@ -1,4 +1,4 @@
-"""The Python code of the README and of the page for users of scikit-learn prints what is written below it."""
+"""The Python examples in the README and in the pages for new users print what is written below them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 #: Code, followed by its output.
 EXAMPLES = [
     pytest.param(*found, id=f"{name}-{number}")
-    for name in ("README.md", "docs/scikit-learn.md")
+    for name in ("README.md", "docs/models.md", "docs/scikit-learn.md")
     for number, found in enumerate(
         re.findall(r"```python\n([^`]*)```\n\n```\n(.*?)```", (ROOT / name).read_text(encoding="utf-8"), re.DOTALL)
     )

@@ -1,4 +1,4 @@
-"""The training loop in the README works on the job that is named below it, and ends with this job."""
+"""The training loop in docs/own-model.md works on the job that is named below it, and ends with this job."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_the_loop_ends_with_its_job(cluster: Cluster) -> None:
-    text = (ROOT / "README.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/own-model.md").read_text(encoding="utf-8")
     found = re.search(r"## Your own training loop.*?```python\n(.*?)```.*?paramserver train (\S+)", text, re.DOTALL)
     assert found is not None
     code, job = found.groups()
@@ -21,5 +21,5 @@ def test_the_loop_ends_with_its_job(cluster: Cluster) -> None:
     last = control.train(tomllib.loads((ROOT / job).read_text(encoding="utf-8")))
     assert loop.wait(DEADLINE_S) == 0
     assert last.reason in cluster.logs()
-    # What the README says.
+    # What the page says.
     assert f"prints `{last.reason}`" in text
