@@ -12,7 +12,7 @@ import numpy as np
 
 from paramserver.client import notebook
 from paramserver.client.cli.plain import PlainLines, line
-from paramserver.client.cli.step_rate import StepRate
+from paramserver.client.cli.status import StepRate
 from paramserver.client.client import ENDED, Update
 from paramserver.wire.errors import RequestError
 

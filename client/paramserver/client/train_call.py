@@ -241,7 +241,7 @@ def check_model(job: Job, base: Path) -> None:
     """Load the model and the methods, and look for the test data, to find errors before anything starts."""
     load_own_methods(job, base)
     test = job.data.test
-    if test and ":" not in test and not (path := data_path(base, test, DataError)).exists():
+    if test and ":" not in test and not (path := data_path(base, test)).exists():
         raise DataError(f"{path}: no such data file")
     if tables := declared_tables(load_model(job.task.use, job.task.options, base)):
         check_job(job, tables)

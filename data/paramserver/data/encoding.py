@@ -210,12 +210,8 @@ def texts_in(places: NDArray[np.float64], texts: Sequence[str]) -> dict[str, int
         texts: a list of `Source.texts`.
     """
     found, counts = np.unique(_indices(places), return_counts=True)
-    return dict(
-        sorted(
-            (texts[place] if place >= 0 else "", count)
-            for place, count in zip(found.tolist(), counts.tolist(), strict=True)
-        )
-    )
+    names = (texts[code] if code >= 0 else "" for code in found.tolist())
+    return dict(sorted(zip(names, counts.tolist(), strict=True)))
 
 
 def _indices(places: NDArray[np.float64]) -> NDArray[np.int64]:

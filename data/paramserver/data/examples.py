@@ -62,7 +62,7 @@ def as_given(name: str, base: Path | None) -> Any:
         found = session_objects.find(name)
     elif name.startswith("builtin:") or is_url(name):
         return None
-    elif data_path(base, name, DataError).exists() or ":" not in name:
+    elif data_path(base, name).exists() or ":" not in name:
         source = open_source(name, "", base) if name.endswith(".npz") else None
         return source.arrays if isinstance(source, ArraySource) else None
     else:

@@ -59,7 +59,7 @@ def open_source(source: str, label: str = "", base: Path | None = None, **choice
         return MemoryReader(source.removeprefix(session_objects.PREFIX), wanted).source(session_objects.find(source))
     if source.startswith("builtin:"):
         return open_builtin(source, wanted)
-    path = downloaded(source) if is_url(source) else data_path(base, source, DataError)
+    path = downloaded(source) if is_url(source) else data_path(base, source)
     try:
         if path.is_file():
             return _open_files(path, [path], base, wanted)
@@ -67,7 +67,7 @@ def open_source(source: str, label: str = "", base: Path | None = None, **choice
         if parts := [*path.iterdir()] if is_saved else parts_of(path):
             # A file of a folder may be a link to somewhere else. Downloaded files are no links.
             for part in [] if is_url(source) else parts:
-                if not data_path(None, str(part.absolute()), DataError).is_file():
+                if not data_path(None, str(part.absolute())).is_file():
                     raise DataError(f"{part}: a broken link, or a link to a folder; a file is expected")
             return open_saved(path.name, path, wanted) if is_saved else _open_files(path, parts, base, wanted)
     except PermissionError as error:

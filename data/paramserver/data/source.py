@@ -226,9 +226,10 @@ class ArraySource(Source):
         for part in parts:
             is_dense = isinstance(part, np.ndarray)
             values: NDArray[Any] = part if is_dense else part.data
-            found = _first_bad(values, self._gaps)
-            if found is None:
+            is_bad = np.isinf(values) if self._gaps else ~np.isfinite(values)
+            if not is_bad.any():
                 continue
+            found: tuple[Any, ...] = np.unravel_index(is_bad.argmax(), is_bad.shape)
             row, column = found[0], None if part is y else found[-1]
             if not is_dense:
                 row, column = int(np.searchsorted(part.indptr, row, side="right")) - 1, int(part.indices[row])
@@ -242,12 +243,6 @@ class ArraySource(Source):
                     "If most cells of the column are empty, name it in `ignore`"
                 )
             raise DataError(f"{self.place(start + row)}: {self.title(column)} {problem}")
-
-
-def _first_bad(values: NDArray[Any], gaps: bool) -> tuple[Any, ...] | None:
-    """Return the place of the first value that is infinite, or NaN unless gaps are allowed."""
-    is_bad = np.isinf(values) if gaps else ~np.isfinite(values)
-    return np.unravel_index(is_bad.argmax(), is_bad.shape) if is_bad.any() else None
 
 
 def _check(name: str, what: str, found: Features, shape: str, is_fit: bool) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import io
 import json
+from contextlib import redirect_stderr
+from unittest.mock import patch
 
 import pytest
 from rich.console import Console
@@ -11,8 +13,7 @@ from rich.console import Console
 from paramserver import Update
 from paramserver.client.cli.live import LiveView, fitted, ranges, render
 from paramserver.client.cli.plain import PlainLines
-from paramserver.client.cli.status import activity, missing_workers, summary
-from paramserver.client.cli.step_rate import StepRate
+from paramserver.client.cli.status import StepRate, activity, missing_workers, summary
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.address import own_host
 
@@ -197,11 +198,11 @@ def test_on_a_narrow_terminal_a_long_wait_does_not_squeeze_the_numbers_out(statu
 
 
 def lines_of(updates: list[tuple[float, pb.StatusResponse]]) -> list[str]:
-    out, now = io.StringIO(), [0.0]
-    plain = PlainLines(out, clock=lambda: now[0])
-    for second, status in updates:
-        now[0] = second
-        plain.show(Update(status, []))
+    plain = PlainLines()
+    with redirect_stderr(io.StringIO()) as out:
+        for second, status in updates:
+            with patch("paramserver.client.cli.plain.monotonic", return_value=second):
+                plain.show(Update(status, []))
     return out.getvalue().splitlines()
 
 
@@ -235,10 +236,10 @@ def test_a_job_without_workers_says_how_to_start_one() -> None:
     command = "no worker has joined; start one with: paramserver work --server host:1"
     assert command in text_of(render(alone, server="host:1"))
     assert "paramserver work" not in text_of(render(alone))
-    out = io.StringIO()
-    lines = PlainLines(out, server="host:1")
-    for _ in range(3):
-        lines.show(Update(alone, []))
+    lines = PlainLines(server="host:1")
+    with redirect_stderr(io.StringIO()) as out:
+        for _ in range(3):
+            lines.show(Update(alone, []))
     assert out.getvalue().count(command) == 1
     alone.left.add(name="w0")
     assert missing_workers(alone, "host:1").startswith("no worker is connected any more: find out why")

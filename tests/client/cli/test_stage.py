@@ -5,7 +5,7 @@ import pytest
 from rich.console import Console
 
 from paramserver.client.cli.stage import stage
-from paramserver.client.selftest.frame import Frame
+from paramserver.client.selftest.show import Frame
 from paramserver.v1 import paramserver_pb2 as pb
 
 

@@ -6,8 +6,16 @@ import math
 
 import pytest
 
-from paramserver.client.planner.comparison import SetUp, choose, set_up, shown, why_not
-from paramserver.client.planner.losses import Target, relative_steps, target_of
+from paramserver.client.planner.comparison import (
+    SetUp,
+    Target,
+    choose,
+    relative_steps,
+    set_up,
+    shown,
+    target_of,
+    why_not,
+)
 from paramserver.client.planner.speed import Speed
 
 

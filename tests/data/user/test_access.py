@@ -16,7 +16,7 @@ from paramserver.data import open_source
 from paramserver.data.memory import write_table
 from paramserver.data.user.access import Access, data_path, restricted
 from paramserver.data.user.user_code import load_object
-from paramserver.wire.errors import DataError, ModelError, RequestError
+from paramserver.wire.errors import DataError, ModelError
 from paramserver.worker.models.mlp import Mlp
 from paramserver.worker.models.start import open_start
 
@@ -30,30 +30,29 @@ def base(tmp_path: Path) -> Path:
 
 def test_data_below_the_base_may_be_read(base: Path) -> None:
     with restricted(Access(base)):
-        assert data_path(base, "cars.csv", DataError) == base / "cars.csv"
-        assert data_path(base, str(base / "deep/cars.csv"), DataError) == base / "deep/cars.csv"
+        assert data_path(base, "cars.csv") == base / "cars.csv"
+        assert data_path(base, str(base / "deep/cars.csv")) == base / "deep/cars.csv"
 
 
 @pytest.mark.parametrize("name", ["/etc/passwd", "../secret.csv", "deep/../../secret.csv", "~/.ssh/id", "link/x.csv"])
 def test_other_data_may_not_unless_their_folder_is_allowed(base: Path, name: str) -> None:
     (base / "link").symlink_to(base.parent)
-    assert data_path(base, name, DataError)
+    assert data_path(base, name)
     with restricted(Access(base)):
         # What a link leads to is nobody's business but the owner's.
         way = r"DIR\. .* only the worker's log names" if "link" in name else "/"
         with pytest.raises(DataError, match=rf"may not read .* outside .*/work\. .*--allow-path {way}"):
-            data_path(base, name, DataError)
+            data_path(base, name)
         with pytest.raises(ModelError, match=r"it runs only files in"):
             Access(base).check_code_file(base / os.path.expanduser(name), ModelError)
     with restricted(Access(base, folders=(Path("/"),))):
-        assert data_path(base, name, DataError)
+        assert data_path(base, name)
 
 
-@pytest.mark.parametrize("error", [DataError, ModelError])
-def test_a_pipe_is_refused_before_anybody_waits_for_it(base: Path, error: type[RequestError]) -> None:
+def test_a_pipe_is_refused_before_anybody_waits_for_it(base: Path) -> None:
     os.mkfifo(base / "pipe.csv")
-    with pytest.raises(error, match=r"pipe\.csv is neither a file nor a folder"):
-        data_path(base, "pipe.csv", error)
+    with pytest.raises(DataError, match=r"pipe\.csv is neither a file nor a folder"):
+        data_path(base, "pipe.csv")
     (base / "parts").mkdir()
     for name in ("part-0.csv", "part-1.csv"):
         os.mkfifo(base / "parts" / name)
@@ -80,7 +79,7 @@ def test_a_saved_model_may_not_link_to_other_files_or_make_a_worker_wait(base: P
 
 def test_a_refusal_tells_nothing_about_other_accounts(base: Path) -> None:
     with restricted(Access(base)):
-        assert data_path(base, "~root/x.csv", DataError) == base / "~root/x.csv"
+        assert data_path(base, "~root/x.csv") == base / "~root/x.csv"
 
 
 def test_a_written_table_may_not_link_to_other_data(base: Path) -> None:
@@ -114,7 +113,7 @@ def test_no_url_may_be_read_unless_it_is_below_an_allowed_one(base: Path, url: s
 
 def test_a_url_below_an_allowed_one_may_be_read(base: Path) -> None:
     for folder in ("s3://shared/data", "s3://shared", "s3://shared/data/train.csv"):
-        Access(base, folders=(Path(folder),)).check_data_url("s3://shared/data/train.csv", DataError)
+        Access(base, folders=(Path(folder),)).check_data_url("s3://shared/data/train.csv")
 
 
 @pytest.mark.parametrize("module", ["os", "subprocess", "numpy", "paramserver.client.local.process", "xml.dom.minidom"])

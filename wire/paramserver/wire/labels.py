@@ -1,7 +1,7 @@
 """Decides whether labels are classes or values, for workers, the server and clients.
 
-The model says so. If it learns both, the type of the labels decides: text, truth values and whole numbers are classes,
-and other numbers are values. Class k is the k-th of the different labels in ascending order.
+The model says so. If it learns both, the type of the labels decides: text, booleans and whole numbers are classes,
+and other numbers are values. Class k is the k-th of the distinct labels in ascending order.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 #: Maximum number of classes. Data with more different labels have no classes.
 MAX_CLASSES = 1 << 16
 
-#: So many different whole numbers may be values too, such as minutes or prices. Then the user is asked.
+#: Labels with more distinct integers than this may be values, such as minutes or prices, so the user must decide.
 MANY_CLASSES = 20
 
 #: Up to this many different texts of a column have a feature each, even if they occur only once.
@@ -30,7 +30,7 @@ _LARGEST = 2**53
 
 
 def distinct_labels(y: NDArray[Any]) -> list[int]:
-    """Return the different labels of `y` in ascending order; empty if they are not classes."""
+    """Return the distinct labels of `y` in ascending order; empty if they are not classes."""
     if y.ndim != 1:
         return []
     if y.dtype.kind == "f" and not ((np.abs(y) <= _LARGEST) & (y == np.floor(y))).all():
@@ -40,17 +40,17 @@ def distinct_labels(y: NDArray[Any]) -> list[int]:
 
 
 def labels_of(described: pb.Survey | pb.Census) -> Sequence[int]:
-    """Return the different labels of a survey or census in ascending order."""
+    """Return the distinct labels of a survey or census in ascending order."""
     return described.labels or range(described.classes)
 
 
 def to_send(labels: Sequence[int]) -> Sequence[int]:
     """Return the field `labels` of a survey or census: empty if they are 0, 1, 2, …"""
-    return () if _count_up(labels, 0) else labels
+    return () if len(labels) > 0 and (labels[0], labels[-1]) == (0, len(labels) - 1) else labels
 
 
 def combined(shards: Iterable[Sequence[int]]) -> Sequence[int]:
-    """Return the different labels of all shards; empty if a shard has no classes, or if there are too many."""
+    """Return the distinct labels of all shards; empty if a shard has no classes, or if there are too many."""
     found: set[int] = set()
     for labels in shards:
         if not labels:
@@ -70,9 +70,7 @@ def kind_of_labels(described: pb.Survey | pb.Census) -> Literal["classes", "valu
     Two different whole numbers are always classes, since nobody predicts an amount that is either 0 or 1. The type
     "whole" says that the model gets whole numbers as they are, and knows what they mean.
     """
-    if described.names or described.label_type in ("bool", "whole"):
-        return "classes"
-    if described.classes in (1, 2):
+    if described.names or described.label_type in ("bool", "whole") or described.classes in (1, 2):
         return "classes"
     if not described.classes or described.label_type == "float":
         return "values"
@@ -82,8 +80,8 @@ def kind_of_labels(described: pb.Survey | pb.Census) -> Literal["classes", "valu
 def class_numbers(y: NDArray[Any], labels: Sequence[int]) -> NDArray[np.int64]:
     """Return the class number of every label, shape (n,); −1 if it is not in `labels`."""
     known = np.asarray(labels)
-    places = np.minimum(np.searchsorted(known, y), len(known) - 1)
-    return np.where(known[places] == y, places, -1).astype(np.int64)
+    codes = np.minimum(np.searchsorted(known, y), len(known) - 1)
+    return np.where(known[codes] == y, codes, -1).astype(np.int64)
 
 
 def listed(labels: Sequence[int] | Sequence[str]) -> str:
@@ -94,7 +92,3 @@ def listed(labels: Sequence[int] | Sequence[str]) -> str:
     if len(labels) > 10:
         return f"{labels[0]}, {labels[1]}, … {labels[-1]}"
     return ", ".join(map(str, labels))
-
-
-def _count_up(labels: Sequence[int], first: int) -> bool:
-    return len(labels) > 0 and labels[0] == first and labels[-1] == first + len(labels) - 1

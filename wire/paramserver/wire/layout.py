@@ -118,8 +118,6 @@ class Layout:
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Layout) and (self.dtype, self.tensors) == (other.dtype, other.tensors)
 
-    __hash__ = None  # type: ignore[assignment]
-
 
 def pack(arrays: Mapping[str, Array], views: Mapping[str, Array], scale: float = 1.0) -> None:
     """Write `scale` times the arrays to views of a flat vector. Arrays that are already there are not copied."""

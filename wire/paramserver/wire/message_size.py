@@ -53,9 +53,9 @@ def check_statistics(found: pb.Survey | pb.Census, moments_nbytes: int) -> None:
         (_length(found.names), f"the different texts of the label {found.label!r} take", "use shorter texts"),
     ]
     for each in found.texts:
-        title = repr(found.columns[each.column]) if each.column < len(found.columns) else str(each.column)
-        advice = f"leave the column out: ignore = [{title}]"
-        parts.append((_length(each.values), f"the different texts of column {title} take", advice))
+        name = repr(found.columns[each.column]) if each.column < len(found.columns) else str(each.column)
+        advice = f"leave the column out: ignore = [{name}]"
+        parts.append((_length(each.values), f"the different texts of column {name} take", advice))
     nbytes, what, advice = max(parts)
     raise DataError(f"{what} {_mib(nbytes)}; {_mib(MAX_BYTES)} are allowed for all statistics of the data: {advice}")
 

@@ -1,4 +1,4 @@
-"""Methods that users write as classes in files of their own, and what the server and the workers call of them.
+"""Methods that users write as classes in files of their own, and the interfaces that they implement.
 
 A job names such a class as it names a model: `mine.py:GeometricMedian`. The process that trains the job loads the class
 and makes it known here; the server and the workers then find it by its name.
@@ -84,12 +84,12 @@ class Optimizer(Protocol):
 
 
 class Compressor(Protocol):
-    """Shortens gradients for the way to the server. What is lost is added to the next gradient of the shard."""
+    """Compresses gradients before they are sent. The error is added to the next gradient of the shard."""
 
     def encode(self, gradient: Array, rng: np.random.Generator) -> Array:
         """Return the numbers that are sent, at most as many as those of the gradient.
 
-        How many they are may only depend on the length of the gradient, which is a flat vector.
+        Their count may depend only on the length of the gradient, which is a flat vector.
         """
 
     def decode(self, numbers: Array, size: int, rng: np.random.Generator) -> Array:
@@ -134,13 +134,14 @@ def load_methods(job: Job) -> None:
     Raises:
         JobError: if the server does not load code, or if the code is missing or differs from that of the client.
     """
-    for key, name in own_methods(job).items() if _load is None else ():
+    if _load is not None:
+        _load(job)
+    elif own := own_methods(job):
+        key, name = next(iter(own.items()))
         raise JobError(
             f"{key} = {name!r} is code, and this server has only built-in methods: start it with `paramserver serve "
             "--base DIR`, where DIR is the folder of the file"
         )
-    if _load is not None:
-        _load(job)
 
 
 def make_known(methods: Mapping[str, Any]) -> None:

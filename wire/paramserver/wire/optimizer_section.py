@@ -112,6 +112,15 @@ class OptimizerSection(Section):
                 f"schedule = {self.schedule!r} with warmup_steps = {self.warmup_steps} has no meaning for"
                 " ftrl: its state holds terms of all steps at one learning rate; use 'constant' and 0"
             )
+        for key in ("learning_rate", "schedule", "warmup_steps", "clip_norm") if self.searches else ():
+            value = getattr(self, key)
+            if value != type(self).model_fields[key].default:
+                raise ValueError(f"{key} = {value} has no meaning for {self.name}, which finds the length of its steps")
+        if self.groups and (self.name in ("ftrl", "lbfgs") or is_own(self.name)):
+            # The client adds the group for these statistics.
+            averages = any(group.average for group in self.groups)
+            such = ", such as that for the running statistics of a batch normalisation," if averages else ""
+            raise ValueError(f"groups{such} cannot be combined with {self.name}: use 'sgd' or 'adamw'")
         return self
 
     def averaged(self, tensors: Iterable[str]) -> frozenset[str]:
@@ -120,23 +129,5 @@ class OptimizerSection(Section):
 
     @property
     def searches(self) -> bool:
-        """Whether the optimizer looks for the minimum by the loss of all rows, and ends the training itself."""
+        """Whether the optimizer does a line search on the loss of all rows, and decides when training ends."""
         return self.name == "lbfgs"
-
-    @model_validator(mode="after")
-    def _search_fits(self) -> Self:
-        """Refuse settings of steps whose length and end a search finds itself."""
-        for key in ("learning_rate", "schedule", "warmup_steps", "clip_norm") if self.searches else ():
-            value = getattr(self, key)
-            if value != type(self).model_fields[key].default:
-                raise ValueError(f"{key} = {value} has no meaning for {self.name}, which finds the length of its steps")
-        return self
-
-    @model_validator(mode="after")
-    def _groups_fit(self) -> Self:
-        if self.groups and (self.name in ("ftrl", "lbfgs") or is_own(self.name)):
-            # The client adds the group for these statistics.
-            averages = any(group.average for group in self.groups)
-            such = ", such as that for the running statistics of a batch normalisation," if averages else ""
-            raise ValueError(f"groups{such} cannot be combined with {self.name}: use 'sgd' or 'adamw'")
-        return self

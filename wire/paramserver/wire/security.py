@@ -7,7 +7,6 @@ for a single run. `wire/certificates.py` derives certificates from them. docs/se
 from __future__ import annotations
 
 import base64
-import binascii
 import hmac
 import os
 import secrets
@@ -261,7 +260,7 @@ def _encode(key: bytes) -> str:
 def _decode(text: str, where: str) -> bytes:
     try:
         key = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
-    except (binascii.Error, ValueError):
+    except ValueError:
         key = b""
     if len(key) != _KEY_BYTES:
         raise RequestError(

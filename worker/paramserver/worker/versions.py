@@ -15,7 +15,7 @@ from paramserver.data.files.parts import parts_of
 from paramserver.data.files.remote import is_url
 from paramserver.data.user import session_objects
 from paramserver.data.user.access import data_path
-from paramserver.data.user.imported_files import Source, sources_of
+from paramserver.data.user.imported_files import CodeFile, sources_of
 from paramserver.data.user.script import program_of
 from paramserver.wire.errors import DataError, ModelError, RequestError
 from paramserver.wire.job import Job
@@ -110,7 +110,7 @@ def code_versions(name: str, base: Path) -> dict[str, str]:
     return {key: source.digest for key, source in _sources(name, base).items()}
 
 
-def _sources(name: str, base: Path) -> dict[str, Source]:
+def _sources(name: str, base: Path) -> dict[str, CodeFile]:
     """Return these files: `net.py` itself, and what it imports as `net.py > layers.py`.
 
     Two files that a job names may import different modules of the same name.
@@ -129,7 +129,7 @@ def data_versions(name: str, base: Path) -> dict[str, str]:
         return {}
     # Whatever is wrong with the data is reported when it is opened.
     with suppress(RequestError, OSError, ValueError):
-        path = data_path(base, name, DataError)
+        path = data_path(base, name)
         if files := [path] if path.is_file() else parts_of(path):
             return {name: _sampled(files)}
     return {}

@@ -21,7 +21,7 @@ from paramserver.client.training import Terminated
 from paramserver.data.user.user_code import check_may_start, only_the_main_thread_starts
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.security import use_no_key
-from paramserver.wire.signals import handle
+from paramserver.wire.signals import ENDING, handle
 
 
 class _Commands(TyperGroup):
@@ -50,33 +50,26 @@ def _print_version(asked: bool) -> None:
         raise typer.Exit
 
 
-def _connect_insecurely(asked: bool) -> None:
-    if asked:
-        use_no_key()
-        print(
-            "warning: --insecure: connections to servers are not encrypted, and any server is trusted",
-            file=sys.stderr,
-        )
-
-
 @app.callback()
 def _root(
     _version: Annotated[
         bool,
         typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit."),
     ] = False,
-    _insecure: Annotated[
-        bool,
-        typer.Option(
-            "--insecure", callback=_connect_insecurely, help="Connect to servers that were started with --insecure."
-        ),
+    insecure: Annotated[
+        bool, typer.Option("--insecure", help="Connect to servers that were started with --insecure.")
     ] = False,
 ) -> None:
-    pass
+    if insecure:
+        use_no_key()
+        print(
+            "warning: --insecure: connections to servers are not encrypted, and any server is trusted", file=sys.stderr
+        )
 
 
 local_commands.register(app)
-model_commands.register(app)
+app.command()(model_commands.predict)
+app.command()(model_commands.evaluate)
 app.command()(key)
 app.command()(manifest)
 server_commands.register(app)
@@ -87,10 +80,9 @@ app.add_typer(bench, name="bench")
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run one command and exit with its status."""
     check_may_start("paramserver")
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        handle(number, _exit_on_signal)
-    # `train` in Python returns after Ctrl-C. A command ends, and says how to resume.
-    handle(signal.SIGINT, _interrupt)
+    # This includes Ctrl-C, after which `train` in Python returns. A command ends instead, and says how to resume.
+    for number in ENDING:
+        handle(number, _interrupt)
     given = sys.argv[1:] if arguments is None else list(arguments)
     if "--insecure" in given and given[0] not in ("serve", "work"):
         # Every command that connects accepts it, also after the command's name.
@@ -107,9 +99,5 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     sys.exit(0)
 
 
-def _exit_on_signal(number: int, frame: FrameType | None) -> NoReturn:  # noqa: ARG001
-    raise Terminated(number)
-
-
 def _interrupt(number: int, frame: FrameType | None) -> NoReturn:  # noqa: ARG001
-    raise KeyboardInterrupt
+    raise KeyboardInterrupt if number == signal.SIGINT else Terminated(number)

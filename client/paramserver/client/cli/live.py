@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
-from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
 from paramserver.client.cli.status import (
+    StepRate,
     activity,
     mean_staleness,
     missing_workers,
@@ -23,18 +22,16 @@ from paramserver.client.cli.status import (
     step,
     validation,
 )
-from paramserver.client.cli.step_rate import StepRate
 from paramserver.client.client import ENDED, Update
 from paramserver.v1 import paramserver_pb2 as pb
 
-_REFRESHES_PER_S = 8
 #: Number of workers that are shown on any terminal, however small.
 _FEWEST_WORKERS = 4
 _MOST_LEFT = 3
 _MOST_WAITS = 3
 #: Shorter times are normal, and change too fast to read.
 _NOTABLE_S = 0.5
-#: The table of the workers says whom the others wait for. A line says more if something is about to happen.
+#: A wait for a worker gets its own line only if its deadline is this close. Until then, the table of workers shows it.
 _SOON_S = 30.0
 _COLOURS = {
     "computes": "green",
@@ -70,16 +67,8 @@ class LiveView:
             yield fitted(console, self._status, self._rate.steps_per_s, self._server)
 
 
-@contextmanager
-def live(console: Console, server: str = "") -> Iterator[LiveView]:
-    """Draw a view on the console until the block ends. The last state stays visible."""
-    view = LiveView(server)
-    with Live(view, console=console, refresh_per_second=_REFRESHES_PER_S):
-        yield view
-
-
 def fitted(console: Console, status: pb.StatusResponse, steps_per_s: float = 0.0, server: str = "") -> RenderableType:
-    """Return the view with as many workers as the terminal has lines for; with all of them if it is no terminal."""
+    """Return the view with as many workers as the terminal has lines for; in a file or pipe, with all."""
     if not console.is_terminal:
         return render(status, steps_per_s, server)
     others = len(console.render_lines(render(status, steps_per_s, server, most_workers=0)))

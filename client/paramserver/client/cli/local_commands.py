@@ -6,7 +6,6 @@ import json
 import os
 import sys
 from contextlib import nullcontext
-from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -14,6 +13,7 @@ import typer
 
 from paramserver.client.cli.output import print_chaos, print_demo, print_json, print_result
 from paramserver.client.cli.progress import progress_on_stderr
+from paramserver.client.cli.server_commands import AsJson
 from paramserver.client.result import Result
 from paramserver.wire.errors import JobFailed, RequestError
 from paramserver.wire.job import Job
@@ -26,8 +26,6 @@ Transport = Annotated[
         help="How workers exchange tensors with the server: shared memory (shm), TCP (stream), gRPC, or the fastest.",
     ),
 ]
-
-AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")]
 
 _FORWARD_ARGUMENTS = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
 
@@ -55,29 +53,18 @@ def demo(
 
     With --mode or --json, it only trains and compares the result with the exact solution.
     """
+    from paramserver.client.cli.stage import show_demo
     from paramserver.client.selftest.demo import run_demo
 
     if mode is None and workers > 1 and not as_json:
-        _show(workers, servers)
+        show_demo(workers, servers)
         return
     with progress_on_stderr() as progress:
         found = run_demo(mode or "sync", workers, progress, servers)
     if as_json:
-        print_json(found.summary())
+        print_json(found._asdict())
     else:
         print_demo(found)
-
-
-def _show(workers: int, servers: int) -> None:
-    from rich.console import Console
-
-    from paramserver.client.cli.stage import print_introduction, print_summary, stage
-    from paramserver.client.selftest.show import run_show
-
-    console = Console(highlight=False)
-    print_introduction(console, workers, servers)
-    found = run_show(workers, servers, partial(stage, console))
-    print_summary(console, found)
 
 
 def train(

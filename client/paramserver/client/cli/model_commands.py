@@ -2,27 +2,24 @@
 
 from __future__ import annotations
 
+import csv
+import io
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from paramserver.client.cli.local_commands import AsJson
 from paramserver.client.cli.output import print_json, print_metrics
-from paramserver.client.cli.server_commands import SERVER, TIMEOUT_S, Server, Timeout
+from paramserver.client.cli.server_commands import SERVER, TIMEOUT_S, AsJson, Server, Timeout
+from paramserver.client.client import Client
 from paramserver.wire.errors import RequestError
-
-Run = Annotated[Path, typer.Argument(metavar="RUN_DIR", help="The run directory, or the directory of a saved model.")]
-
-
-def register(app: typer.Typer) -> None:
-    """Add these commands."""
-    app.command()(predict)
-    app.command()(evaluate)
+from paramserver.wire.new_files import atomically
 
 
 def predict(
-    run: Run,
+    run: Annotated[
+        Path, typer.Argument(metavar="RUN_DIR", help="The run directory, or the directory of a saved model.")
+    ],
     data: Annotated[str, typer.Argument(metavar="DATA", help="The new rows, such as new.csv.")],
     out: Annotated[
         Path | None,
@@ -34,11 +31,7 @@ def predict(
     ] = None,
 ) -> None:
     """Predict the label of new rows with a trained model."""
-    import csv
-    import io
-
     from paramserver.client.trained_model import load
-    from paramserver.wire.new_files import atomically
 
     model = load(run)
     # If a prediction has several values, each gets its own cell.
@@ -82,7 +75,6 @@ def evaluate(
 
     Without RUN_DIR, score the current parameters of a server on the test data of its job.
     """
-    from paramserver.client.client import Client
     from paramserver.client.trained_model import load
 
     if run is None:

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import sys
-import time
-from collections.abc import Callable
-from typing import TextIO
+from time import monotonic
 
-from paramserver.client.cli.status import mean_staleness, missing_workers, step, validation
-from paramserver.client.cli.step_rate import StepRate
+from paramserver.client.cli.status import StepRate, mean_staleness, missing_workers, step, validation
 from paramserver.client.client import Update
 from paramserver.v1 import paramserver_pb2 as pb
 
@@ -21,19 +18,9 @@ _NOTABLE_WAIT_S = 2.0
 
 
 class PlainLines:
-    """Writes lines about a job.
+    """Writes lines about a job to stderr; `server` is the address that missing workers should connect to."""
 
-    Args:
-        out: the file; by default stderr.
-        clock: returns seconds.
-        server: address of a running server, to say how to start missing workers.
-    """
-
-    def __init__(
-        self, out: TextIO | None = None, clock: Callable[[], float] = time.monotonic, server: str = ""
-    ) -> None:
-        self._out = out or sys.stderr
-        self._clock = clock
+    def __init__(self, server: str = "") -> None:
         self._rate = StepRate()
         self._server = server
         self._advice = ""
@@ -49,26 +36,22 @@ class PlainLines:
         self._rate.add(status)
         before, self._advice = self._advice, missing_workers(status, self._server) if self._server else ""
         if self._advice and not before:
-            print(self._advice, file=self._out, flush=True)
+            print(self._advice, file=sys.stderr, flush=True)
         dead = {worker.name: worker.work for worker in status.left if worker.state == "died"}
         for name in dead.keys() - self._dead:
-            print(f"  worker {name} died" + (f" at {dead[name]}" if dead[name] else ""), file=self._out)
+            print(f"  worker {name} died" + (f" at {dead[name]}" if dead[name] else ""), file=sys.stderr)
         self._dead = set(dead)
-        if status.state != self._state:
-            self._state = status.state
-            self._write(status)
-            return
-        pause_s = self._clock() - self._last_s
+        pause_s = monotonic() - self._last_s
         advance = (step(status) - self._last_step) / max(status.total_steps, 1)
-        if pause_s >= _LATEST_S or (pause_s >= _SOONEST_S and advance >= _TENTH):
+        if status.state != self._state or pause_s >= _LATEST_S or (pause_s >= _SOONEST_S and advance >= _TENTH):
             self._write(status)
 
     def _write(self, status: pb.StatusResponse) -> None:
-        self._last_s, self._last_step = self._clock(), step(status)
-        print(line(status, self._rate.steps_per_s), file=self._out, flush=True)
+        self._state, self._last_s, self._last_step = status.state, monotonic(), step(status)
+        print(line(status, self._rate.steps_per_s), file=sys.stderr, flush=True)
         for wait in status.waiting_for:
             if wait.since_s >= _NOTABLE_WAIT_S:
-                print(f"  {wait.reason}", file=self._out, flush=True)
+                print(f"  {wait.reason}", file=sys.stderr, flush=True)
 
 
 def line(status: pb.StatusResponse, steps_per_s: float) -> str:

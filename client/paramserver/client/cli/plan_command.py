@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from paramserver.client.cli.output import print_json
+from paramserver.client.cli.server_commands import AsJson
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job import Job
 
@@ -49,7 +50,7 @@ def plan(
     check: Annotated[
         bool, typer.Option("--check", help="Train with the two best set-ups for some seconds, to check the forecast.")
     ] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")] = False,
+    as_json: AsJson = False,
 ) -> None:
     """Find out which mode and how many workers train a job fastest.
 
@@ -57,7 +58,6 @@ def plan(
     """
     from paramserver.client.planner.planning import plan as plan_job
     from paramserver.client.planner.speed import Network
-    from paramserver.client.planner.table import as_text
 
     if server is not None and (workers, network, latency) != (None, None, None):
         raise RequestError(
@@ -79,7 +79,7 @@ def plan(
     if as_json:
         print_json(found.summary())
     else:
-        print(as_text(found, str(job_file)))
+        print(found.as_text(str(job_file)))
 
 
 def _in_units(name: str, text: str, units: dict[str, float]) -> float:

@@ -22,10 +22,12 @@ def progress_on_stderr(server: str | None = None, is_live: bool = True) -> Itera
     """
     if is_live and sys.stderr.isatty():
         from rich.console import Console
+        from rich.live import Live
 
-        from paramserver.client.cli.live import live
+        from paramserver.client.cli.live import LiveView
 
-        with live(Console(stderr=True), server or "") as view:
+        view = LiveView(server or "")
+        with Live(view, console=Console(stderr=True), refresh_per_second=8):
             yield _WithNotes(view.show)
     else:
         yield _WithNotes(PlainLines(server=server or "").show)

@@ -2,25 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 
-from rich.console import Console, ConsoleOptions, Group, RenderResult
+from rich.console import Console, Group
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
 from paramserver.client.cli.output import print_demo
-from paramserver.client.selftest.demo import exact_line
-from paramserver.client.selftest.frame import Frame, overlap
-from paramserver.client.selftest.show import SCENE_S, SLOW_STEP_S, STEP_S, Draw, ShowResult
+from paramserver.client.selftest.demo import DemoResult, exact_line
+from paramserver.client.selftest.show import SCENE_S, SLOW_STEP_S, STEP_S, Draw, Frame, ModeResult, overlap, run_show
 
 _SHADES = "·▒█"
 #: Number of characters for the time.
 _NARROWEST, _WIDEST = 10, 80
 
 
-def print_introduction(console: Console, workers: int, servers: int) -> None:
+def show_demo(workers: int, servers: int) -> None:
+    """Run the trainings of the demo, and explain them on stdout."""
+    console = Console(highlight=False)
+    _print_introduction(console, workers, servers)
+    _print_summary(console, *run_show(workers, servers, partial(stage, console)))
+
+
+def _print_introduction(console: Console, workers: int, servers: int) -> None:
     """Say what a parameter server is, and what is about to happen."""
     who = "A server" if servers == 1 else f"{servers} servers"
     paragraphs = (
@@ -34,19 +41,10 @@ def print_introduction(console: Console, workers: int, servers: int) -> None:
     for text in paragraphs:
         console.print(Text(text))
         console.print()
-    console.print(
-        Text.assemble(
-            ("█", "green"),
-            " a worker computes   ",
-            ("▒", "green"),
-            " it computes part of the time   ",
-            ("·", "yellow"),
-            " it waits",
-        )
-    )
+    console.print("[green]█[/] a worker computes   [green]▒[/] it computes part of the time   [yellow]·[/] it waits")
 
 
-def print_summary(console: Console, found: ShowResult) -> None:
+def _print_summary(console: Console, modes: Sequence[ModeResult], last: DemoResult) -> None:
     """Compare the modes, and the last training with the exact solution."""
     console.print()
     console.print(Text(f"Each mode after {SCENE_S:g} s (a lower loss is better)", style="bold"))
@@ -54,12 +52,12 @@ def print_summary(console: Console, found: ShowResult) -> None:
     table.add_column("mode")
     for heading in ("gradients computed", "loss", "fast workers waited"):
         table.add_column(heading, justify="right")
-    for mode in found.modes:
+    for mode in modes:
         table.add_row(mode.mode, str(mode.gradients), f"{mode.loss:.4f}", f"{mode.waited:.0%} of the time")
     console.print(table)
     console.print()
     console.print(Text("The result after a worker was killed, compared with the exact solution", style="bold"))
-    print_demo(found.demo)
+    print_demo(last)
     console.print()
     console.print(Text("README.md shows how to train your own model. ps.plot(result) draws when each worker computed."))
 
@@ -68,35 +66,29 @@ def print_summary(console: Console, found: ShowResult) -> None:
 def stage(console: Console, text: str) -> Iterator[Draw]:
     """Print a text, and yield a function that draws frames in place.
 
-    If the output is no terminal, only the last one is printed.
+    If the output is not a terminal, only the last frame is printed.
     """
     console.print()
     console.print(Text(text, style="bold"))
     with Live(Text(""), console=console, auto_refresh=False) as live:
-        yield lambda frame: live.update(Picture(frame), refresh=True)
+        yield lambda frame: live.update(_picture(frame, console.width), refresh=True)
     if not console.is_terminal:
         console.print()
 
 
-class Picture:
-    """A frame as text. `█` is a time in which a worker computed, and `·` one in which it waited."""
-
-    def __init__(self, frame: Frame) -> None:
-        self._moment = frame
-
-    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        frame = self._moment
-        # Room for the names, and for the longest note: "waits for" and a name.
-        names = 2 * max(map(len, frame.computed), default=0) + 17
-        width = max(_NARROWEST, min(_WIDEST, options.max_width - names))
-        table = Table.grid(padding=(0, 2, 0, 0))
-        for name in frame.computed:
-            table.add_row(f" {name}", _times(frame, name, width), _now(frame, name))
-        line = "training has not started yet"
-        if frame.theta:
-            theta = {name: values.item() for name, values in frame.theta.items()}
-            line = f"after {frame.status.seconds:.1f} s: {_line(theta)}"
-        yield Group(table, Text(f" {line}", style="dim"))
+def _picture(frame: Frame, columns: int) -> Group:
+    """Return a frame as text. `█` is a time in which a worker computed, and `·` one in which it waited."""
+    # Room for the names, and for the longest note: "waits for" and a name.
+    names = 2 * max(map(len, frame.computed), default=0) + 17
+    width = max(_NARROWEST, min(_WIDEST, columns - names))
+    table = Table.grid(padding=(0, 2, 0, 0))
+    for name in frame.computed:
+        table.add_row(f" {name}", _times(frame, name, width), _now(frame, name))
+    line = "training has not started yet"
+    if frame.theta:
+        theta = {name: values.item() for name, values in frame.theta.items()}
+        line = f"after {frame.status.seconds:.1f} s: {_line(theta)}"
+    return Group(table, Text(f" {line}", style="dim"))
 
 
 def _now(frame: Frame, name: str) -> str:

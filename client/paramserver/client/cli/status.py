@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import deque
 from dataclasses import asdict
 from typing import Any, Literal
 
@@ -19,6 +20,9 @@ WITHOUT_WORKER_S = 10.0
 _MOST_NAMED = 4
 _MOST_AWAITED = 2
 _COARSE_S = 0.5
+
+#: `StepRate` averages over this time.
+_WINDOW_S = 5.0
 
 
 def summary(status: pb.StatusResponse) -> dict[str, Any]:
@@ -45,8 +49,8 @@ def summary(status: pb.StatusResponse) -> dict[str, Any]:
         "loss": status.loss if status.HasField("loss") else None,
         "seconds": status.seconds,
         "samples": status.samples,
-        "validation": validation_record(status, "validation"),
-        "best": validation_record(status, "best"),
+        "validation": _validation_record(status, "validation"),
+        "best": _validation_record(status, "best"),
         "privacy": asdict(private) if isinstance(private := privacy(status), Privacy) else private,
         "clock": list(status.clock),
         "workers": [
@@ -132,8 +136,8 @@ def privacy(status: pb.StatusResponse) -> Privacy | str | None:
         return str(error)
 
 
-def validation_record(status: pb.StatusResponse, field: Literal["validation", "best"]) -> dict[str, Any] | None:
-    """Return one of the validations in a status as JSON has it; None if there is none."""
+def _validation_record(status: pb.StatusResponse, field: Literal["validation", "best"]) -> dict[str, Any] | None:
+    """Return one of the validations in a status for JSON; None if there is none."""
     return as_validation(getattr(status, field)).record() if status.HasField(field) else None
 
 
@@ -221,3 +225,29 @@ def missing_workers(status: pb.StatusResponse, server: str) -> str:
     workers = ", ".join(f"{worker.name} ({worker.state})" for worker in status.workers[:_MOST_NAMED])
     shards = ", ".join(str(wait.shard) for wait in waits[:_MOST_NAMED])
     return f"no worker takes shard {shards}; they failed, or their --shards exclude it: {workers}; {start}"
+
+
+class StepRate:
+    """Steps per second over the last seconds, by the clock of the server."""
+
+    def __init__(self) -> None:
+        #: (seconds of training, step), both in ascending order.
+        self._samples: deque[tuple[float, int]] = deque()
+
+    def add(self, status: pb.StatusResponse) -> None:
+        """Add the newest status."""
+        sample = status.seconds, step(status)
+        # A new job, or a server that continues from its last snapshot.
+        if self._samples and (sample[0] < self._samples[-1][0] or sample[1] < self._samples[-1][1]):
+            self._samples.clear()
+        self._samples.append(sample)
+        while len(self._samples) > 2 and self._samples[1][0] < sample[0] - _WINDOW_S:
+            self._samples.popleft()
+
+    @property
+    def steps_per_s(self) -> float:
+        """The rate; 0 until it is known."""
+        if not self._samples:
+            return 0.0
+        (start_s, first), (end_s, last) = self._samples[0], self._samples[-1]
+        return (last - first) / (end_s - start_s) if end_s > start_s else 0.0

@@ -20,7 +20,7 @@ from paramserver.data.user import session_objects
 from paramserver.wire import errors
 from paramserver.wire.errors import JobFailed
 
-#: A method by name, and the arguments of `simulate` that are its own in this run.
+#: A method by name, and the arguments of `simulate` that are specific to this run.
 Case = tuple[str, dict[str, Any]]
 
 
@@ -107,9 +107,9 @@ class _Process:
 
 
 def main() -> None:
-    """Run the cases that the standard input has, one in a line, and print the runs."""
+    """Run one case for each line of the standard input, and print the runs."""
     answers = os.fdopen(os.dup(1), "w")
-    # What the user's model prints must not be among the answers.
+    # Output of the user's model must not mix with the answers.
     os.dup2(2, 1)
     # Many runs would repeat the same warnings. If one fails, its result says why.
     logging.disable(logging.WARNING)

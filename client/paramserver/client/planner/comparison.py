@@ -1,4 +1,4 @@
-"""Compares set-ups by the seconds that they need to a loss, and says why the others take longer.
+"""Compares set-ups by the time that they need to reach a loss, and says why the others take longer.
 
 This module imports no processes and no clock.
 """
@@ -8,9 +8,13 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import numpy as np
 
 from paramserver.client.planner.recipes import Changes
 from paramserver.client.planner.speed import Speed
+from paramserver.wire.layout import Array
 
 #: A set-up with more workers, or other settings, is chosen only if it saves these shares of the time.
 LEAST_SAVED, LEAST_SAVED_BY_CHANGES = 0.1, 0.3
@@ -18,7 +22,7 @@ LEAST_SAVED, LEAST_SAVED_BY_CHANGES = 0.1, 0.3
 
 @dataclass(frozen=True, slots=True)
 class SetUp:
-    """A way to train a job, and how long it takes to the loss."""
+    """A way to train a job, and how long it takes to reach the loss."""
 
     #: Number of worker processes; 0: the job trains in one process, without messages.
     workers: int
@@ -31,7 +35,7 @@ class SetUp:
     start_s: float
     #: Part of `step_s` in which the gradients are computed.
     gradients_s: float
-    #: What gives each worker a shard, if the job has fewer.
+    #: The changes that give each worker a shard, if the job has fewer.
     shards: Changes = field(default_factory=dict)
     #: Whether workers share cores.
     is_crowded: bool = False
@@ -55,7 +59,7 @@ class SetUp:
 
 
 def set_up(speed: Speed, workers: int, steps: float, changes: Changes, shards: Changes) -> SetUp:
-    """Return a set-up with the forecast of its time, for `workers`, `steps`, `changes` and `shards` see `SetUp`."""
+    """Return a set-up with the forecast of its time. `SetUp` explains the arguments."""
     return SetUp(
         workers,
         changes,
@@ -104,8 +108,50 @@ def why_not(other: SetUp, best: SetUp) -> str:
 
 
 def shown(found: Sequence[SetUp], best: SetUp, count: int = 3) -> list[SetUp]:
-    """Return the best set-ups, the chosen one first, and that with the fewest workers."""
+    """Return the `count` best set-ups, the chosen one first, and the one with the fewest workers."""
     others = sorted((each for each in found if each is not best), key=lambda each: each.seconds)
     first = [best, *others[: count - 1]]
     alone = next(each for each in found if not each.changes and each.workers == min(each.workers for each in found))
     return first if alone in first else [*first, alone]
+
+
+class Target(NamedTuple):
+    """A target for the mean loss over `steps` consecutive steps."""
+
+    loss: float
+    steps: int = 1
+
+    def reached(self, losses: Sequence[float]) -> int | None:
+        """Return the number of steps after which it is reached; None if it is not."""
+        found = np.flatnonzero(_means(losses, self.steps) <= self.loss)
+        return int(found[0]) + self.steps if len(found) else None
+
+
+def target_of(losses: Sequence[float]) -> Target:
+    """Return what a training has reached after four fifths of its steps, as the mean over a tenth of them.
+
+    Another training that learns as much in the same number of steps then reaches it too, in spite of chance.
+    """
+    steps = max(1, len(losses) // 10)
+    return Target(float(_means(losses[: max(1, len(losses) * 4 // 5)], steps)[-1]), steps)
+
+
+def relative_steps(target: Target, known: Sequence[float], losses: Sequence[float]) -> float:
+    """Return the steps that a training needs for each step of a known one that has reached the target.
+
+    If it has not reached the target, they are compared by the loss that it has reached.
+    """
+    if (steps := target.reached(losses)) is None:
+        if len(losses) < target.steps:
+            return math.inf
+        steps, target = len(losses), target._replace(loss=float(_means(losses, target.steps)[-1]))
+    return steps / (target.reached(known) or len(known))
+
+
+def _means(losses: Sequence[float], steps: int) -> Array:
+    """Return the mean of every `steps` losses in a row."""
+    if len(losses) < steps:
+        return np.empty(0)
+    sums = np.concatenate([[0.0], np.cumsum(losses)])
+    means: Array = (sums[steps:] - sums[:-steps]) / steps
+    return means

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
+from textwrap import indent
 from typing import Any, NamedTuple
 
 from paramserver.client.client import Point
@@ -16,9 +17,17 @@ from paramserver.client.defaults import complete
 from paramserver.client.local.cluster import check_counts
 from paramserver.client.local.in_process import likely_steps
 from paramserver.client.planner import trials
-from paramserver.client.planner.comparison import SetUp, choose, set_up, shown, why_not
-from paramserver.client.planner.losses import Target, relative_steps, target_of
-from paramserver.client.planner.recipes import Changes, changed, for_workers, with_batch, without_waiting
+from paramserver.client.planner.comparison import (
+    SetUp,
+    Target,
+    choose,
+    relative_steps,
+    set_up,
+    shown,
+    target_of,
+    why_not,
+)
+from paramserver.client.planner.recipes import Changes, as_toml, changed, for_workers, with_batch, without_waiting
 from paramserver.client.planner.speed import Network, Speed, fixed_part
 from paramserver.client.planner.trials import Trial
 from paramserver.client.privacy import refuse_repeats
@@ -60,7 +69,7 @@ class Plan:
     server: str = ""
 
     def summary(self) -> dict[str, Any]:
-        """Return the plan as JSON has it."""
+        """Return the plan for JSON."""
         return {
             "target": self.target,
             "best": self.best.title,
@@ -75,9 +84,42 @@ class Plan:
         }
 
     def __str__(self) -> str:
-        from paramserver.client.planner.table import as_text
+        return self.as_text()
 
-        return as_text(self)
+    def as_text(self, job_file: str = "JOB.toml") -> str:
+        """Return a table of the best set-ups, and how to train with the chosen one."""
+        rows = shown(self.set_ups, self.best)
+        width = max(len(each.title) for each in rows)
+        checked = f"  {'measured':>9}" if self.measured_s else ""
+        lines = [f"Time to {self.target}:", "", f"{'':{width}}  {'seconds':>8}  {'steps':>9}  {'a step':>9}{checked}"]
+        for each in rows:
+            is_endless = math.isinf(each.steps)
+            seconds, steps = ("–", "–") if is_endless else (f"{each.seconds:,.1f}", f"{each.steps:,.0f}")
+            line = f"{each.title:{width}}  {seconds:>8}  {steps:>9}  {_duration(each.step_s):>9}"
+            if checked:
+                line += f"  {_duration(self.measured_s[each.title]) if each.title in self.measured_s else '':>9}"
+            lines.append(line if each is self.best else f"{line}  {why_not(each, self.best)}")
+        lines += ["", *([f"Warning: {self.warning}.", ""] if self.warning else []), self._advice(job_file)]
+        if changes := as_toml({**self.best.changes, **self.best.shards}):
+            lines += ["Change these lines of the job file:", "", indent(changes, "    ")]
+        return "\n".join(lines).rstrip()
+
+    def _advice(self, job_file: str) -> str:
+        best = self.best
+        of_server = "the server's " if best.workers and self.server else ""
+        others = "the server's workers" if self.server else "more workers"
+        pays = "" if best.workers else f"; {others} do not pay"
+        if of_server:
+            commands = [f"paramserver train {job_file} --server {self.server}"]
+        elif best.workers and self.on_network:
+            commands = [
+                "server$ paramserver serve --listen 0.0.0.0:50051",
+                "worker$ paramserver work --server SERVER:50051",
+                f"server$ paramserver train {job_file} --server 127.0.0.1:50051",
+            ]
+        else:
+            commands = [f"paramserver train {job_file} --workers {best.workers}"]
+        return "\n".join([f"Use {of_server}{best.title}{pays}:", "", *(f"    {each}" for each in commands), ""])
 
 
 class Workers(NamedTuple):
@@ -254,3 +296,7 @@ def _train(job: Job, each: SetUp, compared: Workers) -> Trial:
 def _finite(value: Any) -> Any:
     """Return None for infinity, which JSON does not have."""
     return None if value == math.inf else value
+
+
+def _duration(seconds: float) -> str:
+    return f"{seconds:.2f} s" if seconds >= 1 else f"{1000 * seconds:.3g} ms"

@@ -25,7 +25,7 @@ def changed(job: Job, changes: Changes) -> Job:
 
 
 def without_waiting(job: Job) -> Changes:
-    """Return what makes a synchronous job asynchronous; {} if it is, or cannot be.
+    """Return changes that make a synchronous job asynchronous; {} if it is, or cannot be.
 
     Each shard then updates the parameters alone, so n shards take an n-th of the learning rate.
     """
@@ -36,7 +36,7 @@ def without_waiting(job: Job) -> Changes:
 
 
 def with_batch(job: Job, factor: float) -> Changes:
-    """Return what makes the batches of a job larger by a factor; {} if each step uses all rows, or many batches."""
+    """Return changes that multiply the batch size; {} if each step uses all rows, or many batches."""
     size, optimizer = round(job.data.batch_size * factor), job.optimizer
     least = job.data.shards if job.data.batch_of == "step" else 1
     if size < least or optimizer.searches or job.train.uses_local_steps:
@@ -46,7 +46,7 @@ def with_batch(job: Job, factor: float) -> Changes:
 
 
 def for_workers(job: Job, workers: int) -> Changes:
-    """Return what gives each worker a shard, without a change of the batch; {} if there are enough shards."""
+    """Return changes that give each worker a shard, without a change of the batch; {} if there are enough shards."""
     data = job.data
     if workers <= data.shards or data.sites or data.shard_weights:
         return {}
@@ -70,7 +70,7 @@ def as_toml(changes: Changes) -> str:
 
 
 def _with_rate(job: Job, factor: float) -> Changes:
-    """Return what multiplies the learning rate."""
+    """Return changes that multiply the learning rate."""
     optimizer = job.optimizer
     changes = {"learning_rate": optimizer.learning_rate * factor}
     if optimizer.final_learning_rate:

@@ -8,8 +8,9 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from statistics import linear_regression
 
-#: What worker processes take to start, and an exchange in each step, as long as nobody has measured it.
+#: Assumed seconds to start worker processes, and for the exchange in each step, until they are measured.
 START_S, EXCHANGE_S = 1.5, 0.003
 #: The speed of cores that compute at the same time, as a share of that of one core alone.
 SPEED_UP = 0.85
@@ -37,7 +38,7 @@ class Speed:
     alone_s: float
     shards: int
     cores: int
-    #: What a step takes beyond its gradients, by number of worker processes.
+    #: Seconds of a step that are not spent on gradients, by number of worker processes.
     exchange_s: Mapping[int, float] = field(default_factory=lambda: {1: EXCHANGE_S})
     #: Seconds to start this number of worker processes, and to stop them; 0 workers: to read the data.
     start_s: Mapping[int, float] = field(default_factory=lambda: {0: 0.0, 1: START_S})
@@ -82,7 +83,7 @@ class Speed:
 
     def with_gradients(self, alone_s: float) -> Speed:
         """Return the speed of the same job with other batches, of which one process computes a step in `alone_s`."""
-        # Below 0, it is no exchange: workers compute faster than expected, whatever the batch.
+        # A negative time means that workers compute faster than expected, so it scales with the batch.
         factor = alone_s / self.alone_s
         exchange_s = {workers: each if each > 0 else each * factor for workers, each in self.exchange_s.items()}
         return replace(self, alone_s=alone_s, exchange_s=exchange_s)
@@ -120,12 +121,9 @@ def between(known: Mapping[int, float], workers: int) -> float:
 def fixed_part(batches_s: Mapping[float, float]) -> float:
     """Return which part of a step does not depend on the batch size, from the seconds of steps by relative batch size.
 
-    This is where the straight line with the least squared error begins, but at least 0 and at most the shortest step.
+    This is the intercept of the least-squares line, but at least 0 and at most the shortest step.
     """
-    size, sizes = len(batches_s), list(batches_s)
-    middle, middle_s = sum(sizes) / size, sum(batches_s.values()) / size
-    spread = sum((each - middle) ** 2 for each in sizes)
-    if not spread:
+    if len(batches_s) < 2:
         return 0.0
-    slope = sum((each - middle) * (seconds - middle_s) for each, seconds in batches_s.items()) / spread
-    return min(max(0.0, middle_s - slope * middle), *batches_s.values())
+    line = linear_regression([*batches_s], [*batches_s.values()])
+    return min(max(0.0, line.intercept), *batches_s.values())

@@ -6,9 +6,8 @@ import itertools
 import statistics
 import tempfile
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,15 +26,14 @@ SHARDS = 4
 #: The loss is quadratic with curvatures of about 2.5 and 0.13. Each step of full gradient descent with rate 0.7 leaves
 #: at most 0.91 of the error, and 400 steps leave 1e-16.
 STEPS, RATE = 400, 0.7
-_SYNC = {"steps": STEPS, "optimizer": {"learning_rate": RATE}}
+_SYNC = STEPS, {"learning_rate": RATE}
 #: In the other modes each shard pulls θ towards its own solution; these are up to 0.04 apart. A learning rate that
 #: falls to zero makes θ converge to their mean. Smaller rates average over more updates, but forget the first θ more
 #: slowly.
-_ASYNC = {"steps": 800, "optimizer": {"learning_rate": 0.04, "schedule": "cosine"}}
+_ASYNC = 800, {"learning_rate": 0.04, "schedule": "cosine"}
 
 
-@dataclass(frozen=True)
-class DemoResult:
+class DemoResult(NamedTuple):
     """Slope (`w`) and intercept (`b`), trained and exact."""
 
     theta: dict[str, float]
@@ -46,29 +44,26 @@ class DemoResult:
     #: Median milliseconds of a step of all shards.
     round_ms: float
 
-    def summary(self) -> dict[str, Any]:
-        """Return what `paramserver demo --json` prints."""
-        return asdict(self)
 
-
-def demo_job(mode: str = "sync", servers: int = 1) -> Job:
+def demo_job(mode: str = "sync", servers: int = 1, **changes: dict[str, Any]) -> Job:
     """Return the job: 1000 noisy points of y = 2x + 1 in four shards, full-batch gradients, float64.
+
+    `changes` replaces keys, by section.
 
     Raises:
         JobError: if the mode is unknown.
     """
-    length_and_rate = _SYNC if mode == "sync" else _ASYNC
-    return Job.from_dict(
-        {
-            "task": {"use": "linear_regression"},
-            "data": {"source": SOURCE, "shards": SHARDS, "batch_size": 0},
-            "train": {"mode": mode, "steps": length_and_rate["steps"], "dtype": "float64"},
-            "optimizer": length_and_rate["optimizer"],
-            # The demo leaves no files.
-            "server": {"durability": "none", "partitions": servers},
-        },
-        origin="demo",
-    ).with_all_set()
+    steps, optimizer = _SYNC if mode == "sync" else _ASYNC
+    sections: dict[str, Any] = {
+        "task": {"use": "linear_regression"},
+        "data": {"source": SOURCE, "shards": SHARDS, "batch_size": 0},
+        "train": {"mode": mode, "steps": steps, "dtype": "float64"},
+        "optimizer": optimizer,
+        # The demo leaves no files.
+        "server": {"durability": "none", "partitions": servers},
+    }
+    sections |= {name: sections.get(name, {}) | keys for name, keys in changes.items()}
+    return Job.from_dict(sections, origin="demo").with_all_set()
 
 
 def run_demo(mode: str = "sync", workers: int = 4, progress: Progress | None = None, servers: int = 1) -> DemoResult:

@@ -5,18 +5,20 @@ from __future__ import annotations
 import os
 import signal
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
-from paramserver.client.client import ENDED, Client, Point
+from paramserver.client.client import ENDED, Client, Point, Update
 from paramserver.client.local.cluster import LocalCluster, check_counts
 from paramserver.client.selftest import paced
-from paramserver.client.selftest.demo import RATE, SOURCE, STEPS, DemoResult, compare
-from paramserver.client.selftest.frame import Frame, waited_share
+from paramserver.client.selftest.demo import RATE, STEPS, DemoResult, compare, demo_job
+from paramserver.server.job.timeline import Span
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.job import Job
+from paramserver.wire.layout import Array
 
 #: Seconds for a step of a fast worker and of the slow one, and for each mode.
 STEP_S, SLOW_STEP_S, SCENE_S = 0.4, 1.2, 6.0
@@ -28,11 +30,53 @@ STALENESS = 2
 #: twice as long as the worker lives.
 _SHORT_STEP_S, _KILL_AFTER_S, _LAST_SCENE_S = 0.008, 1.5, 6.0
 
-#: Draws what happens at present.
-Draw = Callable[[Frame], None]
+#: Draws the current frame.
+Draw = Callable[["Frame"], None]
 
 #: Prints a text, and returns a context in which the frames of a training can be drawn.
 Stage = Callable[[str], AbstractContextManager[Draw]]
+
+
+class Frame(NamedTuple):
+    """What people see of a training. Times are seconds since its beginning."""
+
+    status: pb.StatusResponse
+    #: New points of the history.
+    points: Sequence[Point]
+    #: When each worker computed, in order: (start, end). The last time may be the present.
+    computed: dict[str, list[tuple[float, float]]]
+    #: When workers died.
+    died: dict[str, float]
+    theta: Mapping[str, Array]
+    #: How long the training will probably take.
+    expected_s: float
+
+    @classmethod
+    def of(cls, update: Update, timeline: Iterable[Span], theta: Mapping[str, Array], expected_s: float) -> Self:
+        """Return the frame of an update; `timeline` may be a little newer."""
+        status = update.status
+        now = status.seconds
+        died = {worker.name: now - worker.activity_s for worker in status.left if worker.state == "died"}
+        computed: dict[str, list[tuple[float, float]]] = {worker.name: [] for worker in status.workers}
+        for span in timeline:
+            computed.setdefault(span.worker, []).append((span.start, span.end))
+        for worker in status.workers:
+            times, start = computed[worker.name], now - worker.activity_s
+            if status.state == "train" and worker.activity == "computes" and (not times or start >= times[-1][1]):
+                times.append((start, now))
+        return cls(status, update.points, dict(sorted(computed.items())), died, theta, expected_s)
+
+
+def waited_share(frame: Frame, workers: Sequence[str]) -> float:
+    """Return the share of the time in which workers did not compute."""
+    total_s = frame.status.seconds * len(workers)
+    computed_s = sum(overlap(frame.computed[name], 0.0, frame.status.seconds) for name in workers)
+    return max(0.0, 1 - computed_s / total_s) if total_s else 0.0
+
+
+def overlap(times: Iterable[tuple[float, float]], start: float, end: float) -> float:
+    """Return how many seconds of the times lie between `start` and `end`."""
+    return sum(max(0.0, min(last, end) - max(first, start)) for first, last in times)
 
 
 class ModeResult(NamedTuple):
@@ -46,14 +90,7 @@ class ModeResult(NamedTuple):
     waited: float
 
 
-class ShowResult(NamedTuple):
-    """The comparison of the modes, and the result of the last training."""
-
-    modes: Sequence[ModeResult]
-    demo: DemoResult
-
-
-def run_show(workers: int, servers: int, stage: Stage) -> ShowResult:
+def run_show(workers: int, servers: int, stage: Stage) -> tuple[list[ModeResult], DemoResult]:
     """Train in every mode for some seconds, then kill a worker in a training that ends at the exact solution.
 
     Args:
@@ -102,7 +139,7 @@ def run_show(workers: int, servers: int, stage: Stage) -> ShowResult:
                 if frame.status.seconds >= _KILL_AFTER_S and victim in (pids := cluster.pids()):
                     os.kill(pids[victim], signal.SIGKILL)
         theta, _ = client.pull()
-    return ShowResult(modes, compare(theta, history))
+    return modes, compare(theta, history)
 
 
 def _modes(slow: str) -> dict[str, str]:
@@ -126,14 +163,11 @@ def _train(client: Client, job: Job, check: Callable[[], None], seconds: float) 
 
 def _job(workers: int, servers: int, mode: str, rate: float, steps: int, max_seconds: float, **pace: float) -> Job:
     """Return a linear regression with one shard for each worker. A worker uses its whole shard in every step."""
-    return Job.from_dict(
-        {
-            "task": {"use": paced.USE, "options": pace},
-            "data": {"source": SOURCE, "shards": workers, "batch_size": 0},
-            "train": {"mode": mode, "steps": steps, "staleness": STALENESS, "dtype": "float64"},
-            "optimizer": {"learning_rate": rate},
-            "stop": {"max_seconds": max_seconds},
-            "server": {"durability": "none", "partitions": servers},
-        },
-        origin="demo",
-    ).with_all_set()
+    return demo_job(
+        servers=servers,
+        task={"use": paced.USE, "options": pace},
+        data={"shards": workers},
+        train={"mode": mode, "steps": steps, "staleness": STALENESS},
+        optimizer={"learning_rate": rate},
+        stop={"max_seconds": max_seconds},
+    )

@@ -34,7 +34,7 @@ class IdxSource(ReadSource):
     def __init__(self, path: Path, choice: Choice, base: Path | None) -> None:
         super().__init__(str(path))
         beside = path.absolute().with_name(path.name.replace("images", "labels").replace("idx3", "idx1"))
-        labels = data_path(base, choice.label or str(beside), DataError)
+        labels = data_path(base, choice.label or str(beside))
         if labels == path.absolute() or not labels.is_file():
             raise DataError(f"{path}: there are no labels in {labels}: set `label`")
         self._images, self._labels = read_idx(path), read_idx(labels)

@@ -28,7 +28,7 @@ def open_npy(path: Path, base: Path | None, choice: Choice) -> ArraySource:
     table = _load(path)
     if not choice.label.endswith(".npy"):
         return MemoryReader(str(path), choice).source(table)
-    labels = data_path(base, choice.label, DataError)
+    labels = data_path(base, choice.label)
     if not labels.is_file():
         raise DataError(f"{path}: no such label file: {labels}")
     source = MemoryReader(str(path), choice).source((table, _load(labels)))

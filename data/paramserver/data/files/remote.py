@@ -14,7 +14,7 @@ import pyarrow as pa
 from pyarrow import fs
 
 from paramserver.data.files.cache import entry
-from paramserver.data.user.access import data_path, data_url
+from paramserver.data.user.access import data_path, restriction
 from paramserver.wire.errors import DataError
 
 
@@ -30,8 +30,9 @@ def downloaded(url: str) -> Path:
         DataError: if the job may not read the URL, or it cannot be read.
     """
     if url.startswith("file://"):
-        return data_path(None, url.removeprefix("file://"), DataError)
-    data_url(url, DataError)
+        return data_path(None, url.removeprefix("file://"))
+    if (access := restriction()) is not None:
+        access.check_data_url(url)
     system, path = file_system(url)
 
     def copy(folder: Path) -> None:

@@ -1,9 +1,13 @@
-"""Reads svmlight (libsvm) text: `label index:value index:value …`, kept sparse."""
+"""Reads svmlight (libsvm) text: `label index:value index:value …`, kept sparse.
+
+A compiled loop parses it, several times as fast as a csv reader.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -11,9 +15,8 @@ import numpy as np
 
 from paramserver.data.files.cache import shared
 from paramserver.data.files.packed import open_unpacked, read_lines
-from paramserver.data.files.svmlight_text import parse
 from paramserver.data.source import ArraySource, Rows
-from paramserver.data.sparse import mapped_csr
+from paramserver.data.sparse import HASHED_FEATURES, mapped_csr
 from paramserver.data.tables.columns import Choice
 from paramserver.data.user.access import quote
 from paramserver.wire import kernels
@@ -23,6 +26,11 @@ from paramserver.wire.errors import DataError
 UNUSED = re.compile(rb"#[^\n]*|(?<=[ \t])qid:\d+")
 #: Number of bytes that are parsed at once. Between two blocks, the worker can send heartbeats.
 BLOCK_BYTES = 1 << 22
+
+#: Most digits that a float64 always holds exactly. Divided by a power of ten with as many zeros, they are rounded only
+#: once, so the result is the nearest float64.
+_EXACT_DIGITS = 15
+_TENS = 10.0 ** np.arange(_EXACT_DIGITS + 1)
 
 
 def open_svmlight(path: Path, choice: Choice) -> ArraySource:
@@ -49,7 +57,7 @@ class _Misfit(Exception):
 
 
 class _File:
-    """An svmlight file. Its types are the smallest, and count from 1, until a row needs others."""
+    """An svmlight file. It is read with 32-bit types and indices from 1, until a row needs more."""
 
     def __init__(self, path: Path, choice: Choice) -> None:
         self._path = path
@@ -121,3 +129,85 @@ def _malformed(path: Path, text: bytes, first_line: int) -> DataError:
         f"{path}:{line}: {quote(row.decode(errors='replace')[:100])} found; a label and then INDEX:VALUE is expected, "
         "with ascending indices and finite numbers"
     )
+
+
+def parse(text: bytes) -> Rows | None:
+    """Return the rows of a text of whole lines without comments, with its indices; None if it is malformed."""
+    # Every number is followed by another character. The unused ends of the arrays take no memory.
+    most = len(text) // 2 + 1
+    numbers, indices, others = np.empty(most), np.empty(most, np.int64), np.empty((most, 3), np.int64)
+    count, left = _loop()(np.frombuffer(text, np.uint8), numbers, indices, others, _TENS)
+    try:
+        for start, stop, at in others[:left].tolist():
+            numbers[at] = float(text[start:stop].replace(b"_", b"?"))
+    except ValueError:
+        return None
+    numbers, indices = numbers[: max(count, 0)], indices[: max(count, 0)]
+    if count < 0 or not np.isfinite(numbers).all():
+        return None
+    is_label = indices < 0
+    heads = np.flatnonzero(is_label)
+    starts = np.append(heads, count) - np.arange(len(heads) + 1)
+    return Rows(mapped_csr(numbers[~is_label], indices[~is_label], starts, HASHED_FEATURES), numbers[heads])
+
+
+@lru_cache
+def _loop() -> Any:
+    import numba  # an extra, and slow to import
+
+    floats, integers = numba.float64[::1], numba.int64[::1]
+    text = numba.types.Array(numba.uint8, 1, "C", readonly=True)
+    return kernels.compiled(_parse, text, floats, integers, numba.int64[:, ::1], floats)
+
+
+def _parse(text: Any, numbers: Any, indices: Any, others: Any, tens: Any) -> tuple[int, int]:
+    """Write all numbers and their indices to the arrays; labels have the index −1.
+
+    Numbers with an exponent or many digits are not converted here. For each, `others` gets the start and end of its
+    text, and its index in `numbers`. Return the number of both, or −1 and 0 if the text is malformed.
+    """
+    size, count, left, at = text.size, 0, 0, 0
+    # The index before, or −2 at the start of a row.
+    last = -2
+    while at < size:
+        if text[at] <= 32:
+            if text[at] == 10:
+                last = -2
+            at += 1
+            continue
+        index = -1
+        if last > -2:
+            start, index = at, 0
+            while at < size and 48 <= text[at] <= 57:
+                index = index * 10 + text[at] - 48
+                at += 1
+            if not 0 < at - start <= 18 or at == size or text[at] != 58 or index <= last:
+                return -1, 0
+            at += 1
+        last = index
+        start = at
+        is_negative = at < size and text[at] == 45
+        if is_negative or (at < size and text[at] == 43):
+            at += 1
+        digits, decimals, mantissa = 0, -1, 0
+        while at < size and (48 <= text[at] <= 57 or (text[at] == 46 and decimals < 0)):
+            if text[at] == 46:
+                decimals = 0
+            else:
+                mantissa = mantissa * 10 + text[at] - 48
+                digits += 1
+                decimals += decimals >= 0
+            at += 1
+        value = 0.0
+        if 0 < digits <= _EXACT_DIGITS and (at == size or text[at] <= 32):
+            value = mantissa / tens[max(decimals, 0)]
+            if is_negative:
+                value = -value
+        else:
+            while at < size and text[at] > 32:
+                at += 1
+            others[left, 0], others[left, 1], others[left, 2] = start, at, count
+            left += 1
+        numbers[count], indices[count] = value, index
+        count += 1
+    return count, left

@@ -61,9 +61,7 @@ class ArrowFile(Part):
 
     def __init__(self, table: Path, path: Path) -> None:
         try:
-            self._groups: _FeatherGroups | _ParquetGroups = (
-                _FeatherGroups(path) if _is_feather(path) else _ParquetGroups(path)
-            )
+            self._groups = _FeatherGroups(path) if _is_feather(path) else _ParquetGroups(path)
         except (pa.ArrowException, OSError) as error:
             raise DataError(f"{path}: not a readable Parquet or Feather file: {error}") from None
         schema = self._groups.schema
@@ -90,9 +88,7 @@ class ArrowFile(Part):
             own = self.own(titles)
             table = self._groups.read(range(first, last), [self._names[title] for title in own]).rename_columns(own)
             for number, title in enumerate(own):
-                if self._names[title] in self._categories and not pa.types.is_dictionary(
-                    table.schema.field(title).type
-                ):
+                if self._names[title] in self._categories and not pa.types.is_dictionary(table[title].type):
                     table = table.set_column(number, title, table[title].dictionary_encode())
             self._held = first, last, table
         table = self._held[2].slice(start - int(self._starts[first]), stop - start)

@@ -111,8 +111,16 @@ class TableReader:
 
     def source(self, rows: Rows) -> ArraySource:
         """Return rows that were read as a source."""
-        options: dict[str, Any] = {"weights": rows.weights, "gaps": self._gaps, "place": self._place}
-        source = ArraySource(self._name, rows.x, rows.y, self.columns, self.label, **options)
+        source = ArraySource(
+            self._name,
+            rows.x,
+            rows.y,
+            self.columns,
+            self.label,
+            weights=rows.weights,
+            gaps=self._gaps,
+            place=self._place,
+        )
         kinds = [column.kind for column in self._features]
         source.texts = {n: [*self._features[n].texts] for n, kind in enumerate(kinds) if kind == "category"}
         source.whole = [number for number in self._hashed if self._features[number].is_whole]

@@ -24,7 +24,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from paramserver.data.user.definitions import defined_names
-from paramserver.wire.errors import RequestError, nearest
+from paramserver.wire.errors import DataError, RequestError, nearest
 
 log = logging.getLogger(__name__)
 
@@ -83,23 +83,23 @@ class Access:
                 base,
             )
 
-    def check_data_file(self, path: Path, error: type[RequestError]) -> None:
-        """Raise an error of the given type if the job may not read a data file."""
+    def check_data_file(self, path: Path) -> None:
+        """Raise `DataError` if the job may not read a data file."""
         if not self._is_below(path, *self.folders):
-            raise error(
+            raise DataError(
                 f"this worker may not read {path}, because it is outside {self.base.resolve()}. To allow it, start the "
                 f"worker with --allow-path {_folder_of(path)}"
             )
 
-    def check_data_url(self, url: str, error: type[RequestError]) -> None:
-        """Raise an error of the given type if the job may not read a URL.
+    def check_data_url(self, url: str) -> None:
+        """Raise `DataError` if the job may not read a URL.
 
         It must be below an allowed one. Parameters in it could name another server, so they are refused.
         """
         wanted = PurePosixPath(url)
         is_plain = not {*"?#%@"} & {*url} and ".." not in wanted.parts
         if not is_plain or not any(wanted.is_relative_to(PurePosixPath(folder)) for folder in self.folders):
-            raise error(
+            raise DataError(
                 f"this worker may not read {url}. To allow it, start the worker with --allow-path "
                 + url.partition("?")[0].rpartition("/")[0]
             )
@@ -138,9 +138,8 @@ class Access:
             return
         if attribute not in names:
             raise error(f"{name!r}: {spec.origin} has no {attribute!r}{nearest(attribute, names)}, so it was not run")
-        home = names[attribute]
-        if home and not (f"{home}.".startswith(f"{_MODELS}.") or self._allows(home)):
-            raise self._imported(name, home, error)
+        if home := names[attribute]:
+            self._check_home(name, home, error)
 
     def _or_allow(self, module: str) -> str:
         """Return how to allow an installed module, to append to another way. A server has no such option."""
@@ -148,17 +147,15 @@ class Access:
 
     def check_object(self, name: str, found: Any, error: type[RequestError]) -> None:
         """Raise an error of the given type if a function or class was only imported where the job names it."""
-        if not (inspect.isclass(found) or inspect.isroutine(found)):
-            return
-        home = getattr(found, "__module__", None) or "builtins"
-        if not (home.startswith(f"{_MODELS}.") or self._allows(home)):
-            raise self._imported(name, home, error)
+        if inspect.isclass(found) or inspect.isroutine(found):
+            self._check_home(name, getattr(found, "__module__", None) or "builtins", error)
 
-    def _imported(self, name: str, home: str, error: type[RequestError]) -> RequestError:
-        return error(
-            f"this {self.process} may not run {name!r}, because it is not defined there but imported from {home!r}. "
-            f"Define it there{self._or_allow(home)}"
-        )
+    def _check_home(self, name: str, home: str, error: type[RequestError]) -> None:
+        if not (f"{home}.".startswith(f"{_MODELS}.") or self._allows(home)):
+            raise error(
+                f"this {self.process} may not run {name!r}, because it is not defined there but imported from "
+                f"{home!r}. Define it there{self._or_allow(home)}"
+            )
 
     def _check_code(self, name: str, error: type[RequestError]) -> None:
         if not self.runs_code:
@@ -238,22 +235,11 @@ def quote(value: object) -> str:
     return "a value that is shown only in the worker's log"
 
 
-def data_url(url: str, error: type[RequestError]) -> None:
-    """Check that a job may read a URL.
-
-    Raises:
-        RequestError: of the given type, if it may not.
-    """
-    access = restriction()
-    if access is not None:
-        access.check_data_url(url, error)
-
-
-def data_path(base: Path | None, name: str, error: type[RequestError]) -> Path:
+def data_path(base: Path | None, name: str) -> Path:
     """Return the path of a data file that a job names; `~` is this user's home directory.
 
     Raises:
-        RequestError: of the given type, if the job may not read it, or it is neither a file nor a folder.
+        DataError: if the job may not read it, or it is neither a file nor a folder.
     """
     access = restriction()
     if access is None or name.startswith("~/"):
@@ -261,7 +247,7 @@ def data_path(base: Path | None, name: str, error: type[RequestError]) -> Path:
         name = os.path.expanduser(name)
     path = (base or Path()) / name
     if access is not None:
-        access.check_data_file(path, error)
+        access.check_data_file(path)
     try:
         mode = path.stat().st_mode
     except (OSError, ValueError):
@@ -269,5 +255,5 @@ def data_path(base: Path | None, name: str, error: type[RequestError]) -> Path:
         return path
     if not (stat.S_ISREG(mode) or stat.S_ISDIR(mode)):
         # Opening a named pipe would wait forever.
-        raise error(f"{path} is neither a file nor a folder, but a pipe, a socket or a device")
+        raise DataError(f"{path} is neither a file nor a folder, but a pipe, a socket or a device")
     return path

@@ -20,7 +20,7 @@ from paramserver.data.user.access import is_installed
 from paramserver.data.user.definitions import tree_of
 
 
-class Source(NamedTuple):
+class CodeFile(NamedTuple):
     """A file of the user's code."""
 
     file: Path
@@ -30,19 +30,11 @@ class Source(NamedTuple):
     imports: set[str]
 
 
-class _Import(NamedTuple):
-    """A name in an import statement."""
-
-    #: Number of leading dots, for a relative import.
-    level: int
-    module: str
-
-
 #: The import statements of each content, by its digest: a large library takes seconds to parse.
-_parsed: dict[str, list[_Import]] = {}
+_parsed: dict[str, list[tuple[int, str]]] = {}
 
 
-def sources_of(origin: str, folder: Path) -> dict[str, Source]:
+def sources_of(origin: str, folder: Path) -> dict[str, CodeFile]:
     """Return the user's files that loading a module runs: its own, and those that it imports.
 
     Args:
@@ -57,7 +49,7 @@ def sources_of(origin: str, folder: Path) -> dict[str, Source]:
     """
     # New files would not be found otherwise.
     importlib.invalidate_caches()
-    found: dict[str, Source] = {}
+    found: dict[str, CodeFile] = {}
     if origin.endswith(".py"):
         if (file := folder / origin).is_file():
             _add(origin, file, "", file.parent, found)
@@ -66,7 +58,7 @@ def sources_of(origin: str, folder: Path) -> dict[str, Source]:
     return found
 
 
-def reached_from(name: str, sources: Mapping[str, Source]) -> list[str]:
+def reached_from(name: str, sources: Mapping[str, CodeFile]) -> list[str]:
     """Return the names of a source and of all that it imports, directly or not, in a fixed order."""
     found, waiting = set(), [name]
     while waiting:
@@ -76,11 +68,11 @@ def reached_from(name: str, sources: Mapping[str, Source]) -> list[str]:
     return sorted(found)
 
 
-def _add(key: str, file: Path, package: str, folder: Path, found: dict[str, Source]) -> None:
+def _add(key: str, file: Path, package: str, folder: Path, found: dict[str, CodeFile]) -> None:
     """Add a file and what it imports; `package` is the one that its relative imports start from."""
     if key not in found:
         content = file.read_bytes()
-        source = found[key] = Source(file, hashlib.sha256(content).hexdigest(), set())
+        source = found[key] = CodeFile(file, hashlib.sha256(content).hexdigest(), set())
         if source.digest not in _parsed:
             _parsed[source.digest] = [*_imports(content)]
         for level, module in _parsed[source.digest]:
@@ -89,7 +81,7 @@ def _add(key: str, file: Path, package: str, folder: Path, found: dict[str, Sour
                 source.imports.update(_import(name, folder, found))
 
 
-def _import(name: str, folder: Path, found: dict[str, Source]) -> list[str]:
+def _import(name: str, folder: Path, found: dict[str, CodeFile]) -> list[str]:
     """Add the files of the user that an import of a dotted name runs, and return their names."""
     if name.partition(".")[0] in sys.stdlib_module_names:
         return []
@@ -133,8 +125,8 @@ def _inside(name: str, places: list[Path]) -> tuple[Path | None, list[Path]]:
     return None, [place / name for place in places if (place / name).is_dir()]
 
 
-def _imports(content: bytes) -> Iterator[_Import]:
-    """Yield what a file imports."""
+def _imports(content: bytes) -> Iterator[tuple[int, str]]:
+    """Yield the modules that a file imports, each after the number of its leading dots."""
     try:
         tree = tree_of(content)
     except (SyntaxError, ValueError, RecursionError):
@@ -142,9 +134,9 @@ def _imports(content: bytes) -> Iterator[_Import]:
         return
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
-            yield from (_Import(0, alias.name) for alias in node.names)
+            yield from ((0, alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             for alias in node.names:
                 # The name may be a module or an attribute.
                 name = [*([node.module] if node.module else []), *([alias.name] if alias.name != "*" else [])]
-                yield _Import(node.level, ".".join(name))
+                yield node.level, ".".join(name)

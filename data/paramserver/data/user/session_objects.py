@@ -18,7 +18,9 @@ from importlib import import_module
 from itertools import count
 from pathlib import Path
 from types import ModuleType
-from typing import Any, NamedTuple
+from typing import Any
+
+import cloudpickle
 
 from paramserver.data.user.access import is_installed
 from paramserver.wire.errors import ModelError
@@ -83,13 +85,13 @@ def write(folder: Path, title: str, value: Any, with_own_modules: bool = False) 
     Raises:
         ModelError: if the object cannot be written.
     """
-    content = pickled(value, with_own_modules)
-    path = folder / f"{title}-{_digest(content.code)}{SUFFIX}"
+    code, arrays = pickled(value, with_own_modules)
+    path = folder / f"{title}-{_digest(code)}{SUFFIX}"
     with path.open("wb") as file:
-        if content.arrays:
-            file.write(_WITH_ARRAYS + len(content.code).to_bytes(8, "little"))
-        file.write(content.code)
-        for array in content.arrays:
+        if arrays:
+            file.write(_WITH_ARRAYS + len(code).to_bytes(8, "little"))
+        file.write(code)
+        for array in arrays:
             file.seek(_aligned(file.tell()))
             file.write(array)
     return path
@@ -104,18 +106,10 @@ def write_with_modules(folder: Path, title: str, value: Any) -> Path:
         return write(folder, title, value)
 
 
-class Pickled(NamedTuple):
-    """An object as bytes."""
+def pickled(value: Any, with_own_modules: bool = False) -> tuple[bytes, list[memoryview]]:
+    """Return an object as bytes and its large arrays, for processes on this machine with the same Python.
 
-    #: Begins with the folders of modules, and the sizes and digests of the arrays.
-    code: bytes
-    #: The large arrays of the object, which readers map into their memory.
-    arrays: list[memoryview]
-
-
-def pickled(value: Any, with_own_modules: bool = False) -> Pickled:
-    """Return an object as bytes, for processes on this machine with the same Python.
-
+    The bytes begin with the folders of modules, and the sizes and digests of the arrays, which readers memory-map.
     Classes and functions of the running script or notebook are written with their code. Others are written by name.
 
     Args:
@@ -125,8 +119,6 @@ def pickled(value: Any, with_own_modules: bool = False) -> Pickled:
     Raises:
         ModelError: if the object cannot be written.
     """
-    import cloudpickle
-
     own = _own_modules() if with_own_modules else []
     for module in own:
         cloudpickle.register_pickle_by_value(module)
@@ -144,13 +136,11 @@ def pickled(value: Any, with_own_modules: bool = False) -> Pickled:
     # Other processes need the same folders to find the modules.
     folders = [str(Path(folder).resolve()) for folder in sys.path]
     described = [(array.nbytes, _digest(array)) for array in arrays]
-    return Pickled(cloudpickle.dumps((folders, described) if arrays else folders) + code, arrays)
+    return cloudpickle.dumps((folders, described) if arrays else folders) + code, arrays
 
 
 def _dumps(value: Any, arrays: list[memoryview]) -> bytes:
     """Return an object as bytes, and add its large arrays and tensors to a list instead."""
-    import cloudpickle
-
     torch = sys.modules.get("torch")
 
     class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -184,8 +174,6 @@ def _is_plain(tensor: Any) -> bool:
 
 def _own_modules() -> list[ModuleType]:
     """Return the loaded modules of the user, which other processes may not find."""
-    import cloudpickle
-
     registered = cloudpickle.list_registry_pickle_by_value()
     return [
         module
@@ -204,14 +192,12 @@ def read(path: Path) -> Any:
     Raises:
         ValueError: if the content does not match the hash in the name.
     """
-    import cloudpickle
-
     # Read only once, because the file could be changed between the check and the use.
     with path.open("rb") as opened:
         start = opened.read(_HEADER_BYTES)
         has_arrays = start.startswith(_WITH_ARRAYS)
         code = opened.read(int.from_bytes(start[-8:], "little")) if has_arrays else start + opened.read()
-        place = opened.tell()
+        offset = opened.tell()
         # Changes in memory do not reach the file.
         mapped = mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY) if has_arrays else b""
     if not path.stem.endswith(f"-{_digest(code)}"):
@@ -222,17 +208,17 @@ def read(path: Path) -> Any:
     if has_arrays:
         folders, described = folders
         for size, _ in described:
-            place = _aligned(place)
-            arrays.append(memoryview(mapped)[place : place + size])
-            place += size
+            offset = _aligned(offset)
+            arrays.append(memoryview(mapped)[offset : offset + size])
+            offset += size
     # With the same order of folders, each name finds the same module as in that program.
     sys.path[:] = [*folders, *(folder for folder in sys.path if folder not in folders)]
     return pickle.load(file, buffers=arrays)
 
 
-def _aligned(place: int) -> int:
-    """Return the next place in a file at which an array may begin."""
-    return -(-place // _ALIGNMENT) * _ALIGNMENT
+def _aligned(offset: int) -> int:
+    """Return the next offset in a file at which an array may begin."""
+    return -(-offset // _ALIGNMENT) * _ALIGNMENT
 
 
 def _digest(content: bytes | memoryview) -> str:

@@ -67,7 +67,7 @@ class DataChannel:
         connection: how bytes travel.
         on_message: called with every message that arrives.
         on_drained: called whenever everything in `outbox` has been sent.
-        on_failure: called once if the peer sends something that is no message, or if it is gone for `GRACE_S` seconds.
+        on_failure: called once if the peer sends an invalid message, or if it is gone for `GRACE_S` seconds.
             No message arrives after that.
     """
 
@@ -101,7 +101,7 @@ class DataChannel:
         #: Called every `_PROGRESS_S` seconds while a large message is arriving.
         self.on_progress: Callable[[], None] = lambda: None
         self._last_progress = 0.0
-        #: The number of bytes from which on the kernel wakes this process.
+        #: The kernel wakes this process once this many bytes have arrived.
         self._low_water_mark = 1
         self._stopped_reading = False
         self._failing: asyncio.TimerHandle | None = None

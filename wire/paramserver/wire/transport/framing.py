@@ -112,18 +112,17 @@ def decode_server_message(data: Data) -> tuple[TrainResponse, memoryview]:
 def find_payload(begun: memoryview, size: int) -> tuple[int, int] | None:
     """Return where the payload field and its content start in a message of `size` bytes, given its beginning."""
     try:
-        start, stop = _find_payload(begun, size)
+        return _find_payload(begun, size)
     except (DecodeError, IndexError):
         return None
-    return None if start is None else (start, stop)
 
 
 def _decode(data: Data, kind: type[M]) -> tuple[M, memoryview]:
     try:
         if isinstance(data, InPlaceMessage):
             return kind.FromString(data.header), data.payload
-        start, stop = _find_payload(data, len(data))
-        if start is not None:
+        if found := _find_payload(data, len(data)):
+            start, stop = found
             return kind.FromString(bytes(data[:start])), memoryview(data)[stop:]
         message = kind.FromString(bytes(data))
     except (DecodeError, IndexError) as error:
@@ -133,21 +132,21 @@ def _decode(data: Data, kind: type[M]) -> tuple[M, memoryview]:
     return message, payload
 
 
-def _find_payload(data: bytes | memoryview, size: int) -> tuple[int | None, int]:
-    """Return where the payload field and its content start, if it is the last field; else (None, 0)."""
+def _find_payload(data: bytes | memoryview, size: int) -> tuple[int, int] | None:
+    """Return where the payload field and its content start, if it is the last field; else None."""
     position = 0
     while position < size:
         tag = data[position]
         # These messages have only one-byte tags and length-delimited fields. Protobuf decodes anything else.
         if tag & 0x87 != _LENGTH_DELIMITED:
-            return None, 0
+            return None
         length, start = data[position + 1], position + 2
         if length > 0x7F:
             length, start = _read_varint(data, position + 1)
         if tag == _PAYLOAD_TAG:
-            return (position, start) if start + length == size else (None, 0)
+            return (position, start) if start + length == size else None
         position = start + length
-    return None, 0
+    return None
 
 
 @lru_cache(maxsize=64)

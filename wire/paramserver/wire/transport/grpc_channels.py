@@ -1,4 +1,4 @@
-"""Opens every gRPC channel and port of the product, with mutual TLS unless the process does without a key."""
+"""Opens every gRPC channel and port of the product, with mutual TLS unless the process runs without a key."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def open_async_channel(address: str, options: Options = ()) -> grpc.aio.Channel:
 
 
 def add_port(server: grpc.Server | grpc.aio.Server, address: str) -> int:
-    """Have a server listen at an address once it is started; return the port, which is 1 for a Unix socket.
+    """Make a server listen at an address once it is started; return the port, which is 1 for a Unix socket.
 
     If the user changes the key, the server accepts the new one too, without a restart.
 
@@ -94,5 +94,5 @@ def _credentials(address: str, options: Options) -> tuple[grpc.ChannelCredential
     if own is None:
         return None, options
     credentials = grpc.ssl_channel_credentials(own.authority, own.private_key, own.certificate)
-    # Certificates carry one fixed name; the key tells friends from strangers, and the address does not.
+    # Certificates carry one fixed name; a peer is authenticated by its key, not by its address.
     return credentials, (*options, ("grpc.ssl_target_name_override", TLS_NAME))

@@ -44,7 +44,7 @@ class SealedConnection(Connection):
         #: The record that is being sent, and what is left of it.
         self._out = memoryview(bytearray(_LENGTH.size + RECORD_BYTES + _TAG_BYTES))
         self._left = self._out[:0]
-        #: The record that is coming, and how much of it has come.
+        #: The record that is being received, and how many of its bytes have arrived.
         self._in = memoryview(bytearray(_LENGTH.size + RECORD_BYTES + _TAG_BYTES))
         self._count = 0
         #: Decrypted data that did not fit in the room of its reader.
@@ -76,10 +76,10 @@ class SealedConnection(Connection):
         return len(data)
 
     def read(self, room: memoryview) -> int:
-        """Fill `room` from its start once a record has come whole, and return how many bytes that were; 0 at the end.
+        """Fill `room` from its start once a whole record has arrived, and return the number of bytes; 0 at the end.
 
         Raises:
-            BlockingIOError: if no record has.
+            BlockingIOError: if no whole record has arrived.
             Unreachable: if a record was changed in transit. The peer is not to blame, and a new connection helps.
         """
         if not self._opened:
@@ -88,7 +88,7 @@ class SealedConnection(Connection):
                 return 0
             sealed = self._in[_LENGTH.size : size]
             length = len(sealed) - _TAG_BYTES
-            # Large tensors are decrypted to where they stay.
+            # Large tensors are decrypted directly into their destination.
             out = room[:length] if length <= len(room) else memoryview(bytearray(length))
             self._open(sealed, out)
             self._count = 0
@@ -142,7 +142,7 @@ class _Keys:
 
 
 def _first_bytes(buffers: Sequence[Buffer], most: int) -> Buffer:
-    """Return the first bytes of buffers as one, without a copy where they begin with enough."""
+    """Return the first bytes of buffers as one, without a copy if the first buffer is long enough."""
     first = buffers[0] if buffers else b""
     if len(first) >= most:
         return memoryview(first)[:most]

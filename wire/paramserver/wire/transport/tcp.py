@@ -11,7 +11,6 @@ import ipaddress
 import os
 import socket
 from collections.abc import Sequence
-from types import TracebackType
 from typing import Self
 
 #: The first bytes of a token tell the server whose connection it is. The rest, if any, encrypts what follows.
@@ -25,7 +24,7 @@ CONNECT_S = 2.0
 
 
 class Connection:
-    """A connected, non-blocking socket, which it owns; bytes travel as they are."""
+    """A connected, non-blocking socket, which it owns; bytes are not encrypted."""
 
     #: Whether `read` may return less than there is.
     reads_in_parts = False
@@ -39,9 +38,7 @@ class Connection:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -58,7 +55,7 @@ class Connection:
         return os.writev(self._descriptor, buffers) if buffers else 0
 
     def read(self, room: memoryview) -> int:
-        """Fill `room` from its start, and return how many bytes that were; 0 at the end.
+        """Fill `room` from its start, and return the number of bytes; 0 at the end.
 
         Raises:
             BlockingIOError: if nothing has arrived.
@@ -90,7 +87,7 @@ def _address(end: tuple[str, int]) -> str:
 
 
 def open_connection(connected: socket.socket, token: bytes, is_server: bool) -> Connection:
-    """Return a connection for which a token was shown, encrypted if the token says so."""
+    """Return a connection for a token. It is encrypted if the token includes a secret."""
     if len(token) == TOKEN_BYTES:
         return Connection(connected)
     # Needs cryptography, which takes a while to import.

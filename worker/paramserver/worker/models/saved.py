@@ -80,7 +80,7 @@ def read_theta(folder: Path) -> dict[str, Array]:
 def _check_access(folder: Path) -> None:
     for name in (JOB, DATA, SCALING, THETA):
         # A file can be a link to somewhere else.
-        data_path(None, str((folder / name).absolute()), RequestError)
+        data_path(None, str((folder / name).absolute()))
 
 
 @contextmanager

@@ -169,7 +169,7 @@ def open_start(job: Job, base: Path | None) -> Start:
         start = Start(name, saved.job, saved.encoding, lambda: saved.theta)
     else:
         try:
-            start = at_path(name, data_path(base, name, RequestError))
+            start = at_path(name, data_path(base, name))
         except RequestError as error:
             raise ModelError(f"task.start = {name!r}: {error}") from None
     if start.job is not None and start.job.data.standardize != job.data.standardize:

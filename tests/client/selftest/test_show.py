@@ -1,7 +1,7 @@
 import pytest
 
 from paramserver.client.client import Update
-from paramserver.client.selftest.frame import Frame, overlap, waited_share
+from paramserver.client.selftest.show import Frame, overlap, waited_share
 from paramserver.server.job.timeline import Span
 from paramserver.v1 import paramserver_pb2 as pb
 
