@@ -90,7 +90,7 @@ def test_reading_a_csv_file_does_not_import_pandas(tmp_path: Any) -> None:
     (tmp_path / "table.csv").write_text("a,b,c,y\nx,1,2024-01-01,1\ny,,2024-01-02,0\nx,3,,1\n")
     program = (
         "import sys; from paramserver.data import open_source; import paramserver.worker.process\n"
-        "source = open_source('table.csv', label='y', gaps=True); source.read(0, 3)\n"
+        "source = open_source('table.csv', label='y', allow_missing=True); source.read(0, 3)\n"
         "sys.exit('pandas' in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)

@@ -54,7 +54,7 @@ def trained(tmp_path: Any) -> Any:
 
 def test_texts_and_means_are_those_of_all_shards(trained: Any, tmp_path: Any) -> None:
     described, _, encoding = trained(weight="weight", test="table.csv")
-    assert encoding.titles() == ["age", "city=", "city=Bari", "city=Graz", "city=Oslo"]
+    assert encoding.feature_names() == ["age", "city=", "city=Bari", "city=Graz", "city=Oslo"]
     assert list(encoding.census.names) == ["apple", "fig", "pear"]
     batch = open_test(described, encoding, tmp_path)
     mean = (20 + 3 * 40 + 60 + 2 * 30 + 2 * 50) / 9
@@ -99,7 +99,7 @@ def test_of_many_texts_those_of_several_rows_have_a_feature(
     (tmp_path / "names.csv").write_text("name,y\n" + "".join(f"name {each},{each % 2}\n" for each in names))
     (tmp_path / "new.csv").write_text("name,y\nname 0,0\nname 299,0\nUlm,0\n")
     described, training, encoding = trained(source="names.csv", test="new.csv")
-    assert encoding.titles() == [*sorted(f"name=name {each}" for each in range(repeated)), "name: other"]
+    assert encoding.feature_names() == [*sorted(f"name=name {each}" for each in range(repeated)), "name: other"]
     other = [repeated] * 2
     assert open_test(described, encoding, tmp_path).x.argmax(axis=1).tolist() == [0, *other]
     status = pb.StatusResponse(job_json=described.to_json(), census=training.run.census)

@@ -44,7 +44,9 @@ def in_file(kind: str) -> Callable[[Path], Open]:
 
 
 def written(folder: Path) -> Open:
-    return lambda gaps=False, **keys: open_source(write_table(folder, "table", FRAME, **keys), gaps=gaps)
+    return lambda allow_missing=False, **keys: open_source(
+        write_table(folder, "table", FRAME, **keys), allow_missing=allow_missing
+    )
 
 
 TABLES = {
@@ -63,7 +65,7 @@ TABLES = {
 @pytest.mark.parametrize("kind", TABLES)
 def test_a_table_is_the_same_wherever_it_comes_from(tmp_path: Path, kind: str) -> None:
     table = TABLES[kind](tmp_path)
-    source = table(gaps=True, label="sold")
+    source = table(allow_missing=True, label="sold")
     assert (source.columns, source.label) == (("size", "town", "new", "built", "rooms"), "sold")
     columns, labels = cells(source)
     assert columns[:3] == [[1.5, None, 3, 4], ["Graz", "Porto", None, "Graz"], [1, 0, 1, 1]]
@@ -119,7 +121,7 @@ def test_written_arrays_are_mapped_and_keep_their_type(tmp_path: Path) -> None:
 
 
 def test_new_rows_have_the_columns_of_the_training_data_in_any_order() -> None:
-    train = open_table("train", FRAME, label="rooms", gaps=True)
+    train = open_table("train", FRAME, label="rooms", allow_missing=True)
     train.read(0, 4)
     new = pd.DataFrame({"id": [1], **{title: COLUMNS[title][:1] for title in reversed(COLUMNS)}})
     for rows in (new, new.drop(columns="rooms")):
@@ -142,7 +144,7 @@ def test_new_rows_have_the_columns_of_the_training_data_in_any_order() -> None:
 
 def test_a_column_of_several_types_is_text() -> None:
     frame = pd.DataFrame({"a": ["x", 2, None, "x"], "y": range(4)})
-    assert cells(open_table("data", frame, gaps=True))[0] == [["x", "2", None, "x"]]
+    assert cells(open_table("data", frame, allow_missing=True))[0] == [["x", "2", None, "x"]]
 
 
 @pytest.mark.parametrize(

@@ -68,7 +68,7 @@ def test_gaps_may_be_allowed_but_infinity_may_not(tmp_path, name):
         for file, array in (("x.idx", x), ("y.idx", y)):
             shape = np.array(array.shape, ">u4").tobytes()
             (tmp_path / file).write_bytes(bytes([0, 0, 0x0E, array.ndim]) + shape + array.astype(">f8").tobytes())
-        source = open_source(name, f"y{name[1:]}", tmp_path, gaps=True)
+        source = open_source(name, f"y{name[1:]}", tmp_path, allow_missing=True)
         if allowed:
             assert np.isnan(source.read(0, 1)[0][0, 1])
         else:

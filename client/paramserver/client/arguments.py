@@ -163,7 +163,7 @@ class Arguments:
                 names[section, key] = write_table(folder.resolve() / DATA_FOLDER, key, value, **choice)
                 if key == "source":
                     # Test and validation data must have the columns and the label of the training data.
-                    written = open_source(names[section, key], gaps=data.missing != "error")
+                    written = open_source(names[section, key], allow_missing=data.missing != "error")
                     choice |= {"known": written.known}
             elif key == "start":
                 path = folder.resolve() / DATA_FOLDER / key

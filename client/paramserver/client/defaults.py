@@ -276,7 +276,7 @@ def _rows_of_file(data: Mapping[str, Any], base: Path) -> int:
     choice = {key: data[key] for key in ("label", "hash", "features", "ignore", "numbers", "weight") if key in data}
     # Workers report what is wrong with the data.
     with suppress(ParamserverError, TypeError):
-        return open_source(str(data["source"]), base=base, gaps=True, **choice).rows
+        return open_source(str(data["source"]), base=base, allow_missing=True, **choice).rows
     return 0
 
 

@@ -59,7 +59,7 @@ class TrainedModel:
     """A model with its parameters, and with the columns, classes and scaling of its training data.
 
     New data can be an array, a scipy matrix, a pandas, polars or pyarrow table, or the name of a file. If the new data
-    and the training data both have column titles, columns are matched by title, and additional columns are ignored.
+    and the training data both have column names, columns are matched by title, and additional columns are ignored.
     """
 
     def __init__(self, model: Model, job: Job, encoding: Encoding, theta: dict[str, Array]) -> None:
@@ -205,7 +205,7 @@ class TrainedModel:
         census, classes = self._encoding.census, self.classes.tolist()
         are_named = len(census.columns) == census.features
         columns = census.columns if are_named else [f"x{number}" for number in range(census.features)]
-        names = [*self._encoding.titles(columns), "intercept"]
+        names = [*self._encoding.feature_names(columns), "intercept"]
         outputs = np.vstack([weights, intercepts]).T
         title = classes[1] if len(classes) == 2 else self.label or None
         try:
@@ -350,7 +350,7 @@ class TrainedModel:
             )
         known: dict[str, Any] = known_columns(self.job, self._encoding.census) | {"has_label": has_label}
         if not has_label:
-            known["gaps"] = True
+            known["allow_missing"] = True
         if isinstance(data, str | Path):
             return open_source(str(data), "", None, **known)
         return open_table("the data", data, **known)

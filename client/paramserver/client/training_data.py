@@ -97,7 +97,7 @@ class TrainingData:
             notes=tuple(notes),
             mean=mean,
             deviation=deviation,
-            encoded=Encoding(job.data, census).titles() if census.texts and census.features else (),
+            encoded=Encoding(job.data, census).feature_names() if census.texts and census.features else (),
             keys=_keys(census) if job.data.hash else {},
             census=census,
         )

@@ -75,11 +75,11 @@ def open_builtin(source: str, choice: Choice) -> ArraySource:
 
 
 @lru_cache
-def _numbers(file: str, **form: Any) -> NDArray[np.float64]:
+def _numbers(file: str, **options: Any) -> NDArray[np.float64]:
     """Return the numbers of a data file of scikit-learn, without importing that package, which takes seconds."""
     package = find_spec("sklearn")
     if package is None or package.origin is None:
         raise DataError("this data set needs scikit-learn, which is missing: pip install 'paramserver[sklearn]'")
-    table = np.loadtxt(Path(package.origin).with_name("datasets") / "data" / file, **form)
+    table = np.loadtxt(Path(package.origin).with_name("datasets") / "data" / file, **options)
     table.flags.writeable = False
     return table

@@ -1,7 +1,7 @@
 """Converts the columns of the data to the features that a model gets.
 
-A column of numbers or dates is one feature. An empty cell gets the mean of its column, and the job may standardise the
-numbers.
+A column of numbers or dates is one feature. A missing value gets the mean of its column, and the job may standardise
+the numbers.
 
 A column of categories is one-hot encoded: each text becomes a feature, which is 1 in the rows with this text and 0 in
 all others. If there are too many texts, the less frequent ones share one more feature, and so does a text that does not
@@ -40,7 +40,7 @@ class Encoding:
     """The encoding of a job's data.
 
     Args:
-        data: how the job treats empty cells and numbers.
+        data: how the job treats missing values and numbers.
         census: the columns of the data.
         scaling: mean and deviation of every column, if the job needs them.
     """
@@ -92,17 +92,17 @@ class Encoding:
             found.std[features] = self._standardizer.std[columns]
         return found
 
-    def titles(self, columns: Sequence[str] = ()) -> list[str]:
+    def feature_names(self, columns: Sequence[str] = ()) -> list[str]:
         """Return the names of the features, such as `age` and `city=Graz`; [] if the columns have none.
 
         `columns` replaces the names of the columns.
         """
         found: list[str] = []
-        for column, title in enumerate(columns or self.census.columns):
+        for column, name in enumerate(columns or self.census.columns):
             if (texts := self._texts.get(column)) is not None:
-                found += [f"{title}={name}" for name in texts.values] + [f"{title}: other"] * texts.rest
+                found += [f"{name}={value}" for value in texts.values] + [f"{name}: other"] * texts.rest
             else:
-                found.append(title)
+                found.append(name)
         return found
 
     def apply(self, x: Features, texts: Mapping[int, Sequence[str]] = MappingProxyType({})) -> Features:
@@ -117,36 +117,36 @@ class Encoding:
             x = x.toarray()
         if self._starts is None:
             return self._scaled(x)
-        places = {column: self._places(column, texts[column]) for column in self._texts}
+        by_code = {column: self._features_by_code(column, texts[column]) for column in self._texts}
         blocks = [slice(start, start + BLOCK_ROWS) for start in range(0, len(x), BLOCK_ROWS)]
         if self._is_sparse:
-            return self._one_hot(x, places, blocks)
+            return self._one_hot(x, by_code, blocks)
         features = np.zeros((len(x), self._starts[-1]))
         for block in blocks:
             scaled, into = self._scaled(x[block]), features[block]
-            # Faster than one assignment with all their places.
+            # Faster than one assignment for all columns.
             for column in self._numbers.tolist():
                 into[:, self._starts[column]] = scaled[:, column]
-            for column, of_text in places.items():
-                chosen = of_text[_indices(x[block, column])]
+            for column, feature_of in by_code.items():
+                chosen = feature_of[_indices(x[block, column])]
                 rows = np.flatnonzero(chosen >= 0)
                 into[rows, chosen[rows]] = 1
         return features
 
     def _scaled(self, x: Features) -> Features:
-        """Return the columns with full cells and scaled numbers."""
+        """Return the columns with missing values filled in and numbers scaled."""
         filled = x if self._means is None else _filled(x, self._means)
         return filled if self._standardizer is None else self._standardizer.apply(filled)
 
-    def _one_hot(self, x: Features, places: Mapping[int, NDArray[np.int64]], blocks: Sequence[slice]) -> Features:
+    def _one_hot(self, x: Features, by_code: Mapping[int, NDArray[np.int64]], blocks: Sequence[slice]) -> Features:
         """Return the features as csr, with one entry for each column."""
         assert self._starts is not None
         values, features = np.empty(x.shape), np.empty(x.shape, np.int32)
         for block in blocks:
             values[block] = self._scaled(x[block])
             features[block] = self._starts[:-1]
-            for column, of_text in places.items():
-                chosen = of_text[_indices(x[block, column])]
+            for column, feature_of in by_code.items():
+                chosen = feature_of[_indices(x[block, column])]
                 values[block, column] = chosen >= 0
                 features[block, column] = np.where(chosen < 0, self._starts[column], chosen)
         starts = np.arange(len(x) + 1, dtype=np.int64) * x.shape[1]
@@ -156,64 +156,64 @@ class Encoding:
         """Count the rows with a text that has no feature, by column and text; the arguments are as in `apply`."""
         found = Counter[tuple[str, str]]()
         for column in self._texts if isinstance(x, np.ndarray) else ():
-            is_unknown = self._places(column, texts[column])[_indices(x[:, column])] < 0
-            title = self.census.columns[column] if self.census.columns else str(column)
+            is_unknown = self._features_by_code(column, texts[column])[_indices(x[:, column])] < 0
+            name = self.census.columns[column] if self.census.columns else str(column)
             for text, count in texts_in(x[is_unknown, column], texts[column]).items():
-                found[title, text] += count
+                found[name, text] += count
         return found
 
     def _width(self, column: int) -> int:
         texts = self._texts.get(column)
         return 1 if texts is None else len(texts.values) + texts.rest
 
-    def _places(self, column: int, texts: Sequence[str]) -> NDArray[np.int64]:
-        """Return the feature of each text of a source, or −1 if it is unknown. The last value is for empty cells."""
+    def _features_by_code(self, column: int, texts: Sequence[str]) -> NDArray[np.int64]:
+        """Return the feature of each text of a source, or −1 if it is unknown. The last value is for missing values."""
         held, known = self._known.get(column, ((), np.empty(0, np.int64)))
         if held is not texts or len(known) != len(texts) + 1:
             assert self._starts is not None
             described = self._texts[column]
-            order = {text: place for place, text in enumerate(described.values)}
+            order = {text: code for code, text in enumerate(described.values)}
             unknown = len(order) if described.rest else -1
-            places = np.array([order.get(text, unknown) for text in [*texts, ""]], np.int64)
-            known = np.where(places < 0, -1, places + self._starts[column])
+            codes = np.array([order.get(text, unknown) for text in [*texts, ""]], np.int64)
+            known = np.where(codes < 0, -1, codes + self._starts[column])
             self._known[column] = texts, known
         return known
 
 
 def log_unknown(unknown: Counter[tuple[str, str]]) -> None:
     """Tell the user about texts that the training data did not have, once for each column."""
-    for title in dict.fromkeys(title for title, _ in unknown):
-        texts = {text: count for (each, text), count in unknown.items() if each == title}
+    for name in dict.fromkeys(name for name, _ in unknown):
+        texts = {text: count for (each, text), count in unknown.items() if each == name}
         log.warning(
             "column %r: %d rows have a text that the training data did not have, such as %s. It has no effect on the "
             "prediction",
-            title,
+            name,
             sum(texts.values()),
             quote(next(iter(texts))),
         )
 
 
 def _filled(x: Features, means: NDArray[np.float64]) -> Features:
-    """Return rows, dense or csr, with the mean of the column in every empty cell."""
+    """Return rows, dense or csr, with the mean of the column in every missing value."""
     if isinstance(x, np.ndarray):
         return np.where(np.isnan(x), means, x)
-    # Hashed columns have keys beyond all others, and no empty cells.
+    # Hashed columns have keys beyond all others, and no missing values.
     of_value = np.append(means, 0)[np.minimum(x.indices, len(means))]
     return mapped_csr(np.where(np.isnan(x.data), of_value, x.data), x.indices, x.indptr, x.shape[1])
 
 
-def texts_in(places: NDArray[np.float64], texts: Sequence[str]) -> dict[str, int]:
+def texts_in(codes: NDArray[np.float64], texts: Sequence[str]) -> dict[str, int]:
     """Return the different texts of some rows in ascending order, with their numbers of rows.
 
     Args:
-        places: the place of each row's text in `texts`, NaN for an empty cell, which is an empty text.
+        codes: the index of each row's text in `texts`, NaN for a missing value, which is an empty text.
         texts: a list of `Source.texts`.
     """
-    found, counts = np.unique(_indices(places), return_counts=True)
+    found, counts = np.unique(_indices(codes), return_counts=True)
     names = (texts[code] if code >= 0 else "" for code in found.tolist())
     return dict(sorted(zip(names, counts.tolist(), strict=True)))
 
 
-def _indices(places: NDArray[np.float64]) -> NDArray[np.int64]:
-    """Return places as integers. An empty cell gets −1, the index of the last element."""
-    return np.where(np.isnan(places), -1, places).astype(np.int64)
+def _indices(codes: NDArray[np.float64]) -> NDArray[np.int64]:
+    """Return codes as integers. A missing value gets −1, the index of the last element."""
+    return np.where(np.isnan(codes), -1, codes).astype(np.int64)

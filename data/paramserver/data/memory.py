@@ -16,16 +16,16 @@ from paramserver.data.source import ArraySource, Rows, place_in
 from paramserver.data.sparse import as_csr
 from paramserver.data.tables.cells import kind_of, numbers
 from paramserver.data.tables.column import Column
-from paramserver.data.tables.columns import UNTITLED_LABEL, Choice, Columns, cleaned
+from paramserver.data.tables.columns import UNNAMED_LABEL, Choice, Columns, cleaned
 from paramserver.data.tables.reader import TableReader, describe_labels
 from paramserver.wire.errors import DataError
 
 
-def open_table(name: str, data: Any, **choice: Any) -> ArraySource:
+def open_table(origin: str, data: Any, **choice: Any) -> ArraySource:
     """Return data in memory as a source.
 
     Args:
-        name: what error messages call the data.
+        origin: what error messages call the data.
         data: a pair (x, y), a triple (x, y, weights of the rows), or one table with the label in a column. Each is an
             array, a list, a table or a column of pandas, polars, pyarrow or another library with
             `__arrow_c_stream__`, a dict of columns, or a list of records. x can also be a scipy matrix. The index of a
@@ -35,19 +35,19 @@ def open_table(name: str, data: Any, **choice: Any) -> ArraySource:
     Raises:
         DataError: if the data are malformed.
     """
-    return MemoryReader(name, Choice(**choice)).source(data)
+    return MemoryReader(origin, Choice(**choice)).source(data)
 
 
 def write_table(folder: Path, name: str, data: Any, **choice: Any) -> str:
     """Write data in memory to files that workers memory-map, and return the `data.source` of a job.
 
-    The arguments are those of `open_table`. The files hold the chosen columns only, so the job needs no key that names
-    columns.
+    `name` is the new subfolder; the other arguments are those of `open_table`. The files hold the chosen columns only,
+    so the job needs no key that names columns.
 
     Raises:
         DataError: if the data are malformed.
     """
-    source = open_table(name, data, **{**choice, "gaps": True})
+    source = open_table(name, data, **{**choice, "allow_missing": True})
     x, y = source.read(0, source.rows)
     save(folder / name, [Rows(x, y, source.weights(0, source.rows))], lambda _: source)
     return str(folder / name)
@@ -56,12 +56,12 @@ def write_table(folder: Path, name: str, data: Any, **choice: Any) -> str:
 class MemoryReader:
     """Reads one or several parts of the same data."""
 
-    def __init__(self, name: str, choice: Choice) -> None:
-        self._name, self._choice = name, choice
+    def __init__(self, origin: str, choice: Choice) -> None:
+        self._origin, self._choice = origin, choice
         self._reader: TableReader | None = None
         is_text = choice.known is not None and choice.known.has_text_label
         #: The labels, if they are given separately from the features.
-        self._labels = Column(name, "y", "category" if is_text else None)
+        self._labels = Column(origin, "y", "category" if is_text else None)
 
     def source(self, data: Any) -> ArraySource:
         """Return the rows of a part as a source, see `open_table`."""
@@ -70,38 +70,38 @@ class MemoryReader:
         if y is not None:
             known = choice.known and replace(choice.known, label="")
             choice = replace(choice, label="", has_label=False, known=known)
-        titles, columns = _columns(x)
-        source = self._from_columns(titles, columns, choice) if columns else self._from_array(x, choice)
+        names, columns = _columns(x)
+        source = self._from_columns(names, columns, choice) if columns else self._from_array(x, choice)
         if y is not None and self._choice.has_label:
             self._add_labels(source, y)
         if weights is not None:
-            source.set_weights(as_array(self._name, weights))
+            source.set_weights(as_array(self._origin, weights))
         return source
 
-    def _from_columns(self, titles: Sequence[str], columns: Sequence[Any], choice: Choice) -> ArraySource:
+    def _from_columns(self, header: Sequence[str], columns: Sequence[Any], choice: Choice) -> ArraySource:
         if len({len(column) for column in columns}) > 1:
-            raise DataError(f"{self._name}: the columns have different numbers of rows")
-        names = cleaned(titles) or [*map(str, range(len(columns)))]
+            raise DataError(f"{self._origin}: the columns have different numbers of rows")
+        names = cleaned(header) or [*map(str, range(len(columns)))]
         if self._reader is None:
-            described = Columns(self._name, names, choice, has_titles=bool(titles))
-            self._reader = TableReader(described, place_in(self._name))
-        used = {title: columns[names.index(title)] for title in self._reader.titles}
+            described = Columns(self._origin, names, choice, has_header=bool(header))
+            self._reader = TableReader(described, place_in(self._origin))
+        used = {name: columns[names.index(name)] for name in self._reader.names}
         return self._reader.source(
-            self._reader.read({title: arrow_array(f"{self._name}, column {title!r}", used[title]) for title in used})
+            self._reader.read({name: arrow_array(f"{self._origin}, column {name!r}", used[name]) for name in used})
         )
 
     def _from_array(self, x: Any, choice: Choice) -> ArraySource:
-        name, kind = self._name, type(x).__name__
+        origin, kind = self._origin, type(x).__name__
         is_sparse = hasattr(x, "tocsr")
         if is_sparse:
             x = as_csr(x)
         elif isinstance(x, np.ma.MaskedArray):
             x = np.ma.filled(x.astype(np.float64), np.nan)
         else:
-            x = as_array(name, x)
+            x = as_array(origin, x)
         if not x.shape or (choice.has_label and (is_sparse or x.ndim != 2)):
             found = f"{kind} of shape {x.shape}" if x.shape else kind
-            raise DataError(f"{name}: {found} found; a pair (features, labels) or a table with columns is expected")
+            raise DataError(f"{origin}: {found} found; a pair (features, labels) or a table with columns is expected")
         needs_table = choice.hash or choice.categories or (choice.known is not None and choice.known.kinds)
         if x.ndim == 2 and not is_sparse and (needs_table or x.dtype.kind == "O"):
             return self._from_columns((), [*x.T], choice)
@@ -113,35 +113,35 @@ class MemoryReader:
             and not is_sparse
             and (choice.has_label or choice.features or choice.ignore or choice.weight or has_more)
         ):
-            roles = Columns(name, [*map(str, range(x.shape[1]))], choice, has_titles=False).roles()
+            roles = Columns(origin, [*map(str, range(x.shape[1]))], choice, has_header=False).roles()
             features = tuple(map(int, roles.features))
             if roles.label is not None:
-                y, label = x[:, int(roles.label)], f"{UNTITLED_LABEL}{roles.label}"
+                y, label = x[:, int(roles.label)], f"{UNNAMED_LABEL}{roles.label}"
             weights = None if roles.weight is None else x[:, int(roles.weight)]
             # A slice is a view, also of a memory-mapped file.
             is_range = features == tuple(range(features[0], features[-1] + 1))
             x = x[:, slice(features[0], features[-1] + 1) if is_range else [*features]]
-        return ArraySource(name, x, y, (), label, weights=weights, gaps=choice.gaps)
+        return ArraySource(origin, x, y, (), label, weights=weights, allow_missing=choice.allow_missing)
 
     def _add_labels(self, source: ArraySource, y: Any) -> None:
         """Add labels that are given separately from the features."""
-        titles, columns = _columns(y)
-        title = titles[0] if len(titles) == 1 else str(getattr(y, "name", None) or "")
+        names, columns = _columns(y)
+        name = names[0] if len(names) == 1 else str(getattr(y, "name", None) or "")
         if columns:
-            several = [numbers(arrow_array(self._name, column)) for column in columns if len(columns) > 1]
+            several = [numbers(arrow_array(self._origin, column)) for column in columns if len(columns) > 1]
             y = np.column_stack(several) if several else columns[0]
-        array = as_array(self._name, y)
+        array = as_array(self._origin, y)
         if array.ndim > 1:
-            source.set_labels(array, title)
+            source.set_labels(array, name)
             return
         is_plain = array.dtype.kind in "biuf" and not isinstance(y, np.ma.MaskedArray)
         source.set_labels(
-            self._labels.read_labels(arrow_array(self._name, array if is_plain else y), source.place), title
+            self._labels.read_labels(arrow_array(self._origin, array if is_plain else y), source.place), name
         )
         describe_labels(source, self._labels)
 
 
-def arrow_array(name: str, values: Any) -> Any:
+def arrow_array(origin: str, values: Any) -> Any:
     """Return a column as an Arrow array. A column of several types becomes text.
 
     Raises:
@@ -161,12 +161,12 @@ def arrow_array(name: str, values: Any) -> Any:
         values = np.asarray(values.astype(str).where(values.notna(), None))
         return pa.array(values, pa.string())
     except (pa.ArrowInvalid, pa.ArrowTypeError, pa.ArrowNotImplementedError) as error:
-        if as_array(name, values).dtype.kind not in "OUST":
-            raise DataError(f"{name}: cannot be read: {error}") from None
-        return pa.array([None if _is_gap(value) else str(value) for value in values], pa.string())
+        if as_array(origin, values).dtype.kind not in "OUST":
+            raise DataError(f"{origin}: cannot be read: {error}") from None
+        return pa.array([None if _is_missing(value) else str(value) for value in values], pa.string())
 
 
-def as_array(name: str, values: Any) -> NDArray[Any]:
+def as_array(origin: str, values: Any) -> NDArray[Any]:
     """Return values as an array.
 
     Raises:
@@ -176,30 +176,28 @@ def as_array(name: str, values: Any) -> NDArray[Any]:
         array = np.asarray(values)
         return array.astype(np.float64) if array.dtype == np.longdouble else array
     except ValueError as error:
-        raise DataError(f"{name}: the data cannot be converted to an array: {error}") from None
+        raise DataError(f"{origin}: the data cannot be converted to an array: {error}") from None
 
 
 def _columns(data: Any) -> tuple[list[str], list[Any]]:
-    """Return the titles and the columns of a table; two empty lists if it is something else."""
+    """Return the names and the columns of a table; two empty lists if it is something else."""
     if hasattr(data, "collect_schema") and hasattr(data, "collect"):
         # A lazy polars query.
         data = data.collect()
     if hasattr(data, "iloc") and hasattr(data, "columns"):
-        return [*map(str, data.columns)], [data.iloc[:, place] for place in range(data.shape[1])]
+        return [*map(str, data.columns)], [data.iloc[:, index] for index in range(data.shape[1])]
     if hasattr(data, "get_columns"):
         return [*data.columns], data.get_columns()
     if hasattr(data, "columns") and hasattr(data, "__arrow_c_stream__"):
         table = pa.table(data)
         return table.column_names, table.columns
     if isinstance(data, Sequence) and len(data) and all(isinstance(row, Mapping) for row in data):
-        data = {
-            title: [row.get(title) for row in data] for title in dict.fromkeys(title for row in data for title in row)
-        }
+        data = {name: [row.get(name) for row in data] for name in dict.fromkeys(name for row in data for name in row)}
     if isinstance(data, Mapping):
         return [*map(str, data)], [*data.values()]
     return [], []
 
 
-def _is_gap(value: Any) -> bool:
+def _is_missing(value: Any) -> bool:
     # pandas.NA cannot be compared.
     return value is None or type(value).__name__ in ("NAType", "NaTType") or value != value

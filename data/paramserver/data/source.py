@@ -16,9 +16,9 @@ from paramserver.data.tables.columns import Known
 from paramserver.data.user.access import quote
 from paramserver.wire.errors import DataError
 
-#: Number of values that are searched at once for empty cells.
+#: Number of values that are searched at once for missing values.
 CHECKED_VALUES = 1 << 20
-#: The attributes of a source that say what its rows are.
+#: The attributes of a source that describe its columns.
 ABOUT = "columns", "label", "notes", "shape", "texts", "whole", "dates", "label_texts", "label_type"
 
 
@@ -48,7 +48,7 @@ class Source(ABC):
     rows: int
     #: Number of features, at least 1.
     features: int
-    #: Titles of the features, in order. Empty if the source has none. An svmlight file has only the index
+    #: Names of the features, in order. Empty if the source has none. An svmlight file has only the index
     #: of its first feature here.
     columns: tuple[str, ...] = ()
     #: Name of the label, such as "species" or "last column". Empty if it has none.
@@ -66,7 +66,7 @@ class Source(ABC):
     dates: Sequence[int] = ()
     #: The distinct texts of the label; None if it is not text.
     label_texts: Sequence[str] | None = None
-    #: What labels without text are: "bool", "integer" or "float".
+    #: The type of numeric labels: "bool", "integer" or "float".
     label_type: str = "float"
     #: Returns where a row is, for error messages.
     place: Callable[[int], str]
@@ -74,24 +74,24 @@ class Source(ABC):
     def __init__(self, name: str) -> None:
         self.place = place_in(name)
 
-    def title(self, column: int | None) -> str:
+    def describe_column(self, column: int | None) -> str:
         """Return what error messages call a feature, or the label for None."""
         if column is None:
             return f"the label {self.label!r}" if self.label else "the label"
         # With hashed columns, the other features keep their column numbers.
-        has_titles = self.features in (len(self.columns), HASHED_FEATURES)
-        return f"feature {self.columns[column]!r}" if has_titles else f"feature {column}"
+        has_names = self.features in (len(self.columns), HASHED_FEATURES)
+        return f"feature {self.columns[column]!r}" if has_names else f"feature {column}"
 
     @property
     def known(self) -> Known:
-        """What other data must know about the columns, if this is the training data."""
+        """The columns that test data and new rows must match, if this is the training data."""
         kinds: dict[int, Kind] = dict.fromkeys(self.dates, "date")
         if self.features != HASHED_FEATURES:
             kinds |= dict.fromkeys(self.texts, "category")
         return Known(self.columns, self.label, kinds, self.label_texts is not None, self.features)
 
     def describe_as(self, other: Source) -> None:
-        """Take over what the rows are from another source of the same data."""
+        """Copy the description of the columns from another source of the same data."""
         for each in ABOUT:
             setattr(self, each, getattr(other, each))
 
@@ -115,7 +115,7 @@ class ReadSource(Source):
         """Return these rows."""
 
     def _sample(self, rows: int) -> None:
-        """Find out from the first rows what all rows are."""
+        """Infer the description of the columns from the first rows."""
         first = self._part(0, min(self.rows, rows))
         self.features = first.features
         self.describe_as(first)
@@ -143,10 +143,10 @@ class ArraySource(Source):
         name: the source, for error messages.
         x: the features, dense or csr. Further axes are flattened.
         y: the labels.
-        columns: titles of the features.
+        columns: names of the features.
         label: name of the label.
         weights: the weights of the rows.
-        gaps: whether rows may have empty cells, which are NaN.
+        allow_missing: whether rows may have missing values, which are NaN.
         place: see `Source.place`.
 
     Raises:
@@ -162,12 +162,12 @@ class ArraySource(Source):
         label: str = "",
         *,
         weights: NDArray[Any] | None = None,
-        gaps: bool = False,
+        allow_missing: bool = False,
         place: Callable[[int], str] | None = None,
     ) -> None:
         super().__init__(name)
         self.place = place or self.place
-        self._name, self._gaps = name, gaps
+        self._name, self._allow_missing = name, allow_missing
         _check(name, "x", x, "(rows, features)", x.ndim > 1 and 0 not in x.shape)
         self.rows, self.shape = x.shape[0], x.shape[1:] if len(x.shape) > 2 else ()
         self._x = x.reshape(self.rows, -1) if self.shape else x
@@ -199,7 +199,7 @@ class ArraySource(Source):
         """Return views of these rows.
 
         Raises:
-            DataError: if a value is infinite, or empty although `gaps` are not allowed.
+            DataError: if a value is infinite, or missing without `allow_missing`.
         """
         x, y = row_range(self._x, start, stop), self._y[start:stop]
         # Blocks limit the memory for a memory-mapped file.
@@ -221,12 +221,12 @@ class ArraySource(Source):
         return None if self._weights is None else self._weights[start:stop]
 
     def _check_finite(self, x: Features, y: NDArray[Any], start: int) -> None:
-        """Refuse infinite values, and empty cells unless they are allowed, in the rows from `start` on."""
+        """Refuse infinite values, and missing values unless they are allowed, in the rows from `start` on."""
         parts: tuple[Features, ...] = y, x
         for part in parts:
             is_dense = isinstance(part, np.ndarray)
             values: NDArray[Any] = part if is_dense else part.data
-            is_bad = np.isinf(values) if self._gaps else ~np.isfinite(values)
+            is_bad = np.isinf(values) if self._allow_missing else ~np.isfinite(values)
             if not is_bad.any():
                 continue
             found: tuple[Any, ...] = np.unravel_index(is_bad.argmax(), is_bad.shape)
@@ -242,7 +242,7 @@ class ArraySource(Source):
                     'is empty. Set missing = "mean" to fill such cells, or missing = "drop" to leave out their rows. '
                     "If most cells of the column are empty, name it in `ignore`"
                 )
-            raise DataError(f"{self.place(start + row)}: {self.title(column)} {problem}")
+            raise DataError(f"{self.place(start + row)}: {self.describe_column(column)} {problem}")
 
 
 def _check(name: str, what: str, found: Features, shape: str, is_fit: bool) -> None:

@@ -19,11 +19,11 @@ HASHED_FEATURES = 2**63 - 1
 
 
 def hashed(column: str, cells: Sequence[str], codes: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Return a key from 0 to 2⁶³ − 2 for each row of a column: a hash of the column's title and the cell's text.
+    """Return a key from 0 to 2⁶³ − 2 for each row of a column: a hash of the column's name and the cell's text.
 
-    `cells` are the distinct texts, and `codes` has the place of each row's text there, or −1 for an empty cell.
+    `cells` are the distinct texts, and `codes` has the index of each row's text there, or −1 for a missing value.
 
-    The key is the BLAKE2b hash, with a digest length of 8 bytes, of the title, a zero byte and the text in UTF-8. It is
+    The key is the BLAKE2b hash, with a digest length of 8 bytes, of the name, a zero byte and the text in UTF-8. It is
     read as a little-endian number and shifted right by one bit.
     """
     digests = (hashlib.blake2b(f"{column}\0{cell}".encode(), digest_size=8).digest() for cell in (*cells, ""))
@@ -83,8 +83,8 @@ def take_rows(x: Features, rows: NDArray[np.int64]) -> Features:
     begins = x.indptr[rows].astype(np.int64)
     counts = x.indptr[rows + 1] - begins
     starts = np.concatenate([[0], np.cumsum(counts)])
-    places = np.arange(starts[-1]) + np.repeat(begins - starts[:-1], counts)
-    return mapped_csr(x.data[places], x.indices[places], starts, x.shape[1])
+    entries = np.arange(starts[-1]) + np.repeat(begins - starts[:-1], counts)
+    return mapped_csr(x.data[entries], x.indices[entries], starts, x.shape[1])
 
 
 def rows_in_block(x: Features, values: int) -> int:

@@ -89,7 +89,7 @@ def test_types_decide_what_a_column_is(write: Write, name: str) -> None:
 
 
 def test_whole_labels_stay_classes_if_one_is_missing(write: Write) -> None:
-    source = open_source(write({"a": [1, 2, 3], "y": [0, None, 2]}), gaps=True)
+    source = open_source(write({"a": [1, 2, 3], "y": [0, None, 2]}), allow_missing=True)
     assert cells(source) == ([[1, 2, 3]], [0, None, 2])
     assert source.label_type == "integer"
 
@@ -110,7 +110,7 @@ def test_the_names_of_folders_are_columns_unless_the_files_have_them(tmp_path: P
         ({"a": [b"x"], "y": [1]}, "", "column 'a' holds binary.*decode it first"),
         ({"a": [1.0], "target": [1]}, "tagret", r"did you mean 'target'\?"),
         ({"a": np.zeros(0), "y": np.zeros(0)}, "", "no rows"),
-        (pa.table([[1], [2], [3]], names=["a", "a", "y"]), "", "2 columns have the title 'a'"),
+        (pa.table([[1], [2], [3]], names=["a", "a", "y"]), "", "2 columns have the name 'a'"),
     ],
 )
 def test_an_error_names_the_place_and_the_way_on(write: Write, columns: Any, label: str, message: str) -> None:

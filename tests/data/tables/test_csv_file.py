@@ -138,7 +138,7 @@ def test_columns_that_seem_to_name_the_rows_are_kept_and_told(write: Write, titl
     ],
 )
 def test_cells_are_read_as_people_write_them(write: Write, text: str, columns: list[Any], labels: list[Any]) -> None:
-    assert cells(open_source(write(text), gaps=True)) == (columns, labels)
+    assert cells(open_source(write(text), allow_missing=True)) == (columns, labels)
 
 
 @pytest.mark.parametrize(
@@ -167,7 +167,7 @@ ROWS = "1,2\n" * 30
         # Files.
         ("", {}, "the file is empty"),
         ("\n\n", {}, "the file is empty"),
-        ("a,b\n", {}, "there are titles but no rows"),
+        ("a,b\n", {}, "there is a header but no rows"),
         ("a b\n1 2\n", {}, "no feature besides the label 'a b'"),
         ("a,y\n1,2\n".encode("utf-16"), {}, ":1: not UTF-8 text; save the file as UTF-8"),
         (b"a,y\n1,2\n3,\xff\n", {}, ":3: not UTF-8 text"),
@@ -190,7 +190,7 @@ ROWS = "1,2\n" * 30
         ("a,y\n12%,1\nabout 7,1\n", {"numbers": ["a"]}, ":3: column 'a' holds numbers, but also 'about 7'"),
         # The choice of columns.
         ("1\n2\n", {}, "no feature besides the label '0'"),
-        (",y\n0,1\n", {}, "there is no feature besides.*without a title"),
+        (",y\n0,1\n", {}, "there is no feature besides.*without a name"),
         (
             "a,target\n1,2\n",
             {"label": "tagret"},
@@ -198,7 +198,7 @@ ROWS = "1,2\n" * 30
         ),
         ("1,2\n", {"label": "y"}, "no column 'y' for `label`. Columns: 0, 1"),
         ("1,2\n", {"label": "2"}, "no column '2' for `label`. Columns: 0, 1"),
-        ("y,y,a\n1,2,3\n", {"label": "y"}, "2 columns have the title 'y'"),
+        ("y,y,a\n1,2,3\n", {"label": "y"}, "2 columns have the name 'y'"),
         ("a,b,y\n1,2,3\n", {"ignore": ["y"], "label": "y"}, "'y' cannot be in `label` and in `ignore`"),
         ("a,b,y\n1,2,3\n", {"weight": "y", "label": "y"}, "'y' cannot be in `label` and in `weight`"),
         ("a,b,y\n1,2,3\n", {"ignore": ["a"], "features": ["a"]}, "'a' cannot be in `ignore` and in `features`"),
@@ -229,10 +229,10 @@ def lines(cell: str) -> str:
     "text", [lines("{}"), lines("{}") + "7,2.5\n", lines("{}") + "7,\n", lines("{}.5"), lines("u{}")]
 )
 def test_a_large_file_is_read_like_a_small_one(write: Write, monkeypatch: pytest.MonkeyPatch, text: str) -> None:
-    small = open_source(write("a,y\n" + text), gaps=True)
+    small = open_source(write("a,y\n" + text), allow_missing=True)
     expected = cells(small)
     monkeypatch.setattr(csv_file, "BLOCK_BYTES", 100)
-    large = open_source(write("a,y\n" + text), gaps=True)
+    large = open_source(write("a,y\n" + text), allow_missing=True)
     assert cells(large) == expected
     assert large.label_type == small.label_type
 
@@ -292,7 +292,7 @@ def test_new_rows_need_neither_titles_nor_label(
 ) -> None:
     known = Known(titles, "fee", {0: "category"}, False, 2)
     numbers = ["price", "fee"] if titles else ["1", "2"]
-    source = open_source(write(text), known=known, has_label=False, gaps=True, numbers=numbers)
+    source = open_source(write(text), known=known, has_label=False, allow_missing=True, numbers=numbers)
     assert cells(source)[0] == columns
 
 

@@ -55,9 +55,9 @@ def shared(
     notes: tuple[str, ...] = ()
     if sum(part.stat().st_size for part in parts) >= LARGE_BYTES:
         states = [(str(part), part.stat().st_size, part.stat().st_mtime_ns) for part in parts]
-        # Whether cells may be empty only matters for reading the table.
-        state = states, replace(choice, gaps=True)
-        # In some blocks, labels are floats because of an empty cell or a fraction.
+        # Whether values may be missing only matters for reading the table.
+        state = states, replace(choice, allow_missing=True)
+        # In some blocks, labels are floats because of a missing value or a fraction.
         rows = (each._replace(y=each.y.astype(np.float64)) for each in blocks())
         try:
             folder = entry(str(path.resolve()), state, lambda folder: save(folder, rows, describe))

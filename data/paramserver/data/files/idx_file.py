@@ -38,7 +38,7 @@ class IdxSource(ReadSource):
         if labels == path.absolute() or not labels.is_file():
             raise DataError(f"{path}: there are no labels in {labels}: set `label`")
         self._images, self._labels = read_idx(path), read_idx(labels)
-        self._name, self.label, self._gaps = str(path), labels.name, choice.gaps
+        self._name, self.label, self._allow_missing = str(path), labels.name, choice.allow_missing
         self.rows = len(self._images)
         if len(self._labels) != self.rows:
             raise DataError(f"{path}: {self.rows} rows, but {labels} has {len(self._labels)} labels")
@@ -48,7 +48,7 @@ class IdxSource(ReadSource):
         x = self._images[start:stop]
         if x.dtype == np.uint8:
             x = x.astype(np.float32) / np.float32(255)
-        return ArraySource(self._name, x, self._labels[start:stop], label=self.label, gaps=self._gaps)
+        return ArraySource(self._name, x, self._labels[start:stop], label=self.label, allow_missing=self._allow_missing)
 
 
 def read_idx(path: Path) -> NDArray[Any]:

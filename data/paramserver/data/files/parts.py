@@ -46,27 +46,27 @@ class Part:
     Args:
         table: the file, folder or pattern that the user has named.
         path: the file.
-        titles: the titles of its columns.
+        names: the names of its columns.
     """
 
-    def __init__(self, table: Path, path: Path, titles: Sequence[str]) -> None:
+    def __init__(self, table: Path, path: Path, names: Sequence[str]) -> None:
         self.path = path
-        below = next((place for place, name in enumerate(table.parts) if has_magic(name)), len(table.parts))
+        below = next((index for index, name in enumerate(table.parts) if has_magic(name)), len(table.parts))
         cells = (folder.partition("=") for folder in path.parts[below:-1])
-        self._folders = {title: cell for title, sign, cell in cells if sign and title not in titles}
-        #: The titles of all columns.
-        self.titles = [*titles, *self._folders]
+        self._folders = {name: cell for name, sign, cell in cells if sign and name not in names}
+        #: The names of all columns.
+        self.names = [*names, *self._folders]
 
-    def own(self, titles: Sequence[str]) -> list[str]:
+    def own(self, names: Sequence[str]) -> list[str]:
         """Return which of these columns are in the file itself."""
-        return [title for title in titles if title not in self._folders]
+        return [name for name in names if name not in self._folders]
 
     def with_folders(self, cells: Any) -> Any:
         """Return an Arrow table of this file with the columns that the names of its folders hold."""
-        for title, text in self._folders.items():
+        for name, text in self._folders.items():
             # A whole number is a number.
             value: Any = int(text) if text.isdigit() and str(int(text)) == text else text
-            cells = cells.append_column(title, pa.repeat(value, cells.num_rows))
+            cells = cells.append_column(name, pa.repeat(value, cells.num_rows))
         return cells
 
     def check_columns(self, first: Part) -> None:
@@ -75,7 +75,7 @@ class Part:
         Raises:
             DataError: if it does not.
         """
-        if other := {*self.titles} ^ {*first.titles}:
+        if other := {*self.names} ^ {*first.names}:
             raise DataError(f"{self.path}: the columns differ from those of {first.path}, for example {min(other)!r}")
 
 

@@ -26,7 +26,7 @@ def save(folder: Path, blocks: Iterable[Rows], describe: Callable[[Rows], ArrayS
     Args:
         folder: is created if necessary.
         blocks: the rows. All blocks must have the same types and columns.
-        describe: returns a source that says what the rows are. It gets the first block after all are written.
+        describe: returns a source that describes the columns. It gets the first block after all are written.
     """
     folder.mkdir(parents=True, exist_ok=True)
     files: dict[str, IO[bytes]] = {}
@@ -65,7 +65,7 @@ def save(folder: Path, blocks: Iterable[Rows], describe: Callable[[Rows], ArrayS
 def open_saved(name: str, folder: Path, choice: Choice) -> ArraySource:
     """Return a table that `save` has written, memory-mapped.
 
-    `name` is the source for error messages. Only `gaps` of `choice` is used.
+    `name` is the source for error messages. Only `allow_missing` of `choice` is used.
 
     Raises:
         DataError: if it is damaged.
@@ -80,7 +80,7 @@ def open_saved(name: str, folder: Path, choice: Choice) -> ArraySource:
             sparse = arrays["values"], arrays["indices"], arrays["starts"], saved["features"]
             _check_sparse(*sparse)
             x = mapped_csr(*sparse)
-        source = ArraySource(name, x, arrays["y"], weights=arrays.get("weights"), gaps=choice.gaps)
+        source = ArraySource(name, x, arrays["y"], weights=arrays.get("weights"), allow_missing=choice.allow_missing)
         for each in ABOUT:
             value = saved["about"][each]
             setattr(source, each, tuple(value) if isinstance(value, list) else value)

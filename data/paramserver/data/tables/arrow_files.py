@@ -43,7 +43,7 @@ class ArrowSource(ReadSource):
         #: The first row of every file, and the end of the last.
         self._starts = np.cumsum([0, *(file.rows for file in self._files)]).tolist()
         self.rows = self._starts[-1]
-        columns = Columns(str(path), files[0].titles, choice, files[0].index)
+        columns = Columns(str(path), files[0].names, choice, files[0].index)
         self._reader = TableReader(columns, self.place)
         self._sample(SAMPLE_ROWS)
 
@@ -52,7 +52,7 @@ class ArrowSource(ReadSource):
         for file, origin in zip(self._files, self._starts, strict=False):
             first, last = max(start - origin, 0), min(stop - origin, file.rows)
             if first < last:
-                found.append(self._reader.read(file.read(first, last, self._reader.titles), origin + first))
+                found.append(self._reader.read(file.read(first, last, self._reader.names), origin + first))
         return self._reader.source(joined(found))
 
 
@@ -66,30 +66,30 @@ class ArrowFile(Part):
             raise DataError(f"{path}: not a readable Parquet or Feather file: {error}") from None
         schema = self._groups.schema
         super().__init__(table, path, cleaned(schema.names))
-        #: The name in the file of every column.
-        self._names = dict(zip(self.titles, schema.names, strict=False))
+        #: The field name of each column in the file, before `cleaned`.
+        self._fields = dict(zip(self.names, schema.names, strict=False))
         self._starts = np.cumsum([0, *self._groups.sizes])
         self.rows = int(self._starts[-1])
         #: The groups of rows that were read last: shards are often smaller, and read one after the other.
         self._held: tuple[int, int, Any] = 0, 0, None
         written = schema.pandas_metadata or {}
         #: The columns that were the index of a pandas table.
-        self.index = [title for title in written.get("index_columns", []) if isinstance(title, str)]
+        self.index = [name for name in written.get("index_columns", []) if isinstance(name, str)]
         #: Categories of pandas. Parquet has no such type for numbers.
         self._categories = [
             each["field_name"] for each in written.get("columns", []) if each["pandas_type"] == "categorical"
         ]
 
-    def read(self, start: int, stop: int, titles: Sequence[str]) -> Any:
+    def read(self, start: int, stop: int, names: Sequence[str]) -> Any:
         """Return some columns of these rows as an Arrow table."""
         first = int(np.searchsorted(self._starts, start, side="right")) - 1
         last = int(np.searchsorted(self._starts, stop, side="left"))
         if self._held[:2] != (first, last):
-            own = self.own(titles)
-            table = self._groups.read(range(first, last), [self._names[title] for title in own]).rename_columns(own)
-            for number, title in enumerate(own):
-                if self._names[title] in self._categories and not pa.types.is_dictionary(table[title].type):
-                    table = table.set_column(number, title, table[title].dictionary_encode())
+            own = self.own(names)
+            table = self._groups.read(range(first, last), [self._fields[name] for name in own]).rename_columns(own)
+            for number, name in enumerate(own):
+                if self._fields[name] in self._categories and not pa.types.is_dictionary(table[name].type):
+                    table = table.set_column(number, name, table[name].dictionary_encode())
             self._held = first, last, table
         table = self._held[2].slice(start - int(self._starts[first]), stop - start)
         if stop == self._starts[last]:

@@ -1,6 +1,6 @@
-"""What a column of an Arrow table is, and its cells as numbers. Types decide, never the content.
+"""Finds the kind of an Arrow column, and converts it to numbers. Types decide, never the content.
 
-Numbers and truth values are numbers, dates are days since 1970, and text is a category. A category that was made of
+Numbers and booleans are numbers, dates are days since 1970, and text is a category. A category that was made of
 numbers, as pandas has it, is a category too.
 """
 
@@ -18,7 +18,7 @@ Kind = Literal["number", "date", "category"]
 
 DAY_US = 86_400_000_000
 #: Cells of a column of numbers or dates that count as empty. In a column of text, only a cell without any text does.
-GAPS = "", "NA", "N/A", "#N/A", "<NA>", "n/a", "na", "NaN", "nan", "-nan", "NULL", "null", "None", "none", "?", "."
+NA_VALUES = "", "NA", "N/A", "#N/A", "<NA>", "n/a", "na", "NaN", "nan", "-nan", "NULL", "null", "None", "none", "?", "."
 
 
 def _texts(*texts: str) -> Any:
@@ -27,19 +27,19 @@ def _texts(*texts: str) -> Any:
     return pa.StringArray.from_buffers(len(texts), pa.py_buffer(ends), pa.py_buffer("".join(texts).encode()))
 
 
-_GAPS = _texts(*GAPS)
+_NA_VALUES = _texts(*NA_VALUES)
 _EMPTY = pa.nulls(1, pa.string())[0]
 _FIRST_DAY, _SPACE = _texts("1970-01-01", " ")
-#: What text can be besides numbers.
+#: The types that are tried for text that is not numeric.
 OTHER_TYPES = pa.bool_(), pa.timestamp("us"), pa.timestamp("us", "UTC")
-#: What `amounts` leaves out of a text.
+#: Symbols that `formatted_numbers` removes.
 SIGNS = r"[%$€£¥]"
-#: What can stand between groups of three digits, besides a comma or a point.
+#: Thousands separators other than a comma or a point.
 BETWEEN_DIGITS = r"[\s'\x{00a0}\x{202f}]"
 
 
 def kind_of(type_: Any) -> Kind | None:
-    """Return what a column of an Arrow type is; None if it cannot be used."""
+    """Return the kind of a column of this Arrow type; None if it cannot be used."""
     types = pa.types
     if types.is_dictionary(type_) or is_text(type_):
         return "category"
@@ -50,13 +50,13 @@ def kind_of(type_: Any) -> Kind | None:
 
 
 def is_text(type_: Any) -> bool:
-    """Return whether an Arrow type is text that is no category."""
+    """Return whether an Arrow type is text that is not dictionary-encoded."""
     types = pa.types
     return bool(types.is_string(type_) or types.is_large_string(type_) or types.is_string_view(type_))
 
 
 def numbers(cells: Any) -> NDArray[np.float64]:
-    """Return the numbers of an Arrow array, or the days since 1970; NaN for empty cells."""
+    """Return the numbers of an Arrow array, or the days since 1970; NaN for missing values."""
     cells = plain(cells)
     if pa.types.is_temporal(cells.type):
         return _days(cells)
@@ -65,25 +65,25 @@ def numbers(cells: Any) -> NDArray[np.float64]:
     return to_numpy(cells.cast(pa.float64(), safe=False), np.nan)
 
 
-def to_numpy(cells: Any, gap: float = 0) -> NDArray[Any]:
-    """Return an Arrow array of numbers as a numpy array, with `gap` for empty cells.
+def to_numpy(cells: Any, fill: float = 0) -> NDArray[Any]:
+    """Return an Arrow array of numbers as a numpy array, with `fill` for missing values.
 
-    Like all conversions of pyarrow, its own would import pandas, which takes as long as all other imports of a worker.
+    pyarrow's own conversion would import pandas, which takes as long as all other imports of a worker.
     """
     dtype = np.dtype(cells.type.to_pandas_dtype())
     found = np.frombuffer(cells.buffers()[1], dtype, len(cells), cells.offset * dtype.itemsize)
-    return np.where(to_numpy(cells.is_valid().cast(pa.uint8())), found, dtype.type(gap)) if cells.null_count else found
+    return np.where(to_numpy(cells.is_valid().cast(pa.uint8())), found, dtype.type(fill)) if cells.null_count else found
 
 
-def without_gaps(texts: Any) -> Any:
-    """Return the text of numbers or dates with null for empty cells, and without spaces around the others."""
+def with_nulls(texts: Any) -> Any:
+    """Return the text of numbers or dates with null for missing values, and without spaces around the others."""
     cells = pc.utf8_trim_whitespace(texts)
-    return pc.if_else(pc.is_in(cells, _GAPS), _EMPTY, cells)
+    return pc.if_else(pc.is_in(cells, _NA_VALUES), _EMPTY, cells)
 
 
 def typed(texts: Any, decimal: str = ".") -> Any:
-    """Return text as an Arrow array of numbers, truth values or dates if all cells are such; otherwise unchanged."""
-    cells = without_gaps(texts)
+    """Return text as an Arrow array of numbers, booleans or dates if all cells are such; otherwise unchanged."""
+    cells = with_nulls(texts)
     if decimal == ",":
         cells = pc.replace_substring_regex(cells, r"^([-+]?\d*),(\d+)$", r"\1.\2")
     with suppress(pa.ArrowInvalid):
@@ -101,20 +101,20 @@ def typed(texts: Any, decimal: str = ".") -> Any:
     return texts
 
 
-def amounts(texts: Any, decimal: str = ".") -> Any:
+def formatted_numbers(texts: Any, decimal: str = ".") -> Any:
     """Return text as an Arrow array of numbers if all cells are like `12%` or `1,234.50`; otherwise unchanged."""
     comma = "," if decimal == "." else "."
-    cells = pc.utf8_trim_whitespace(pc.replace_substring_regex(without_gaps(texts), SIGNS, ""))
+    cells = pc.utf8_trim_whitespace(pc.replace_substring_regex(with_nulls(texts), SIGNS, ""))
     cells = pc.replace_substring_regex(cells, BETWEEN_DIGITS, comma)
     # A comma that is not followed by three digits may be a decimal mark.
-    form = rf"^[-+]?(\d{{1,3}}(\{comma}\d{{3}})+(\{decimal}\d*)?|\d+(\{decimal}\d*)?|\{decimal}\d+)([eE][-+]?\d+)?$"
-    if not pc.all(pc.match_substring_regex(cells, form), min_count=0).as_py():
+    pattern = rf"^[-+]?(\d{{1,3}}(\{comma}\d{{3}})+(\{decimal}\d*)?|\d+(\{decimal}\d*)?|\{decimal}\d+)([eE][-+]?\d+)?$"
+    if not pc.all(pc.match_substring_regex(cells, pattern), min_count=0).as_py():
         return texts
     return pc.replace_substring(pc.replace_substring(cells, comma, ""), decimal, ".").cast(pa.float64())
 
 
 def as_text(cells: Any) -> Any:
-    """Return an Arrow array as text. Whole numbers have no decimal point, also if a gap has made them floats."""
+    """Return an Arrow array as text. Integers have no decimal point, even if a missing value has made them floats."""
     cells = plain(cells)
     if pa.types.is_floating(cells.type) and pc.all(pc.equal(pc.floor(cells), cells), min_count=0).as_py():
         cells = cells.cast(pa.int64(), safe=False)

@@ -1,7 +1,7 @@
-"""What a column holds, and its cells as numbers.
+"""Infers the kind of a column, and converts its cells to numbers.
 
-The types of a table say it. The cells of a csv file are text, so they decide: a column is numbers, dates or truth
-values if all cells are. If only most of them are, the user is asked.
+In a typed table, the type decides. In a csv file, a column holds numbers, dates or booleans if all its cells do. If
+only most of them do, an error asks the user to decide.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from numpy.typing import NDArray
 
 from paramserver.data.tables.cells import (
     Kind,
-    amounts,
     as_text,
+    formatted_numbers,
     is_text,
     kind_of,
     numbers,
     plain,
     to_numpy,
     typed,
-    without_gaps,
+    with_nulls,
 )
 from paramserver.data.user.access import quote
 from paramserver.wire.errors import DataError
@@ -38,24 +38,24 @@ LOOKS: dict[Kind, str] = {
 
 
 class Column:
-    """A column that is used. Its first rows decide what it is, unless the job or the training data say it.
+    """A column that is used. Its first rows determine its kind, unless the job or the training data do.
 
     Args:
-        name: the source, for error messages.
-        title: the title of the column.
-        kind: what it is, if that is known.
-        is_amount: whether it may hold numbers as text, such as `12%`.
+        origin: the source, for error messages.
+        name: the name of the column.
+        kind: its kind, if known.
+        is_formatted: whether it may hold numbers as text, such as `12%`.
         decimal: the decimal mark of a csv file, whose text can be anything; empty if text is text.
     """
 
     def __init__(
-        self, name: str, title: str, kind: Kind | None = None, *, is_amount: bool = False, decimal: str = ""
+        self, origin: str, name: str, kind: Kind | None = None, *, is_formatted: bool = False, decimal: str = ""
     ) -> None:
-        self.title, self.kind = title, kind
-        self._name, self._is_typed = name, not decimal
+        self.name, self.kind = name, kind
+        self._origin, self._is_typed = origin, not decimal
         #: Turns text into what the column holds.
-        self._typed = partial(amounts if is_amount else typed, decimal=decimal or ".")
-        #: The texts of a category in the order in which they were read. The number of a cell is the place of its text.
+        self._typed = partial(formatted_numbers if is_formatted else typed, decimal=decimal or ".")
+        #: The code of each category. Codes count up in the order in which the categories were read.
         self.texts: dict[str, int] = {}
         #: Of a hashed column: whether all cells are whole numbers.
         self.is_whole = True
@@ -63,12 +63,12 @@ class Column:
         self.label_types: set[str] = set()
 
     def read(self, cells: Any, place: Callable[[int], str]) -> NDArray[np.float64]:
-        """Return an Arrow array as numbers; NaN for empty cells. `place` returns where a row is, for error messages.
+        """Return an Arrow array as numbers; NaN for missing values. `place` returns where a row is, for error messages.
 
         Raises:
-            DataError: if the cells are something else than before.
+            DataError: if the cells are of another kind than earlier ones.
         """
-        return self._numbers(self._as_before(cells, place))
+        return self._numbers(self._converted(cells, place))
 
     def holds_whole_numbers(self, cells: Any) -> bool:
         """Return whether an Arrow array has whole numbers, or text of a csv file that is one in every cell."""
@@ -83,17 +83,17 @@ class Column:
         if pa.types.is_dictionary(cells.type) and not is_text(cells.type.value_type):
             # The labels of a category that was made of numbers are these numbers.
             cells = plain(cells)
-        cells, types = plain(self._as_before(cells, place)), pa.types
+        cells, types = plain(self._converted(cells, place)), pa.types
         if self.kind == "date":
             raise DataError(
-                f"{self._name}: the label {self.title!r} holds dates: convert them to numbers, or to text for classes"
+                f"{self._origin}: the label {self.name!r} holds dates: convert them to numbers, or to text for classes"
             )
         if self.kind != "number" or types.is_null(cells.type):
             return self._numbers(cells, is_label=True)
         is_whole = types.is_integer(cells.type)
         if types.is_uint64(cells.type) and (pc.max(cells).as_py() or 0) >= 1 << 63:
             raise DataError(
-                f"{self._name}: the label {self.title!r} has numbers of 2**63 or more: convert them to text"
+                f"{self._origin}: the label {self.name!r} has numbers of 2**63 or more: convert them to text"
             )
         self.label_types.add("bool" if types.is_boolean(cells.type) else "integer" if is_whole else "float")
         return to_numpy(cells) if is_whole and not cells.null_count else numbers(cells)
@@ -107,20 +107,20 @@ class Column:
             # pandas writes 1.0 for a 1 if another cell of the column is empty.
             texts = pc.replace_substring_regex(texts, r"^(-?\d+)\.0+$", r"\1")
         texts = texts.to_pylist()
-        # The last place is for empty cells.
-        places = np.array([self.texts.setdefault(text, len(self.texts)) if text else np.nan for text in [*texts, ""]])
-        return np.asarray(places[to_numpy(encoded.indices, -1)])
+        # The last code is for missing values.
+        codes = np.array([self.texts.setdefault(text, len(self.texts)) if text else np.nan for text in [*texts, ""]])
+        return np.asarray(codes[to_numpy(encoded.indices, -1)])
 
-    def _as_before(self, cells: Any, place: Callable[[int], str]) -> Any:
+    def _converted(self, cells: Any, place: Callable[[int], str]) -> Any:
         """Return cells with a type that the column can have."""
         if kind_of(cells.type) is None:
             way = "decode" if pa.types.is_binary(cells.type) else "convert"
             raise DataError(
-                f"{self._name}: column {self.title!r} holds {cells.type}; numbers, dates or text are expected: "
-                f"{way} it first, or leave it out: ignore = [{self.title!r}]"
+                f"{self._origin}: column {self.name!r} holds {cells.type}; numbers, dates or text are expected: "
+                f"{way} it first, or leave it out: ignore = [{self.name!r}]"
             )
         if self.kind is None and not self._is_typed and is_text(cells.type):
-            cells = self._guessed(plain(cells), place)
+            cells = self._inferred(plain(cells), place)
         if cells.null_count == len(cells):
             return pa.nulls(len(cells))
         self.kind = self.kind or kind_of(cells.type)
@@ -132,14 +132,14 @@ class Column:
             raise self._misfit(texts, place)
         return cells
 
-    def _guessed(self, texts: Any, place: Callable[[int], str]) -> Any:
-        """Return text from a csv file as what it is."""
+    def _inferred(self, texts: Any, place: Callable[[int], str]) -> Any:
+        """Return text from a csv file with its inferred type."""
         cells = self._typed(texts)
         if pa.types.is_integer(cells.type) and pc.any(pc.match_substring_regex(texts, r"^\s*0\d")).as_py():
             # Such as zip codes.
             return texts
-        for kind, form in LOOKS.items() if is_text(cells.type) else ():
-            if pc.mean(pc.match_substring_regex(without_gaps(texts), form).cast(pa.int8())).as_py() > 0.5:
+        for kind, pattern in LOOKS.items() if is_text(cells.type) else ():
+            if pc.mean(pc.match_substring_regex(with_nulls(texts), pattern).cast(pa.int8())).as_py() > 0.5:
                 self.kind = kind
                 raise self._misfit(texts, place)
         return cells
@@ -155,6 +155,6 @@ class Column:
             start, stop = (middle, stop) if self._fit(self._typed(texts[start:middle])) else (start, middle)
         others = "dates such as 2024-12-31" if self.kind == "date" else "numbers"
         return DataError(
-            f"{place(start)}: column {self.title!r} holds {others}, but also {quote(texts[start].as_py())}: name the "
+            f"{place(start)}: column {self.name!r} holds {others}, but also {quote(texts[start].as_py())}: name the "
             "column in `numbers`, `categories` or `ignore`, or correct the cell"
         )

@@ -1,4 +1,4 @@
-"""Finds the features, the label and the weights among the columns of a table, by title or by number."""
+"""Finds the features, the label and the weights among the columns of a table, by name or by number."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from paramserver.data.tables.cells import Kind
 from paramserver.wire.errors import DataError, nearest
 from paramserver.wire.printable import printable
 
-#: Titles that pandas and pyarrow give to row numbers and other columns without a title.
-UNTITLED = re.compile(r"Unnamed: \d+(\.\d+)*|__index_level_\d+__")
+#: Names that pandas and pyarrow give to row numbers and other columns without a name.
+UNNAMED = re.compile(r"Unnamed: \d+(\.\d+)*|__index_level_\d+__")
 
-#: Begins the name of a label without a title; the number of the column follows.
-UNTITLED_LABEL = "column "
+#: In a table without a header, the label is called by this prefix and its column number.
+UNNAMED_LABEL = "column "
 
 #: Stands for all features in `Choice.hash`.
 EVERY = "*"
@@ -24,7 +24,7 @@ EVERY = "*"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Choice:
-    """What to read from a table. Columns are named by title or, without titles, by number."""
+    """What to read from a table. Columns are given by name or by number."""
 
     label: str = ""
     #: Columns that become 64-bit keys.
@@ -37,8 +37,8 @@ class Choice:
     numbers: Sequence[str] = ()
     #: The column of row weights.
     weight: str = ""
-    #: Whether empty cells become NaN. Otherwise they are an error.
-    gaps: bool = False
+    #: Whether missing values become NaN. Otherwise they are an error.
+    allow_missing: bool = False
     #: False for new rows, which need no label.
     has_label: bool = True
     #: If this is not the training data: what the columns of the training data are.
@@ -52,15 +52,15 @@ class Known:
     #: `Source.columns` and `Source.label`.
     columns: Sequence[str]
     label: str
-    #: The kind of each feature that is no number, by its place.
+    #: The kind of each feature that is not a number, by its index.
     kinds: dict[int, Kind]
     has_text_label: bool
-    #: Number of features. It is needed for new rows without titles.
+    #: Number of features. It is needed for new rows without a header.
     features: int
 
 
 class Roles(NamedTuple):
-    """The titles of the columns that are used."""
+    """The names of the columns that are used."""
 
     features: tuple[str, ...]
     #: None if new rows have no label.
@@ -72,124 +72,122 @@ class Columns:
     """The columns of a table.
 
     Args:
-        name: the source, for error messages.
-        titles: their titles, see `cleaned`.
+        origin: the source, for error messages.
+        names: their names, see `cleaned`.
         choice: what to read.
-        index: the columns that were the index of a pandas table. Like those without a title, they are left out unless
-            they are named.
-        has_titles: False if the titles are numbers, because the table has none.
+        index: the columns that were the index of a pandas table. Like those without a name, they are left out unless
+            `choice` asks for them.
+        has_header: False if the names are numbers, because the table has no header.
     """
 
     def __init__(
-        self, name: str, titles: Sequence[str], choice: Choice, index: Collection[str] = (), *, has_titles: bool = True
+        self, origin: str, names: Sequence[str], choice: Choice, index: Collection[str] = (), *, has_header: bool = True
     ) -> None:
-        self.name, self.choice, self.has_titles = name, choice, has_titles
+        self.origin, self.choice, self.has_header = origin, choice, has_header
         known = () if choice.known is None else (*choice.known.columns, choice.known.label)
         named = {*map(_clean, (choice.label, choice.weight, *choice.features)), *known}
-        self.left_out = [
-            title for title in titles if title not in named and (title in index or UNTITLED.fullmatch(title))
-        ]
-        self.titles = [title for title in titles if title not in self.left_out]
+        self.left_out = [name for name in names if name not in named and (name in index or UNNAMED.fullmatch(name))]
+        self.names = [name for name in names if name not in self.left_out]
 
     def find(self, use: str, wanted: str) -> str:
-        """Return the title of a column that is given by title or number; negative numbers count from the end.
+        """Return the name of a column that is given by name or number; negative numbers count from the end.
 
         Raises:
             DataError: if there is no such column; `use` is the key that names it.
         """
-        title, count = _clean(wanted), len(self.titles)
-        if title not in self.titles and title.removeprefix("-").isdigit() and -count <= int(title) < count:
-            title = self.titles[int(title)]
-        if title not in self.titles:
-            raise self._missing(title, f"there is no column {title!r} for `{use}`")
-        return title
+        name, count = _clean(wanted), len(self.names)
+        if name not in self.names and name.removeprefix("-").isdigit() and -count <= int(name) < count:
+            name = self.names[int(name)]
+        if name not in self.names:
+            raise self._missing(name, f"there is no column {name!r} for `{use}`")
+        return name
 
     def roles(self) -> Roles:
         """Return what each column is used for.
 
         Raises:
-            DataError: if a column is missing, has two uses, or has the title of another one, or if there is no feature.
+            DataError: if a column is missing, has two uses, or has the name of another one, or if there is no feature.
         """
         choice, known = self.choice, self.choice.known
-        if known is not None and known.columns and self.has_titles:
+        if known is not None and known.columns and self.has_header:
             found = self._as_known(known)
-        elif known is not None and not choice.has_label and len(self.titles) == known.features:
+        elif known is not None and not choice.has_label and len(self.names) == known.features:
             # New rows in an array have the columns of the training data, without those that it left out.
-            found = Roles(tuple(self.titles), None)
+            found = Roles(tuple(self.names), None)
         else:
             found = self._chosen()
-        for title, count in Counter(self.titles).items():
-            if count > 1 and title in (*found.features, found.label):
+        for name, count in Counter(self.names).items():
+            if count > 1 and name in (*found.features, found.label):
                 raise DataError(
-                    f"{self.name}: {count} columns have the title {title!r}: give each its own, or leave them out: "
-                    f"ignore = [{title!r}]"
+                    f"{self.origin}: {count} columns have the name {name!r}: give each its own, or leave them out: "
+                    f"ignore = [{name!r}]"
                 )
         return found
 
     def _chosen(self) -> Roles:
         choice = self.choice
         weight = self.find("weight", choice.weight) if choice.weight else None
-        ignored = [self.find("ignore", title) for title in choice.ignore]
-        chosen = [self.find("features", title) for title in choice.features]
-        left = [title for title in self.titles if title not in ignored and title != weight]
+        ignored = [self.find("ignore", name) for name in choice.ignore]
+        chosen = [self.find("features", name) for name in choice.features]
+        left = [name for name in self.names if name not in ignored and name != weight]
         known, number = choice.known, ""
-        if known is not None and known.label.startswith(UNTITLED_LABEL):
-            number = known.label.removeprefix(UNTITLED_LABEL)
+        if known is not None and known.label.startswith(UNNAMED_LABEL):
+            number = known.label.removeprefix(UNNAMED_LABEL)
         label = None
         # New rows may have the label of the training data, which is not used.
         if choice.has_label or (number and known is not None and len(left) == known.features + 1):
-            free = [title for title in left if title not in chosen] or self.titles
+            free = [name for name in left if name not in chosen] or self.names
             wanted = choice.label or number
             label = self.find("label", wanted) if wanted else free[-1]
-        refuse_both(self.name, {"label": [label], "weight": [weight], "ignore": ignored, "features": chosen})
-        features = tuple(chosen or [title for title in left if title != label])
+        refuse_both(self.origin, {"label": [label], "weight": [weight], "ignore": ignored, "features": chosen})
+        features = tuple(chosen or [name for name in left if name != label])
         if not features:
             raise DataError(
-                f"{self.name}: there is no feature besides the label {label!r}. Columns without a title do not count"
+                f"{self.origin}: there is no feature besides the label {label!r}. Columns without a name do not count"
             )
         return Roles(features, label if choice.has_label else None, weight)
 
     def _as_known(self, known: Known) -> Roles:
-        """Return the columns that have the titles of the training data."""
+        """Return the columns that have the names of the training data."""
         choice = self.choice
         features = tuple(known.columns)
-        for title in features:
-            if title not in self.titles:
-                raise self._missing(title, f"column {title!r} of the training data is missing")
-        weight = _clean(choice.weight) if _clean(choice.weight) in self.titles else None
+        for name in features:
+            if name not in self.names:
+                raise self._missing(name, f"column {name!r} of the training data is missing")
+        weight = _clean(choice.weight) if _clean(choice.weight) in self.names else None
         if not choice.has_label:
             return Roles(features, None, weight)
         unused = {*features, *map(_clean, choice.ignore), weight}
-        others = [title for title in self.titles if title not in unused]
-        named = [title for title in (_clean(choice.label), known.label) if title in self.titles]
+        others = [name for name in self.names if name not in unused]
+        named = [name for name in (_clean(choice.label), known.label) if name in self.names]
         if not named and len(others) != 1:
             found = f"may be any of {', '.join(others)}" if others else "is missing"
-            raise DataError(f"{self.name}: the label {found}; name its column in `label`")
+            raise DataError(f"{self.origin}: the label {found}; name its column in `label`")
         return Roles(features, (named or others)[0], weight)
 
-    def _missing(self, title: str, problem: str) -> DataError:
-        hint = nearest(title, self.titles) or "."
-        return DataError(f"{self.name}: {problem}{hint} Columns: {', '.join(self.titles)}")
+    def _missing(self, name: str, problem: str) -> DataError:
+        hint = nearest(name, self.names) or "."
+        return DataError(f"{self.origin}: {problem}{hint} Columns: {', '.join(self.names)}")
 
 
-def refuse_both(name: str, uses: Mapping[str, Collection[str | None]]) -> None:
+def refuse_both(origin: str, uses: Mapping[str, Collection[str | None]]) -> None:
     """Check that no column is named in two keys of the job.
 
     Raises:
         DataError: if one is.
     """
     found: dict[str, str] = {}
-    for key, titles in uses.items():
-        for title in titles:
-            if title is not None and found.setdefault(title, key) != key:
-                raise DataError(f"{name}: column {title!r} cannot be in `{found[title]}` and in `{key}`")
+    for key, names in uses.items():
+        for name in names:
+            if name is not None and found.setdefault(name, key) != key:
+                raise DataError(f"{origin}: column {name!r} cannot be in `{found[name]}` and in `{key}`")
 
 
-def cleaned(titles: Sequence[str]) -> list[str]:
-    """Return titles without spaces around them. A column without a title gets the same one as in pandas."""
-    return [_clean(title) or f"Unnamed: {place}" for place, title in enumerate(titles)]
+def cleaned(names: Sequence[str]) -> list[str]:
+    """Return names without spaces around them. A column without a name gets the same one as in pandas."""
+    return [_clean(name) or f"Unnamed: {index}" for index, name in enumerate(names)]
 
 
-def _clean(title: str) -> str:
-    # The statistics of the data travel with printable titles.
-    return printable(title.strip())
+def _clean(name: str) -> str:
+    # The statistics of the data are sent with printable names.
+    return printable(name.strip())

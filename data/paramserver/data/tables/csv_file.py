@@ -1,4 +1,4 @@
-"""Reads csv files. `column` says what the text of their cells is."""
+"""Reads csv files. The module `column` infers the types of their columns."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from paramserver.data.files.packed import open_unpacked, read_from
 from paramserver.data.files.parts import Part
 from paramserver.data.source import ArraySource, Rows
 from paramserver.data.tables.columns import Choice, Columns, cleaned
-from paramserver.data.tables.csv_form import NUMBER, form_of, is_year
+from paramserver.data.tables.csv_dialect import NUMBER, is_year, sniff
 from paramserver.data.tables.reader import TableReader
 from paramserver.wire.errors import DataError
 
-#: The beginning of a file that determines delimiter and titles.
-FORM_BYTES = 1 << 18
-#: Number of bytes that are parsed at once. The first block says what the columns are.
+#: The beginning of a file that determines its dialect.
+SNIFF_BYTES = 1 << 18
+#: Number of bytes that are parsed at once. The first block determines the types of the columns.
 BLOCK_BYTES = 1 << 24
 
 
@@ -34,49 +34,49 @@ class CsvFile(Part):
     Args:
         table: the file, folder or pattern that the user has named.
         path: the file.
-        named: titles that are known, see `form_of`.
+        named: column names that are known, see `sniff`.
 
     Raises:
-        DataError: if it is empty or no csv file.
+        DataError: if it is empty or not a csv file.
     """
 
     def __init__(self, table: Path, path: Path, named: Collection[str] | None) -> None:
         with open_unpacked(path) as file:
-            head = read_from(file, FORM_BYTES, path)
+            head = read_from(file, SNIFF_BYTES, path)
         # The last row may not be complete.
-        head = head if len(head) < FORM_BYTES else head[: head.rfind(b"\n") + 1]
+        head = head if len(head) < SNIFF_BYTES else head[: head.rfind(b"\n") + 1]
         try:
-            form = form_of(head.decode("utf-8-sig"), named)
+            dialect = sniff(head.decode("utf-8-sig"), named)
         except UnicodeDecodeError as error:
             line = head.count(b"\n", 0, error.start) + 1
             raise _not_utf8(f"{path}:{line}") from None
-        if form is None:
+        if dialect is None:
             raise DataError(f"{path}: the file is empty; at least one row is expected")
-        self._form, self.decimal = form, form.decimal
-        super().__init__(table, path, cleaned(form.titles) or [*map(str, range(form.width))])
-        self.has_titles = bool(form.titles) or len(self.titles) > form.width
+        self._dialect, self.decimal = dialect, dialect.decimal
+        super().__init__(table, path, cleaned(dialect.names) or [*map(str, range(dialect.width))])
+        self.has_header = bool(dialect.names) or len(self.names) > dialect.width
         self.notes: tuple[str, ...] = ()
-        if any(NUMBER.fullmatch(title) and not is_year(title) for title in form.titles):
+        if any(NUMBER.fullmatch(name) and not is_year(name) for name in dialect.names):
             self.notes = (
-                f"{path.name}: the first line, {form.delimiter.join(form.titles)}, is read as titles. If it is a row, "
-                "write titles above it",
+                f"{path.name}: the first line, {dialect.delimiter.join(dialect.names)}, is read as the header. If it "
+                "is a row, write column names above it",
             )
 
-    def tables(self, titles: Sequence[str]) -> Iterator[Any]:
+    def tables(self, names: Sequence[str]) -> Iterator[Any]:
         """Yield all rows as Arrow tables with these columns, whose cells are text.
 
         Raises:
             DataError: with the line, if a row is malformed.
         """
-        form = self._form
-        names = [*map(str, range(form.width))]
-        read = {names[self.titles.index(title)]: title for title in self.own(titles)}
+        dialect = self._dialect
+        numbers = [*map(str, range(dialect.width))]
+        read = {numbers[self.names.index(name)]: name for name in self.own(names)}
         options = {
             "read_options": arrow_csv.ReadOptions(
-                column_names=names, skip_rows=form.lines_above, block_size=BLOCK_BYTES
+                column_names=numbers, skip_rows=dialect.lines_above, block_size=BLOCK_BYTES
             ),
             "parse_options": arrow_csv.ParseOptions(
-                delimiter=form.delimiter,
+                delimiter=dialect.delimiter,
                 newlines_in_values=True,
                 invalid_row_handler=lambda row: "error" if row.text.strip() else "skip",
             ),
@@ -100,19 +100,19 @@ class CsvFile(Part):
             content = read_from(file, BLOCK_BYTES, self.path)
         if len(content) == BLOCK_BYTES:
             return open_unpacked(self.path)
-        filled = len(content.rstrip(f" \t\r\n{self._form.delimiter}".encode()))
+        filled = len(content.rstrip(f" \t\r\n{self._dialect.delimiter}".encode()))
         return io.BytesIO(content[: content.find(b"\n", filled) + 1 or None])
 
     def rows(self) -> Iterator[tuple[str, list[str]]]:
         """Yield file and line of every row, for error messages, and its cells."""
-        above = self._form.lines_above
+        above = self._dialect.lines_above
         with (
             open_unpacked(self.path) as file,
             io.TextIOWrapper(cast(io.BytesIO, file), "utf-8-sig", "surrogateescape", newline="") as lines,
             # Python cannot read cells of more than 128 KiB.
             suppress(csv.Error),
         ):
-            reader = csv.reader(islice(lines, above, None), delimiter=self._form.delimiter)
+            reader = csv.reader(islice(lines, above, None), delimiter=self._dialect.delimiter)
             for cells in reader:
                 if len(cells) > 1 or "".join(cells).strip():
                     yield f"{self.path}:{above + reader.line_num}", cells
@@ -120,7 +120,7 @@ class CsvFile(Part):
     def _explained(self, error: Exception) -> DataError:
         """Return an error of pyarrow with the line, which it does not know."""
         for place, cells in self.rows():
-            count, expected = len(cells), self._form.width
+            count, expected = len(cells), self._dialect.width
             if count != expected:
                 return DataError(f"{place}: {count} cell{'s' * (count != 1)} found, {expected} expected")
             if any("\udc80" <= char <= "\udcff" for char in "".join(cells)):
@@ -141,11 +141,11 @@ class _Table:
         if choice.known is not None:
             named = [*choice.known.columns, choice.known.label] if choice.known.columns else None
         first = CsvFile(path, parts[0], named)
-        named = first.titles if first.has_titles else None
+        named = first.names if first.has_header else None
         self._files = [first, *(CsvFile(path, part, named) for part in parts[1:])]
         for file in self._files:
             file.check_columns(first)
-        columns = Columns(str(path), first.titles, choice, has_titles=first.has_titles)
+        columns = Columns(str(path), first.names, choice, has_header=first.has_header)
         self._reader = TableReader(columns, self.place, first.decimal)
         self._path = path
 
@@ -153,12 +153,12 @@ class _Table:
         """Yield the rows of all files, block by block."""
         start = 0
         for file in self._files:
-            for table in file.tables(self._reader.titles):
+            for table in file.tables(self._reader.names):
                 if table.num_rows:
                     yield self._reader.read(table, start)
                 start += table.num_rows
         if not start:
-            raise DataError(f"{self._path}: there are titles but no rows")
+            raise DataError(f"{self._path}: there is a header but no rows")
 
     def source(self, rows: Rows) -> ArraySource:
         """Return rows as a source."""

@@ -15,20 +15,20 @@ from paramserver.data.source import ArraySource, Rows
 from paramserver.data.sparse import HASHED_FEATURES, Features, hashed, mapped_csr
 from paramserver.data.tables.cells import Kind
 from paramserver.data.tables.column import LOOKS, Column
-from paramserver.data.tables.columns import EVERY, UNTITLED_LABEL, Columns, refuse_both
+from paramserver.data.tables.columns import EVERY, UNNAMED_LABEL, Columns, refuse_both
 from paramserver.wire.errors import DataError
 from paramserver.wire.labels import MAX_CATEGORIES, common_type
 
-#: Usual titles of columns that only name or number the rows; `df.reset_index()` creates "index".
+#: Usual names of columns that only identify the rows; `df.reset_index()` creates "index".
 NAMING = re.compile(r"index|level_0|(.*[_ ])?id|row|(row[_ ]?)?(number|num|no|nr)", re.IGNORECASE)
-#: A column with another text in more than this share of the rows teaches nothing; fewer rows say little about that.
+#: A column is useless if more than this share of its values are distinct. This is only checked from `_FEW_ROWS` rows.
 _MOSTLY, _FEW_ROWS = 0.9, 50
 #: A number that was measured. With fewer different ones, they may be the names of sizes.
 _DECIMAL, _FEW_NUMBERS = re.compile(r"-?\d+[.,]\d+"), 10
 
 
 def describe_labels(source: ArraySource, column: Column) -> None:
-    """Say in a source what the column of its labels holds."""
+    """Record the categories or the type of the labels in a source."""
     if column.kind == "category":
         source.label_texts = [*column.texts]
     elif column.label_types:
@@ -48,79 +48,71 @@ class TableReader:
     """
 
     def __init__(self, columns: Columns, place: Callable[[int], str], decimal: str = "") -> None:
-        name, choice = columns.name, columns.choice
-        self._name, self._place, self._gaps = name, place, choice.gaps
+        origin, choice = columns.origin, columns.choice
+        self._origin, self._place, self._allow_missing = origin, place, choice.allow_missing
         self._is_new, self._left_out = choice.known is None, columns.left_out
         features, label, weight = columns.roles()
 
         def named(use: str, wanted: Sequence[str]) -> list[str]:
             # New rows may lack some of these columns.
-            return [columns.find(use, title) for title in wanted if self._is_new or title in columns.titles]
+            return [columns.find(use, name) for name in wanted if self._is_new or name in columns.names]
 
         keyed = [*features] if [*choice.hash] == [EVERY] else [*dict.fromkeys(named("hash", choice.hash))]
-        amounts = named("numbers", choice.numbers)
-        kinds: dict[str, Kind] = dict.fromkeys(amounts, "number")
+        numbers = named("numbers", choice.numbers)
+        kinds: dict[str, Kind] = dict.fromkeys(numbers, "number")
         if choice.known is None:
             categories = named("categories", choice.categories)
-            refuse_both(name, {"categories": categories, "numbers": amounts})
+            refuse_both(origin, {"categories": categories, "numbers": numbers})
             kinds |= dict.fromkeys(categories, "category")
         else:
-            kinds |= {title: choice.known.kinds.get(number, "number") for number, title in enumerate(features)}
+            kinds |= {name: choice.known.kinds.get(number, "number") for number, name in enumerate(features)}
             if label is not None and choice.known.has_text_label:
                 kinds[label] = "category"
         if unused := {*keyed} - {*features}:
-            raise DataError(f"{name}: column {min(unused)!r} is in `hash`, but is no feature")
+            raise DataError(f"{origin}: column {min(unused)!r} is in `hash`, but is no feature")
         kinds |= dict.fromkeys(keyed, "category")
 
-        def column(title: str) -> Column:
-            return Column(name, title, kinds.get(title), is_amount=title in amounts, decimal=decimal)
+        def column(name: str) -> Column:
+            return Column(origin, name, kinds.get(name), is_formatted=name in numbers, decimal=decimal)
 
         self._features = [*map(column, features)]
         self._label = None if label is None else column(label)
-        self._weight = None if weight is None else Column(name, weight, "number", decimal=decimal)
+        self._weight = None if weight is None else Column(origin, weight, "number", decimal=decimal)
         #: The features that become keys.
-        self._hashed = [features.index(title) for title in keyed]
-        #: The titles of the columns that are read.
-        self.titles = [each.title for each in (*self._features, self._label, self._weight) if each is not None]
+        self._hashed = [features.index(name) for name in keyed]
+        #: The names of the columns that are read.
+        self.names = [each.name for each in (*self._features, self._label, self._weight) if each is not None]
         #: See `Source.columns` and `Source.label`.
-        self.columns = features if columns.has_titles or keyed else ()
-        self.label = "" if label is None else label if columns.has_titles else f"{UNTITLED_LABEL}{label}"
+        self.columns = features if columns.has_header or keyed else ()
+        self.label = "" if label is None else label if columns.has_header else f"{UNNAMED_LABEL}{label}"
 
     def read(self, table: Mapping[str, Any], start: int = 0) -> Rows:
         """Return rows as arrays.
 
         Args:
-            table: the Arrow array of every column in `titles`.
+            table: the Arrow array of every column in `names`.
             start: the number of the first row, for error messages.
 
         Raises:
-            DataError: if a column holds something else than before.
+            DataError: if a column is of another kind than in earlier rows.
         """
 
         def place(row: int) -> str:
             return self._place(start + row)
 
-        rows = len(table[self._features[0].title])
+        rows = len(table[self._features[0].name])
         x: Features = np.empty((rows, len(self._features)))
         for number, column in enumerate(self._features):
-            x[:, number] = 1 if number in self._hashed else column.read(table[column.title], place)
+            x[:, number] = 1 if number in self._hashed else column.read(table[column.name], place)
         if self._hashed:
             x = self._with_keys(x, table)
-        y = np.zeros(rows) if self._label is None else self._label.read_labels(table[self._label.title], place)
-        return Rows(x, y, None if self._weight is None else self._weight.read(table[self._weight.title], place))
+        y = np.zeros(rows) if self._label is None else self._label.read_labels(table[self._label.name], place)
+        return Rows(x, y, None if self._weight is None else self._weight.read(table[self._weight.name], place))
 
     def source(self, rows: Rows) -> ArraySource:
         """Return rows that were read as a source."""
-        source = ArraySource(
-            self._name,
-            rows.x,
-            rows.y,
-            self.columns,
-            self.label,
-            weights=rows.weights,
-            gaps=self._gaps,
-            place=self._place,
-        )
+        options: dict[str, Any] = {"weights": rows.weights, "allow_missing": self._allow_missing, "place": self._place}
+        source = ArraySource(self._origin, rows.x, rows.y, self.columns, self.label, **options)
         kinds = [column.kind for column in self._features]
         source.texts = {n: [*self._features[n].texts] for n, kind in enumerate(kinds) if kind == "category"}
         source.whole = [number for number in self._hashed if self._features[number].is_whole]
@@ -133,26 +125,26 @@ class TableReader:
     def _keys(self, column: Column, cells: Any) -> NDArray[np.int64]:
         """Return the keys of a hashed column, and remember its first texts, for people."""
         # All texts may need too much memory.
-        block = Column(self._name, column.title, "category")
+        block = Column(self._origin, column.name, "category")
         codes = block.read(cells, self._place)
         column.is_whole &= column.holds_whole_numbers(cells)
         if len(column.texts) <= MAX_CATEGORIES:
-            # Empty cells have a key too.
+            # Missing values have a key too.
             empty = [""] * bool(np.isnan(codes).any())
             column.texts |= dict.fromkeys([*empty, *block.texts][: MAX_CATEGORIES + 1], 0)
-        return hashed(column.title, [*block.texts], np.where(np.isnan(codes), -1, codes).astype(np.int64))
+        return hashed(column.name, [*block.texts], np.where(np.isnan(codes), -1, codes).astype(np.int64))
 
     def _with_keys(self, x: NDArray[np.float64], table: Mapping[str, Any]) -> Features:
         """Return x as csr. The hashed columns come first, in the order of `hash`, and have keys as column numbers."""
         keys = np.tile(np.arange(x.shape[1]), (len(x), 1))
         for number in self._hashed:
-            keys[:, number] = self._keys(self._features[number], table[self._features[number].title])
+            keys[:, number] = self._keys(self._features[number], table[self._features[number].name])
         others = [number for number in range(x.shape[1]) if number not in self._hashed]
         for column in (self._features[number] for number in others):
             if column.kind == "category":
                 raise DataError(
-                    f"{self._name}: column {column.title!r} holds text, but `hash` does not name it. Add it there, or "
-                    f"leave it out: ignore = [{column.title!r}]"
+                    f"{self._origin}: column {column.name!r} holds text, but `hash` does not name it. Add it there, or "
+                    f"leave it out: ignore = [{column.name!r}]"
                 )
         order = [*self._hashed, *others]
         starts = np.arange(len(x) + 1, dtype=np.int64) * len(order)
@@ -160,32 +152,32 @@ class TableReader:
 
     def _notes(self, rows: int) -> Iterator[str]:
         """Yield what the user should check, after this number of rows."""
-        name = Path(self._name).name
+        origin = Path(self._origin).name
         if self._left_out:
             yield (
-                f"{name}: column {self._left_out[0]!r} is left out, like the row numbers that pandas writes. If it is "
-                "a feature, give it a title, in pandas with df.reset_index()"
+                f"{origin}: column {self._left_out[0]!r} is left out, like the row numbers that pandas writes. If it "
+                "is a feature, give it a name, in pandas with df.reset_index()"
             )
         for column in (each for number, each in enumerate(self._features) if number not in self._hashed):
             if column.kind == "category" and _are_dates(column.texts):
                 yield (
-                    f"{name}: column {column.title!r} holds dates as text, so each of them is a category. Convert it "
-                    f"first, in pandas: df[{column.title!r}] = pandas.to_datetime(df[{column.title!r}])"
+                    f"{origin}: column {column.name!r} holds dates as text, so each one is a category. Convert it "
+                    f"first, in pandas: df[{column.name!r}] = pandas.to_datetime(df[{column.name!r}])"
                 )
             elif column.kind == "category" and _are_measured(column.texts):
                 yield (
-                    f"{name}: column {column.title!r} holds numbers as text, so each of them is a category. Convert it "
-                    f"first, in pandas: df[{column.title!r}] = pandas.to_numeric(df[{column.title!r}], errors='coerce')"
+                    f"{origin}: column {column.name!r} holds numbers as text, so each one is a category. Convert it "
+                    f"first, in pandas: df[{column.name!r}] = pandas.to_numeric(df[{column.name!r}], errors='coerce')"
                 )
             elif column.kind == "category" and rows >= _FEW_ROWS and len(column.texts) > _MOSTLY * rows:
                 yield (
-                    f"{name}: column {column.title!r} has another text in almost every row, from which nothing can be "
-                    f"learnt: leave it out, with ignore = [{column.title!r}], or make features of it first"
+                    f"{origin}: column {column.name!r} has another text in almost every row, from which nothing can be "
+                    f"learnt: leave it out, with ignore = [{column.name!r}], or make features of it first"
                 )
-            if column.kind == "number" and NAMING.fullmatch(column.title):
+            if column.kind == "number" and NAMING.fullmatch(column.name):
                 yield (
-                    f"{name}: column {column.title!r} is used as a number, but its title looks like that of an id. If "
-                    f"it only names the rows, leave it out: ignore = [{column.title!r}]"
+                    f"{origin}: column {column.name!r} is used as a number, but its name looks like that of an id. If "
+                    f"it only names the rows, leave it out: ignore = [{column.name!r}]"
                 )
 
 

@@ -89,7 +89,7 @@ def feature_places(data: DataSection, now: pb.Census, earlier: pb.Census) -> NDA
     known = _titles(data, earlier)
     places = _places(_titles(data, now), known)
     if gone := sorted({*range(len(known))} - {*places.tolist()}):
-        title = (Encoding(data, earlier).titles() or known)[gone[0]]
+        title = (Encoding(data, earlier).feature_names() or known)[gone[0]]
         raise DataError(
             f"{title!r} is a feature of the earlier model, but with the new data, this column has too many different "
             "texts: leave out rare ones, or train without start"
@@ -102,7 +102,7 @@ def _titles(data: DataSection, census: pb.Census) -> list[str]:
     numbered = pb.Census()
     numbered.CopyFrom(census)
     numbered.columns[:] = map(str, range(census.features))
-    return Encoding(data, numbered).titles()
+    return Encoding(data, numbered).feature_names()
 
 
 def _places(now: Sequence[str | int], earlier: Sequence[str | int]) -> NDArray[np.int64]:

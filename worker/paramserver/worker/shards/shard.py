@@ -250,7 +250,9 @@ class Shard:
         if column is None:
             return ()
         advice = "scale it with public numbers, see docs/privacy.md" if self._privacy else "set standardize = true"
-        return (f"{self._source.title(column)} has large values, which make training slow or unstable: {advice}",)
+        return (
+            f"{self._source.describe_column(column)} has large values, which make training slow or unstable: {advice}",
+        )
 
     def _unscaled_label(self) -> tuple[str, ...]:
         """Return a warning if the model predicts values that are too large or too small to learn in usual steps."""
@@ -301,8 +303,8 @@ def open_data(job: Job, base: Path | None = None, learnt: pb.Census | None = Non
         return source
     # A shard can have rows from anywhere in the source, so each shard would read all of it.
     x, y = source.read(0, source.rows)
-    weights, gaps = source.weights(0, source.rows), job.data.missing != "error"
-    held = ArraySource(job.data.source, x, y, weights=weights, gaps=gaps)
+    weights, allow_missing = source.weights(0, source.rows), job.data.missing != "error"
+    held = ArraySource(job.data.source, x, y, weights=weights, allow_missing=allow_missing)
     held.describe_as(source)
     return held
 
@@ -310,7 +312,7 @@ def open_data(job: Job, base: Path | None = None, learnt: pb.Census | None = Non
 def column_choice(data: DataSection) -> dict[str, Any]:
     """Return which columns to read besides the label, as `open_source` takes it."""
     keys = ("hash", "features", "ignore", "categories", "numbers", "weight")
-    return {key: getattr(data, key) for key in keys} | {"gaps": data.missing != "error"}
+    return {key: getattr(data, key) for key in keys} | {"allow_missing": data.missing != "error"}
 
 
 def known_columns(job: Job, census: pb.Census) -> dict[str, Any]:

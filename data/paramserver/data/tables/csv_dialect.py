@@ -1,4 +1,4 @@
-"""The form of a csv file: what stands above the rows, the delimiter, the titles and the decimal mark."""
+"""The dialect of a csv file: the lines above the rows, the delimiter, the header and the decimal mark."""
 
 from __future__ import annotations
 
@@ -11,37 +11,37 @@ from typing import NamedTuple
 
 #: The first that fits is taken: text often has commas, but seldom the others.
 DELIMITERS = "\t;|,"
-#: Lines that some programs write above the titles: comments, and the one by which Excel knows the delimiter.
+#: Lines that some programs write above the header: comments, and the one by which Excel knows the delimiter.
 ABOVE = re.compile(r"\s*(#.*|sep=.?)?\s*")
 NUMBER = re.compile(r"\s*[-+]?(\d+[.,]?\d*|[.,]\d+)([eE][-+]?\d+)?\s*")
-#: A decimal comma. Before three digits, it may separate thousands, unless commas are no delimiters.
+#: A decimal comma. Before three digits, it may separate thousands, unless commas are not delimiters.
 DECIMAL_COMMA = re.compile(r"\s*[-+]?\d*,\d+\s*")
 QUOTED_COMMA = re.compile(r"\s*[-+]?\d*,(\d\d?|\d{4,})\s*")
-#: Number of rows that determine the form.
+#: Number of rows that determine the dialect.
 SAMPLE_ROWS = 100
 YEARS = range(1900, 2101)
 
 
-class Form(NamedTuple):
+class Dialect(NamedTuple):
     """How to split the text of a file into rows and cells."""
 
     delimiter: str
     #: The decimal mark: a point or a comma.
     decimal: str
-    #: Titles of the columns, or none.
-    titles: tuple[str, ...]
+    #: Names of the columns, or none.
+    names: tuple[str, ...]
     #: Number of columns.
     width: int
-    #: Number of lines above the first row, with the titles.
+    #: Number of lines above the first row, with the header.
     lines_above: int
 
 
-def form_of(text: str, named: Collection[str] | None = ()) -> Form | None:
-    """Return the form of a file from its first rows; None if it has none.
+def sniff(text: str, named: Collection[str] | None = ()) -> Dialect | None:
+    """Return the dialect of a file from its first rows; None if it has none.
 
     Args:
         text: the beginning of the file.
-        named: titles that the user, another file or the training data has given; None if the training data have none.
+        named: names that the user, another file or the training data has given; None if the training data have none.
     """
     lines = [*io.StringIO(text, newline="")]
     above = next((number for number, line in enumerate(lines) if not ABOVE.fullmatch(line)), len(lines))
@@ -49,16 +49,16 @@ def form_of(text: str, named: Collection[str] | None = ()) -> Form | None:
     delimiter = max(DELIMITERS, key=lambda each: _fit([cells for _, cells in found[each]]))
     if not found[delimiter]:
         return None
-    lines_of_titles, first = found[delimiter][0]
+    header_lines, first = found[delimiter][0]
     rows = [cells for _, cells in found[delimiter] if len(cells) == len(first)]
-    has_titles = _has_titles(first, rows[1:], named)
+    has_header = _has_header(first, rows[1:], named)
     comma = QUOTED_COMMA if delimiter == "," else DECIMAL_COMMA
-    return Form(
+    return Dialect(
         delimiter,
         "," if any(comma.fullmatch(cell) for row in rows for cell in row) else ".",
-        tuple(first) if has_titles else (),
+        tuple(first) if has_header else (),
         len(first),
-        above + lines_of_titles * has_titles,
+        above + header_lines * has_header,
     )
 
 
@@ -77,24 +77,24 @@ def _fit(rows: Sequence[Sequence[str]]) -> int:
     return sum(len(row) == width for row in rows) if width > 1 else 0
 
 
-def _has_titles(first: Sequence[str], below: Sequence[Sequence[str]], named: Collection[str] | None) -> bool:
-    """Return whether the first row holds titles.
+def _has_header(first: Sequence[str], below: Sequence[Sequence[str]], named: Collection[str] | None) -> bool:
+    """Return whether the first row is a header.
 
-    It does if a name stands above numbers, or if the file has only text and a cell of the first row does not occur
-    again. Numbers are titles if they are years above other values, or 0, 1, 2, …, as pandas writes them for an array.
+    It is if a word is above numbers, or if the file has only text and a cell of the first row does not occur
+    again. Numbers are names if they are years above other values, or 0, 1, 2, …, as pandas writes them for an array.
     """
     if {*map(str.strip, first)} & {*(named or ())}:
         return True
-    numbers = [place for place, cell in enumerate(first) if NUMBER.fullmatch(cell)]
-    names = [place for place, cell in enumerate(first) if cell.strip() and place not in numbers]
-    if any(NUMBER.fullmatch(row[place]) for row in below for place in names):
+    numbers = [index for index, cell in enumerate(first) if NUMBER.fullmatch(cell)]
+    words = [index for index, cell in enumerate(first) if cell.strip() and index not in numbers]
+    if any(NUMBER.fullmatch(row[index]) for row in below for index in words):
         return True
     if not numbers:
-        return named is not None and any(all(row[place] != first[place] for row in below) for place in names)
-    found = [first[place].strip() for place in numbers]
+        return named is not None and any(all(row[index] != first[index] for row in below) for index in words)
+    found = [first[index].strip() for index in numbers]
     if found == [*map(str, range(len(found)))]:
-        return len(found) > 2 - bool(names or not first[0])
-    return all(map(is_year, found)) and not any(is_year(row[place]) for row in below for place in numbers)
+        return len(found) > 2 - bool(words or not first[0])
+    return all(map(is_year, found)) and not any(is_year(row[index]) for row in below for index in numbers)
 
 
 def is_year(cell: str) -> bool:
