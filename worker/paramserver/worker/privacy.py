@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.data.tables.csv_form import NUMBER
+from paramserver.data.tables.csv_dialect import NUMBER
 from paramserver.wire.errors import DataError, JobError, NotFinite
 from paramserver.wire.job import Job
 from paramserver.wire.labels import listed, to_send
