@@ -20,14 +20,13 @@ if TYPE_CHECKING:
     from paramserver.client.estimators import Classifier, Regressor
     from paramserver.client.local.cluster import LocalCluster
     from paramserver.client.loggers import MLflowLogger, TensorBoardLogger
-    from paramserver.client.moment import Moment
     from paramserver.client.pictures.figure import plot
     from paramserver.client.planner.planning import Plan, plan
     from paramserver.client.planner.speed import Network
     from paramserver.client.privacy import Privacy, noise_for
     from paramserver.client.ray_cluster import RayCluster
     from paramserver.client.result import Result
-    from paramserver.client.simulation import SimulatedWorker, simulate
+    from paramserver.client.simulation import Moment, SimulatedWorker, simulate
     from paramserver.client.train_call import train
     from paramserver.client.trained_model import TrainedModel, load
     from paramserver.client.training import resume
@@ -131,7 +130,6 @@ _MODULES = (
     "paramserver.client.pictures.figure",
     "paramserver.client.planner.speed",
     "paramserver.client.planner.planning",
-    "paramserver.client.moment",
     "paramserver.client.comparing.compare",
 )
 #: Names in modules that need an extra.

@@ -11,9 +11,8 @@ from collections.abc import Callable
 from numbers import Real
 from typing import Any
 
-from paramserver.client.defaults import OF_OPTAX
+from paramserver.client.defaults import OPTAX_DEFAULTS
 from paramserver.client.familiar_names import with_our_names
-from paramserver.client.framework_settings import check_settings
 from paramserver.client.result import Result
 from paramserver.client.train_call import train as _train
 from paramserver.wire.errors import RequestError
@@ -65,8 +64,7 @@ def train(
     """
     settings = with_our_names(settings)
     if isinstance(optimizer := settings.get("optimizer"), str):
-        settings = OF_OPTAX.get(optimizer, {}) | settings
-    check_settings(settings)
+        settings = OPTAX_DEFAULTS.get(optimizer, {}) | settings
     examples = array_examples(data)
     others: dict[str, Any] = {
         name: each if each is None or isinstance(each, Real) else array_examples(each, names=examples.names)

@@ -92,7 +92,8 @@ def _optimizers() -> _Calls:
         for what, gradient in _gradients((size,)).items():
 
             def call(method: Any, gradient: Array = gradient) -> Array:
-                theta, state = np.ones_like(gradient), {each: np.zeros_like(gradient) for each in _state(method)}
+                theta = np.ones_like(gradient)
+                state = {each: np.zeros_like(gradient) for each in getattr(method, "state", ())}
                 for number in (1, 2):
                     step = Step(number, learning_rate=0.1, delay=number - 1)
                     found = method.update(theta.copy(), gradient.copy(), state, step, generator(number))
@@ -100,10 +101,6 @@ def _optimizers() -> _Calls:
                 return theta
 
             yield f"{what} of size {size}", call
-
-
-def _state(method: Any) -> tuple[str, ...]:
-    return tuple(getattr(method, "state", ()))
 
 
 def _compressors() -> _Calls:

@@ -17,7 +17,6 @@ from pydantic import ValidationError
 
 from paramserver.client.client import Client
 from paramserver.client.defaults import ADAMW_DECAY, RATES
-from paramserver.client.framework_settings import check_settings
 from paramserver.client.result import Result
 from paramserver.client.torch_optimizers import translated
 from paramserver.client.train_call import train as _train
@@ -44,7 +43,7 @@ from paramserver.worker.versions import check_code
 
 __all__ = ["Model", "load", "train"]
 
-#: The servers' optimizer with local steps, as DiLoCo has it.
+#: The servers' optimizer with local steps, as in DiLoCo.
 _OUTER = {"name": "sgd", "learning_rate": 0.7, "momentum": 0.9, "nesterov": True}
 
 
@@ -147,7 +146,6 @@ def train(
     if (start := settings.get("start")) is not None:
         earlier = read_saved(Path(start)) if isinstance(start, str | Path) else start
         _take_untrained(module, earlier.theta)
-    check_settings(settings)
     model = TorchModule(module, loss, device, amp, metrics=metrics)
     examples = model.examples(data)
     others: dict[str, Any] = {
@@ -178,7 +176,7 @@ def train(
     try:
         result = _train(model, examples, **others, **settings)
     finally:
-        # A training in this process uses one.
+        # A training in this process sets the number of threads to 1.
         torch.set_num_threads(threads)
         model.release()
     if result.theta:

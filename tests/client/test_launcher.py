@@ -1,11 +1,11 @@
-"""Which copy of a command a process is."""
+"""The rank of a process, and the world size."""
 
 from __future__ import annotations
 
 import pytest
 
 from paramserver import RequestError
-from paramserver.client.launcher import Copy, find_copy
+from paramserver.client.launcher import Launch, find_launch
 
 BATCH = {"SLURM_PROCID": "0", "SLURM_NTASKS": "6"}
 STEP = BATCH | {"SLURM_PROCID": "4", "SLURM_STEP_NUM_TASKS": "6"}
@@ -14,20 +14,20 @@ KEY = {"PARAMSERVER_KEY": "x"}
 
 
 @pytest.mark.parametrize(
-    ("environment", "copy"),
+    ("environment", "launch"),
     [
-        (STEP, Copy(4, 6, "")),
-        ({"SLURM_PROCID": "0"}, Copy(0, 0, "")),
-        (BATCH | {"OMPI_COMM_WORLD_RANK": "2", "OMPI_COMM_WORLD_SIZE": "3"}, Copy(2, 3, "")),
-        (STEP | {"PMI_RANK": "2", "PMI_SIZE": "3"}, Copy(2, 3, "")),
-        (BATCH | TORCHRUN, Copy(1, 4, "")),
-        (TORCHRUN | KEY, Copy(1, 4, "node1:29500")),
-        (TORCHRUN | KEY | {"TORCHELASTIC_USE_AGENT_STORE": "True"}, Copy(1, 4, "node1:29501")),
-        ({"JOB_COMPLETION_INDEX": "7"}, Copy(7, 0, "")),
+        (STEP, Launch(4, 6, "")),
+        ({"SLURM_PROCID": "0"}, Launch(0, 0, "")),
+        (BATCH | {"OMPI_COMM_WORLD_RANK": "2", "OMPI_COMM_WORLD_SIZE": "3"}, Launch(2, 3, "")),
+        (STEP | {"PMI_RANK": "2", "PMI_SIZE": "3"}, Launch(2, 3, "")),
+        (BATCH | TORCHRUN, Launch(1, 4, "")),
+        (TORCHRUN | KEY, Launch(1, 4, "node1:29500")),
+        (TORCHRUN | KEY | {"TORCHELASTIC_USE_AGENT_STORE": "True"}, Launch(1, 4, "node1:29501")),
+        ({"JOB_COMPLETION_INDEX": "7"}, Launch(7, 0, "")),
     ],
 )
-def test_the_nearest_launcher_says_which_copy_this_is(environment: dict[str, str], copy: Copy) -> None:
-    assert find_copy(environment) == copy
+def test_the_nearest_launcher_says_which_rank_this_is(environment: dict[str, str], launch: Launch) -> None:
+    assert find_launch(environment) == launch
 
 
 @pytest.mark.parametrize(
@@ -40,4 +40,4 @@ def test_the_nearest_launcher_says_which_copy_this_is(environment: dict[str, str
 )
 def test_without_a_launcher_the_way_on_is_told(environment: dict[str, str], why: str) -> None:
     with pytest.raises(RequestError, match=why):
-        find_copy(environment)
+        find_launch(environment)

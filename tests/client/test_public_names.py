@@ -27,12 +27,3 @@ def test_a_server_or_worker_process_does_not_load_the_client(module: str) -> Non
     code = f"import sys, paramserver.{module}; print([m for m in sys.modules if m.startswith('paramserver.client')])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout == "[]\n"
-
-
-def test_public_names_may_also_be_imported_from_client_and_worker() -> None:
-    from paramserver.client import Job, train
-    from paramserver.worker import Worker
-
-    assert (Job, train, Worker) == (ps.Job, ps.train, ps.Worker)
-    with pytest.raises(ImportError):
-        from paramserver.client import nonsense  # type: ignore[attr-defined]  # noqa: F401

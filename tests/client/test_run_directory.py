@@ -9,8 +9,7 @@ import numpy as np
 import pytest
 
 from paramserver import Job, Point
-from paramserver.client.new_run import new_run
-from paramserver.client.run_directory import RunDirectory
+from paramserver.client.run_directory import RunDirectory, new_run
 from paramserver.data.user import session_objects
 from paramserver.wire.errors import RequestError
 

@@ -104,7 +104,7 @@ def test_if_copy_0_refuses_the_job_the_others_say_so(cluster: Cluster, start: St
     other = start(1)
     until((cluster.folder / "run/logs/worker-1.log").exists, "the other copy")
     assert [copy.wait(DEADLINE_S) for copy in (start(0), other)] == [2, 1]
-    assert re.search("error: copy 0 has failed: .*: no GPU here", cluster.logs())
+    assert re.search("error: rank 0 has failed: .*: no GPU here", cluster.logs())
 
 
 def test_others_cannot_read_the_directory_whichever_copy_makes_it(cluster: Cluster, start: Start) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from itertools import chain
 from numbers import Real
 from pathlib import Path
 from typing import Any
@@ -13,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from paramserver.client import own_script
-from paramserver.client.defaults import fill_in, rows_in
+from paramserver.client.defaults import ALL_OPTIONS, fill_in, rows_in
 from paramserver.client.familiar_names import FAMILIAR_NAMES
 from paramserver.client.held_out import hold_out, rows_of
 from paramserver.client.own_class import name_for_others
@@ -27,7 +26,6 @@ from paramserver.data.user import script, session_objects
 from paramserver.wire.errors import DataError, JobError, ModelError, nearest
 from paramserver.wire.job import Job
 from paramserver.wire.methods import METHODS
-from paramserver.wire.optimizer_section import OPTIMIZER_OPTIONS
 from paramserver.worker.models.loading import BUILT_IN
 from paramserver.worker.shards.shard import column_choice
 from paramserver.worker.versions import with_versions
@@ -47,7 +45,8 @@ class Arguments:
             For `test` and `validation`, a number holds out this share of the rows of `source`.
         options: the options of the model.
         settings: other keys of the job, by name, or whole sections.
-        base: the directory that relative paths start from.
+        base: the directory that relative paths start from, as for `train`.
+        labels: the labels, if `source` has only the features, or the name of their column.
 
     Raises:
         JobError: if a setting does not exist, or there are no data.
@@ -60,8 +59,14 @@ class Arguments:
         data: Mapping[str, Any],
         options: Mapping[str, Any] | None,
         settings: Mapping[str, Any],
-        base: Path,
+        base: str | Path | None = None,
+        labels: Any = None,
     ) -> None:
+        if isinstance(labels, str):
+            settings = {**settings, "label": labels}
+        elif labels is not None:
+            data = {**data, "source": (data["source"], labels)}
+        self.base = base = Path(base or (model.folder if isinstance(model, Job) else ".")).resolve()
         self._tables: dict[str, dict[str, Any]] = {}
         #: Objects by section and key of the job.
         self._objects: dict[tuple[str, str], Any] = {}
@@ -175,7 +180,7 @@ class Arguments:
         return self._with_names(names)
 
     @contextmanager
-    def for_others(self, base: Path) -> Iterator[Job]:
+    def for_others(self) -> Iterator[Job]:
         """Yield the job for workers on other machines, which can load code only from files.
 
         Until the block ends, the names of what this script gives to `train` stand for the objects of this program.
@@ -185,34 +190,32 @@ class Arguments:
             ModelError: if the model is not defined in a file below `base`, or the workers cannot run this script.
         """
         names: dict[tuple[str, str], str] = {}
-        is_given = any(isinstance(value, Examples) for value in self._objects.values())
-        if is_given:
-            program, self._table("task")["options"] = own_script.program_for_others(self.by_part(), base)
+        runs_script = any(isinstance(value, Examples) for value in self._objects.values())
+        if runs_script:
+            program, self._table("task")["options"] = own_script.program_for_others(self.by_part(), self.base)
         for (section, key), value in self._objects.items():
             if f"{section}.{key}" in METHODS:
-                names[section, key], options = name_for_others(value, base)
+                names[section, key], options = name_for_others(value, self.base)
                 if options:
                     raise JobError(f"a server creates {key} itself, without arguments: give the class, not an object")
-                continue
-            if is_given and key != "start":
+            elif runs_script and key != "start":
                 names[section, key] = script.name_of(program, _PARTS[key])
-                continue
-            if section == "data":
+            elif section == "data":
                 raise DataError(
                     f"the workers of a server cannot read data.{key} from this program: save the data in a file that "
                     "all of them have, and give the name of the file"
                 )
-            if key == "start":
+            elif key == "start":
                 raise ModelError(
                     "the workers of a server cannot read the model of start= from this program: save it in a folder "
                     "that all of them have, and give the name of the folder"
                 )
-            name, options = name_for_others(value, base)
-            names[section, key] = name
-            self._table("task").setdefault("options", options)
-        job = with_versions(self._with_names(names), base)
+            else:
+                names[section, key], options = name_for_others(value, self.base)
+                self._table("task").setdefault("options", options)
+        job = with_versions(self._with_names(names), self.base)
         with ExitStack() as stack:
-            for place, name in names.items() if is_given else ():
+            for place, name in names.items() if runs_script else ():
                 stack.enter_context(session_objects.known_as(name, self._objects[place]))
             yield job
 
@@ -272,7 +275,7 @@ class Arguments:
         """Forget the learning rate and the options of the job's optimizer if the caller names another one."""
         name = optimizer.get("name", before) if isinstance(optimizer, Mapping) else optimizer or before
         if name != before:
-            own = {"name", "learning_rate", "final_learning_rate", *chain(*OPTIMIZER_OPTIONS.values())}
+            own = {"name", "learning_rate", "final_learning_rate", *ALL_OPTIONS}
             kept = {key: value for key, value in self._table("optimizer").items() if key not in own}
             self._tables["optimizer"] = kept
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import getpass
 import math
+import os
+import socket
 import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 import grpc
@@ -18,8 +20,7 @@ import numpy as np
 from paramserver.client.defaults import complete
 from paramserver.client.evaluate import evaluate, open_test
 from paramserver.client.pulled_tables import PulledTables
-from paramserver.client.retry import RetryPolicy, call_with_retries, open_channel, replies
-from paramserver.client.user import user_and_host
+from paramserver.client.retry import RetryPolicy, open_channel, replies
 from paramserver.data.user.access import Access, restricted
 from paramserver.data.user.user_code import check_may_start
 from paramserver.server.job.timeline import Span
@@ -33,7 +34,7 @@ from paramserver.wire.security import own_certificate
 from paramserver.wire.tables import tables_from_proto
 from paramserver.wire.transport.address import Server, addresses_of, check_name
 
-#: Time between two looks for an address.
+#: Pause between attempts to read the address of a server.
 _POLL_S = 0.1
 
 #: Final states of a job.
@@ -81,7 +82,7 @@ class Validation(NamedTuple):
         return {"loss": self.loss, **{name: value for name, value in self.metrics.items() if name != "loss"}}
 
     def record(self) -> dict[str, Any]:
-        """Return the validation as JSON has it: the scores are under `validation`, and null if they are not finite."""
+        """Return a dict for JSON: the scores are under `validation`, and null if they are not finite."""
         scores = {name: value if math.isfinite(value) else None for name, value in self.scores.items()}
         found = {"step": self.step, "version": self.version, "seconds": self.seconds, "epoch": self.epoch}
         return {**found, "validation": scores}
@@ -188,7 +189,7 @@ class Client:
     If the server is frozen, the call fails after about 30 s.
 
     Calls refer to the job that this client submitted, even if the server has another one by now. If this client has not
-    submitted a job, they refer to the server's current job. `status` always does.
+    submitted a job, they refer to the server's current job. `status` always describes the current job.
 
     Raises:
         RequestError: if the address is malformed.
@@ -213,9 +214,7 @@ class Client:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -246,7 +245,7 @@ class Client:
             RequestError: if the server rejects the job.
             Busy: if the server runs another job.
         """
-        job_id = job_id or uuid.uuid4().hex[:12]
+        job_id = job_id or new_job_id()
         job = complete(job, job.folder)
         request = pb.SubmitRequest(job_id=job_id, job_json=job.to_json(), user=user_and_host())
         # Set before the call: after an interrupted call, `stop` must not end another client's job.
@@ -260,9 +259,8 @@ class Client:
 
     def status(self) -> pb.StatusResponse:
         """Return the state of the server and its job. Before the first job, `job_id` is empty."""
-        reply: pb.StatusResponse = call_with_retries(
-            lambda left_s: self._control.Status(pb.StatusRequest(), timeout=left_s),
-            RetryPolicy(self._locate, self._timeout_s, self._check),
+        reply: pb.StatusResponse = self._retry().call(
+            lambda left_s: self._control.Status(pb.StatusRequest(), timeout=left_s)
         )
         make_printable(reply)
         return reply
@@ -346,8 +344,8 @@ class Client:
         return self._pull(self._job_id, best)
 
     def _pull(self, job_id: str, best: bool) -> tuple[dict[str, Array], int]:
-        retry = RetryPolicy(self._locate, self._timeout_s, self._check)
-        return call_with_retries(lambda _: self._pull_once(pb.PullRequest(job_id=job_id, best=best), retry), retry)
+        retry = self._retry()
+        return retry.call(lambda _: self._pull_once(pb.PullRequest(job_id=job_id, best=best), retry))
 
     def evaluate(self, base: str | Path | None = None) -> dict[str, float]:
         """Return the metrics of the parameters on the job's test data. Their names start with `test_`.
@@ -370,10 +368,8 @@ class Client:
             raise RequestError("the job has no test data: set data.test")
         theta, _ = self._pull(self._job_id or status.job_id, best=True)
         root = Path(base or ".").resolve()
-        if self._job_id:
-            return evaluate(job, theta, open_test(job, status, root), root)
         # Somebody else may have submitted the job, and it names the code that is loaded here.
-        with restricted(Access(root, runs_code=base is not None)):
+        with nullcontext() if self._job_id else restricted(Access(root, runs_code=base is not None)):
             return evaluate(job, theta, open_test(job, status, root), root)
 
     def set_policy(
@@ -456,14 +452,13 @@ class Client:
 
     def _call(self, method: str, request: Any) -> Any:
         """Call a method without a deadline, because it may wait minutes for the server's disk if the model is large."""
-        return call_with_retries(
-            lambda _: getattr(self._control, method)(request),
-            RetryPolicy(self._locate, self._timeout_s, self._check),
-        )
+        return self._retry().call(lambda _: getattr(self._control, method)(request))
+
+    def _retry(self) -> RetryPolicy:
+        return RetryPolicy(self._locate, self._timeout_s, self._check)
 
     def _pull_once(self, request: pb.PullRequest, retry: RetryPolicy) -> tuple[dict[str, Array], int]:
         layout, version, flat, filled = None, 0, np.empty(0), 0
-        tables: PulledTables | None = None
         for reply in replies(self._control.Pull(request), retry.left_s):
             retry.reset()
             if layout is None:
@@ -474,7 +469,6 @@ class Client:
                 described = tables_from_proto(reply.layout.tables, (tensor.name for tensor in layout.tensors))
                 tables = PulledTables(described, layout.dtype)
             if reply.HasField("rows"):
-                assert tables is not None
                 tables.take(reply.rows, memoryview(reply.payload))
                 continue
             if reply.offset != filled:
@@ -484,8 +478,22 @@ class Client:
             filled += values.size
         if layout is None or filled != layout.size:
             raise ProtocolError(f"the parameters end after {filled} of {layout.size if layout else 'unknown'} values")
-        assert tables is not None
         return layout.views(flat) | tables.tensors(), version
+
+
+def new_job_id() -> str:
+    """Return a random id for a job."""
+    return uuid.uuid4().hex[:12]
+
+
+def user_and_host() -> str:
+    """Return the user's name and this machine, as in "alice@laptop", so that others see whose job a server runs."""
+    try:
+        name = getpass.getuser()
+    except (KeyError, OSError):
+        # Containers may run as a user without a name.
+        name = str(os.getuid())
+    return f"{name}@{socket.gethostname()}"
 
 
 def _wait_for_address(server: Server, timeout_s: float, check: Callable[[], None] | None) -> str:
@@ -510,7 +518,7 @@ def as_update(
     after_validation: int = 0,
 ) -> Update:
     """Return an update from its messages, without points up to a step and validations up to a version."""
-    # Older servers do not say how long an epoch is.
+    # The length of an epoch is unknown until the workers have read the data.
     per_epoch = status.steps_per_epoch or math.inf
     return Update(
         status,

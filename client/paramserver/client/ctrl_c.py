@@ -1,4 +1,4 @@
-"""Lets a training end well after a signal: Ctrl-C keeps the model, and SIGTERM leaves no files."""
+"""Handles signals during training: Ctrl-C keeps the model, and SIGTERM leaves no files."""
 
 from __future__ import annotations
 
@@ -48,8 +48,8 @@ class CtrlC:
 
 
 @contextmanager
-def ends_tidily() -> Iterator[None]:
-    """Let SIGTERM end the program only after the block has removed its temporary files."""
+def exit_on_sigterm() -> Iterator[None]:
+    """Turn SIGTERM into `SystemExit`, so that the block can remove its temporary files."""
     is_main = threading.current_thread() is threading.main_thread()
     if not is_main or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
         yield

@@ -31,7 +31,7 @@ from paramserver.worker.models.start import at_path
 #: The user's settings by section, as in a job file.
 Tables = dict[str, dict[str, Any]]
 
-#: The optimizer of a built-in model; "sgd" for all others. Modules of PyTorch and functions of JAX get "adam".
+#: The optimizer of a built-in model; "sgd" for all others. PyTorch modules and JAX functions get "adam".
 OPTIMIZERS = {"logistic_regression": "adagrad", "softmax_regression": "adagrad", "mlp": "adam"}
 
 #: The learning rate of each optimizer: for linear models and for `mlp`, both with standardised features and labels that
@@ -48,23 +48,26 @@ RATES: dict[str, dict[str, float]] = {
 #: The weight decay of AdamW, as in PyTorch.
 ADAMW_DECAY = 0.01
 
-#: What optax has for optimizers of the same name, for those who train functions of JAX.
-OF_OPTAX: dict[str, dict[str, float]] = {
+#: The defaults of optax that differ from ours. `paramserver.jax` uses them.
+OPTAX_DEFAULTS: dict[str, dict[str, float]] = {
     "adamw": {"weight_decay": 1e-4},
     "adagrad": {"initial_accumulator": 0.1, "epsilon": 1e-7},
     "rmsprop": {"rho": 0.9},
 }
 
+#: The options that only some optimizers have.
+ALL_OPTIONS = frozenset(option for options in OPTIMIZER_OPTIONS.values() for option in options)
+
 #: Built-in models whose features can be standardised.
 _DENSE = frozenset({"linear_regression", "logistic_regression", "softmax_regression", "mlp"})
 #: Built-in models whose loss has one minimum, which they can reach.
 _LINEAR = _DENSE - {"mlp"}
-#: The penalties `alpha` of linear models. That of classes is the one of LogisticRegression in scikit-learn. That of
-#: values only decides between features that say the same.
+#: The penalty `alpha` of linear models. For classification, it is that of scikit-learn's LogisticRegression. For
+#: regression, it only makes the solution unique if features are collinear.
 CLASSES_ALPHA, VALUES_ALPHA = 0.5, 0.001
 #: The penalty `l2` of a matrix factorization: users and items with few ratings stay near the mean.
 PAIRS_L2 = 0.1
-#: Its number of factors.
+#: The number of factors of a matrix factorization.
 PAIRS_RANK = 16
 #: Rounds in which a search comes close to the minimum. Each is an epoch.
 ENOUGH_ROUNDS = 10
@@ -75,8 +78,8 @@ SPARSE_SUFFIXES = frozenset({".svm", ".svmlight", ".libsvm"})
 
 #: Rows of a step, over all shards.
 BATCH_SIZE = 256
-#: Modules of PyTorch take hardly less time for fewer rows.
-_ROWS_OF_PASS = 32
+#: A PyTorch module is hardly faster on a batch with fewer rows.
+_MIN_MODULE_ROWS = 32
 
 #: Without early stopping, a network takes about this many steps, but trains between these numbers of epochs.
 NETWORK_STEPS, EPOCHS = 3000, (10, 100)
@@ -84,7 +87,7 @@ NETWORK_STEPS, EPOCHS = 3000, (10, 100)
 MOST_EPOCHS = 1000
 
 #: Epochs for little data, from which a model learns too little in one epoch.
-_SEVERAL = 10
+_SMALL_DATA_EPOCHS = 10
 #: Models with tables, with their number of epochs for large data, and the learning rate for one shard. With n shards,
 #: their changes are averaged, so the rate can be √n times as large.
 _SPARSE = {
@@ -92,11 +95,11 @@ _SPARSE = {
     "factorization_machine": (1, 0.2),
     "matrix_factorization": (20, 0.07),
 }
-#: Keys of the section `train` that can be set without turning off learning example by example.
+#: Keys of the section `train` that can be set without turning off local SGD.
 _COMPATIBLE = frozenset({"epochs", "steps", "seed", "dtype", "local_steps", "local_learning_rate"})
-#: Examples that a shard learns between two exchanges. More examples take less time, but shards then duplicate more of
-#: each other's learning.
-_PIECE = 25_000
+#: Examples per shard between two exchanges in local SGD. A larger number is faster, but each shard then learns
+#: longer without the updates of the others.
+_LOCAL_EXAMPLES = 25_000
 
 #: Larger files have enough rows for the usual settings.
 _SMALL_BYTES = 1 << 24
@@ -105,7 +108,7 @@ _SMALL_BYTES = 1 << 24
 def complete(job: Job, base: Path) -> Job:
     """Return the job with the client's defaults for the keys that the user has not set.
 
-    A job that has travelled, such as that of an earlier run, stays as it is: all of its keys count as set.
+    A job that was read from JSON, such as that of an earlier run, stays as it is: all of its keys count as set.
 
     Args:
         job: the job.
@@ -139,7 +142,7 @@ def fill_in(
     is_sparse = is_sparse or not SPARSE_SUFFIXES.isdisjoint(Path(str(data["source"])).suffixes)
     is_large = is_sparse and _size(base / str(data["source"])) > _MEMORY_BYTES
     if use == "logistic_regression" and (data.get("hash") or is_large):
-        # The same model for features without number, or beyond memory.
+        # The same model for an unbounded number of features, or data that do not fit in memory.
         use = tables["task"]["use"] = "sparse_logistic_regression"
     data.setdefault("batch_of", "step")
     if tables.get("privacy") is not None:
@@ -156,7 +159,7 @@ def fill_in(
         options = tables["task"].setdefault("options", {})
         options.setdefault("l2", PAIRS_L2)
         options.setdefault("rank", PAIRS_RANK)
-    searches = _has_minimum(use, tables, base)
+    searches = _uses_lbfgs(use, tables, base)
     if searches:
         # Every round uses all rows, and training ends at the minimum of the loss.
         optimizer["name"] = "lbfgs"
@@ -168,7 +171,7 @@ def fill_in(
         if use in _DENSE and not {"l2", "alpha"} & set(options):
             options["alpha"] = _alpha(use, options)
     own = _own_model(model, tables["task"].get("options", {}), base) if use == "own" else None
-    _choose_shards(data, rows, _ROWS_OF_PASS if reads_examples(own) else 1)
+    _choose_shards(data, rows, _MIN_MODULE_ROWS if reads_examples(own) else 1)
     # Every shard needs a row.
     of_step = max(BATCH_SIZE, _number(data["shards"]))
     data.setdefault("batch_size", of_step if data["batch_of"] == "step" else _default(DataSection, "batch_size"))
@@ -185,13 +188,13 @@ def fill_in(
         rows = _rows_of_file(data, base) or rows
     if has_layers:
         _choose_epochs(tables, rows)
-    for section, chosen in _learning_between_exchanges(use, tables, rows).items():
+    for section, chosen in _local_sgd(use, tables, rows).items():
         tables.setdefault(section, {}).update(chosen)
     _choose_optimizer(tables, "softmax_regression" if use == "mlp" and not has_layers else use, own)
     _add_averages(optimizer, getattr(own, "averaged", ()))
 
 
-def _has_minimum(model: Any, tables: Tables, base: Path) -> bool:
+def _uses_lbfgs(model: Any, tables: Tables, base: Path) -> bool:
     """Return whether training searches for the minimum of the loss.
 
     It does so if the user wants it, and for linear models whose way of learning the user has left open.
@@ -280,15 +283,15 @@ def _rows_of_file(data: Mapping[str, Any], base: Path) -> int:
     return 0
 
 
-def _choose_shards(data: dict[str, Any], rows: int, of_pass: int) -> None:
+def _choose_shards(data: dict[str, Any], rows: int, min_rows: int) -> None:
     """Choose the usual number of shards, or fewer if the data or a step has fewer rows.
 
-    If a step is small, there are one or two shards, so that a worker computes the gradient of at least `of_pass` rows
+    If a step is small, there are one or two shards, so that a worker computes the gradient of at least `min_rows` rows
     at once. Batch normalisations learn nothing from a few rows.
     """
     in_step = _number(data.get("batch_size")) if data["batch_of"] == "step" else 0
-    of_small_step = 2 if in_step >= of_pass / 2 else 1
-    limits = _default(DataSection, "shards"), rows, in_step, in_step and max(of_small_step, in_step // of_pass)
+    of_small_step = 2 if in_step >= min_rows / 2 else 1
+    limits = _default(DataSection, "shards"), rows, in_step, in_step and max(of_small_step, in_step // min_rows)
     data.setdefault("shards", min(filter(None, limits)))
 
 
@@ -313,14 +316,9 @@ def _choose_optimizer(tables: Tables, use: str, own: Any) -> None:
         _check_options(use, optimizer)
     elif is_own(str(optimizer["name"])) and optimizer.keys() < OptimizerSection.model_fields.keys():
         # The job itself cannot tell an option that is set to its default from one that is left out.
-        for option in sorted({*optimizer} & {each for taken in OPTIMIZER_OPTIONS.values() for each in taken}):
+        for option in sorted({*optimizer} & ALL_OPTIONS):
             raise JobError(f"{option} = {optimizer[option]} has no meaning for your own optimizer: set it in the class")
-    _choose_rate(optimizer, {"own": "other", "mlp": "layers"}.get(use, "linear"))
-
-
-def _choose_rate(optimizer: dict[str, Any], kind: str) -> None:
-    """Choose the learning rate for a column of `RATES`."""
-    name = optimizer["name"]
+    name, kind = optimizer["name"], {"own": "other", "mlp": "layers"}.get(use, "linear")
     if name in RATES:
         optimizer.setdefault("learning_rate", RATES[name][kind])
     if name == "adamw":
@@ -355,7 +353,7 @@ def _own_model(model: Any, options: Mapping[str, Any], base: Path) -> Any:
 def _check_options(use: str, optimizer: Mapping[str, Any]) -> None:
     """Refuse an option that the default optimizer of a model does not have."""
     name = optimizer["name"]
-    for option in sorted({*optimizer} & {each for options in OPTIMIZER_OPTIONS.values() for each in options}):
+    for option in sorted({*optimizer} & ALL_OPTIONS):
         has_meaning = option in OPTIMIZER_OPTIONS[name] or optimizer[option] == _default(OptimizerSection, option)
         if not has_meaning:
             takers = ", ".join(each for each, options in OPTIMIZER_OPTIONS.items() if option in options)
@@ -365,8 +363,8 @@ def _check_options(use: str, optimizer: Mapping[str, Any]) -> None:
             )
 
 
-def _learning_between_exchanges(use: str, given: Tables, rows: int) -> Tables:
-    """Return the settings with which a sparse model learns example by example.
+def _local_sgd(use: str, given: Tables, rows: int) -> Tables:
+    """Return the settings for local SGD, with which a sparse model learns one example at a time.
 
     The result is {} for other models, and if the user has chosen another way of learning.
     """
@@ -382,12 +380,12 @@ def _learning_between_exchanges(use: str, given: Tables, rows: int) -> Tables:
     if not batch or not isinstance(rate, int | float) or not rate > 0:
         # A batch size of 0 means all rows. Invalid values are reported when the job is created.
         return {}
-    batches = max(1, _PIECE * shards // batch)
+    batches = max(1, _LOCAL_EXAMPLES * shards // batch)
     epochs, usual_rate = _SPARSE[use]
     if rows:
         epoch = math.ceil(rows / batch)
         if epoch <= batches:
-            epochs = max(epochs, _SEVERAL)
+            epochs = max(epochs, _SMALL_DATA_EPOCHS)
         # Training ends with an exchange, so an epoch is divided into equal parts.
         batches = math.ceil(epoch / math.ceil(epoch / batches))
     chosen = {

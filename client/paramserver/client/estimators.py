@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from pathlib import Path
-from typing import Any, Self
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -39,51 +39,36 @@ log = logging.getLogger(__name__)
 
 #: Up to this many rows form a single shard.
 SMALL_ROWS = 2000
-#: One of so many rows is held out for early stopping.
+#: Early stopping holds out every tenth row.
 HELD_OUT = 10
 
 #: Checked rows: x, y and their weights.
 _Rows = tuple[Any, NDArray[Any], NDArray[np.float64] | None]
 
 
+@dataclass(eq=False, repr=False)
 class _Estimator(BaseEstimator):  # type: ignore[misc]
     """The common part of both estimators. scikit-learn expects each argument as an attribute of the same name."""
 
     #: The built-in model without hidden layers, and the output of one with hidden layers.
-    _linear_model: str
-    _output: str
+    _linear_model: ClassVar[str]
+    _output: ClassVar[str]
     #: The trained model, after `fit`.
-    model_: TrainedModel
+    model_: TrainedModel = field(init=False)
 
-    def __init__(
-        self,
-        hidden: Sequence[int] = (),
-        model: Any = None,
-        epochs: float | None = None,
-        batch_size: int | None = None,
-        learning_rate: float | None = None,
-        l2: float | None = None,
-        standardize: bool | None = None,
-        missing: str = "error",
-        workers: int | None = None,
-        random_state: Any = None,
-        warm_start: bool = False,
-        early_stopping: int = 0,
-        settings: Mapping[str, Any] | None = None,
-    ) -> None:
-        self.hidden = hidden
-        self.model = model
-        self.epochs = epochs
-        self.batch_size = batch_size
-        self.learning_rate = learning_rate
-        self.l2 = l2
-        self.standardize = standardize
-        self.missing = missing
-        self.workers = workers
-        self.random_state = random_state
-        self.warm_start = warm_start
-        self.early_stopping = early_stopping
-        self.settings = settings
+    hidden: Sequence[int] = ()
+    model: Any = None
+    epochs: float | None = None
+    batch_size: int | None = None
+    learning_rate: float | None = None
+    l2: float | None = None
+    standardize: bool | None = None
+    missing: str = "error"
+    workers: int | None = None
+    random_state: Any = None
+    warm_start: bool = False
+    early_stopping: int = 0
+    settings: Mapping[str, Any] | None = None
 
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()
@@ -124,9 +109,10 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
                 settings["optimizer"] = "lbfgs"
         if validation is not None:
             settings = {"early_stopping": self.early_stopping, **settings}
+        built_in = "mlp" if self.hidden else self._linear_model
         with _value_errors():
             result = train(
-                self._use(),
+                built_in if self.model is None else self.model,
                 rows,
                 validation=validation,
                 options=self._options(),
@@ -135,7 +121,7 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
                 **settings,
             )
         if result.reason == STOPPED:
-            # A search over settings must end, and not go on with a model that is not finished.
+            # A search over settings must stop too, instead of continuing with an unfinished model.
             raise KeyboardInterrupt
         assert result.model is not None
         #: Where `warm_start` and `partial_fit` begin: it has class numbers and scaled values.
@@ -169,11 +155,6 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
     def _layers(self) -> list[int]:
         """The sizes of the hidden layers; a single one can be a number, as in scikit-learn."""
         return [*map(int, np.atleast_1d(np.asarray(self.hidden, int)))]
-
-    def _use(self) -> Any:
-        if self.model is not None:
-            return self.model
-        return "mlp" if self.hidden else self._linear_model
 
     def _options(self) -> dict[str, Any] | None:
         if self.model is not None:
@@ -248,10 +229,11 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         """Yield a job that reads data as `train` does."""
         given = self._settings(data[0])
         how = {key: given[key] for key in given if key in {"data", *DataSection.model_fields} - {"test", "validation"}}
-        with _value_errors(), Arguments(Mlp(), {"source": data}, None, how, Path.cwd()).in_this_process() as job:
+        with _value_errors(), Arguments(Mlp(), {"source": data}, None, how).in_this_process() as job:
             yield job
 
 
+@dataclass(eq=False, repr=False)
 class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
     """A classifier that can train on several processes.
 
@@ -264,7 +246,7 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
         batch_size: rows of a step; 0: all.
         learning_rate: by default, one that suits the model and the optimizer.
         l2: penalty on the squared weights.
-        standardize: scale each feature to mean 0 and deviation 1. By default, all but sparse features.
+        standardize: scale each feature to mean 0 and variance 1. By default, all but sparse features.
         missing: what to do with empty cells: `"error"`, `"drop"` the row, or use the `"mean"`.
         workers: number of worker processes. By default, short trainings run in this process. The result is the same.
         random_state: seed for the initial weights and the order of rows.
@@ -283,39 +265,7 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
 
     _linear_model, _output = "logistic_regression", "classes"
 
-    def __init__(
-        self,
-        hidden: Sequence[int] = (),
-        model: Any = None,
-        epochs: float | None = None,
-        batch_size: int | None = None,
-        learning_rate: float | None = None,
-        l2: float | None = None,
-        standardize: bool | None = None,
-        missing: str = "error",
-        workers: int | None = None,
-        random_state: Any = None,
-        warm_start: bool = False,
-        early_stopping: int = 0,
-        class_weight: Any = None,
-        settings: Mapping[str, Any] | None = None,
-    ) -> None:
-        super().__init__(
-            hidden,
-            model,
-            epochs,
-            batch_size,
-            learning_rate,
-            l2,
-            standardize,
-            missing,
-            workers,
-            random_state,
-            warm_start,
-            early_stopping,
-            settings,
-        )
-        self.class_weight = class_weight
+    class_weight: Any = None
 
     def fit(self, X: Any, y: Any, sample_weight: Any = None, eval_set: Any = None) -> Self:
         """Train on a table or array X, shape (n, features), and labels y, shape (n,).
@@ -407,11 +357,12 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
         return np.asarray(logs[:, 1] - logs[:, 0] if len(self.classes_) == 2 else logs)
 
 
+@dataclass(eq=False, repr=False)
 class Regressor(RegressorMixin, _Estimator):  # type: ignore[misc]
     """A regressor that can train on several processes.
 
     The arguments are those of `Classifier`, without `class_weight`. With `hidden=()`, it is a linear regression. Your
-    own model gets the labels unchanged. The built-in model gets them scaled to mean 0 and deviation 1, except with the
+    own model gets the labels unchanged. The built-in model gets them scaled to mean 0 and variance 1, except with the
     loss `"poisson"`.
 
     Args:
@@ -427,41 +378,8 @@ class Regressor(RegressorMixin, _Estimator):  # type: ignore[misc]
 
     _linear_model, _output = "linear_regression", "value"
 
-    def __init__(
-        self,
-        hidden: Sequence[int] = (),
-        model: Any = None,
-        epochs: float | None = None,
-        batch_size: int | None = None,
-        learning_rate: float | None = None,
-        l2: float | None = None,
-        standardize: bool | None = None,
-        missing: str = "error",
-        workers: int | None = None,
-        random_state: Any = None,
-        warm_start: bool = False,
-        early_stopping: int = 0,
-        settings: Mapping[str, Any] | None = None,
-        loss: str = "squared",
-        quantile: float = 0.5,
-    ) -> None:
-        super().__init__(
-            hidden,
-            model,
-            epochs,
-            batch_size,
-            learning_rate,
-            l2,
-            standardize,
-            missing,
-            workers,
-            random_state,
-            warm_start,
-            early_stopping,
-            settings,
-        )
-        self.loss = loss
-        self.quantile = quantile
+    loss: str = "squared"
+    quantile: float = 0.5
 
     def _options(self) -> dict[str, Any] | None:
         options = super()._options()
@@ -499,7 +417,7 @@ class Regressor(RegressorMixin, _Estimator):  # type: ignore[misc]
     ) -> Self:
         if start is None:
             _, y, weights = rows
-            # The loss "poisson" needs values from 0 on.
+            # The loss "poisson" needs non-negative values.
             is_scaled = self.model is None and (self.settings or {}).get("loss", self.loss) != "poisson"
             self._mean = float(np.average(y, weights=weights)) if is_scaled else 0.0
             deviation = float(np.average((y - self._mean) ** 2, weights=weights) ** 0.5)
@@ -570,15 +488,12 @@ def _unmasked(values: Any) -> Any:
 def _is_mixed(x: Any) -> bool:
     """Return whether x is a pandas or polars table with columns that are not numeric, or a pyarrow table."""
     if hasattr(x, "dtypes") and hasattr(x, "columns"):
-        kinds = x.dtypes if isinstance(x.dtypes, list) else [*x.dtypes]
-        return not all(getattr(kind, "kind", "O") in "biuf" or _is_number(kind) for kind in kinds)
+        # The types of polars have a method, and those of pandas have the `kind` of numpy.
+        return not all(
+            each.is_numeric() if hasattr(each, "is_numeric") else getattr(each, "kind", "O") in "biuf"
+            for each in x.dtypes
+        )
     return hasattr(x, "column_names")
-
-
-def _is_number(kind: Any) -> bool:
-    # The data types of polars have a method for this.
-    is_numeric = getattr(kind, "is_numeric", None)
-    return bool(is_numeric()) if callable(is_numeric) else False
 
 
 def _seed(random_state: Any) -> int:

@@ -48,18 +48,18 @@ def scaling_of(status: pb.StatusResponse) -> Standardizer | None:
     return Standardizer.from_moments(Moments.from_flat(status.census.rows, flat))
 
 
-def evaluate(job: Job, theta: Mapping[str, NDArray[Any]], batch: Batch, base: Path) -> dict[str, float]:
+def evaluate(
+    job: Job, theta: Mapping[str, NDArray[Any]], batch: Batch, base: Path, model: Model | None = None
+) -> dict[str, float]:
     """Return the metrics of the model on the batch, or `test_loss` if it has none. Their names start with `test_`.
+
+    `model` is that of the job, if it is loaded already.
 
     Raises:
         ModelError: if the model cannot be loaded, or fails.
     """
-    return scores_on_test(load_model(job.task.use, job.task.options, base), theta, batch, job.train.seed)
-
-
-def scores_on_test(model: Model, theta: Mapping[str, NDArray[Any]], batch: Batch, seed: int) -> dict[str, float]:
-    """Return the metrics of a model on test data, or its loss if it has none. Their names start with `test_`."""
-    return {f"test_{name}": value for name, value in score(model, theta, batch, seed).items()}
+    model = load_model(job.task.use, job.task.options, base) if model is None else model
+    return {f"test_{name}": value for name, value in score(model, theta, batch, job.train.seed).items()}
 
 
 def score(model: Model, theta: Mapping[str, NDArray[Any]], batch: Batch, seed: int) -> dict[str, float]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from paramserver.wire.errors import JobError
+from paramserver.wire.errors import JobError, RequestError
 
 #: One sentence for each name.
 FAMILIAR_NAMES = {
@@ -45,8 +45,8 @@ FAMILIAR_NAMES = {
     "warm_start": "use start, such as start=result",
 }
 
-#: Settings that users of PyTorch and optax may give under the names that they have there.
-_OF_FRAMEWORKS = {
+#: Names in PyTorch and optax that are accepted for our settings.
+_ALIASES = {
     "lr": "learning_rate",
     "eps": "epsilon",
     "b1": "beta1",
@@ -55,17 +55,27 @@ _OF_FRAMEWORKS = {
     "initial_accumulator_value": "initial_accumulator",
 }
 
+#: Settings that choose or change columns. PyTorch modules and JAX functions get their data unchanged.
+_COLUMN_SETTINGS = ("standardize", "missing", "features", "ignore", "hash", "categories", "numbers", "weight", "label")
+
 
 def with_our_names(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return settings of a user of PyTorch or optax under the names that they have here.
+    """Check the settings for a PyTorch module or a JAX function, and return them with our names.
 
     Raises:
         JobError: if a setting is given under two names, `betas` is not a pair, or the learning rate is a function.
+        RequestError: if a setting chooses or changes columns.
     """
     found: dict[str, Any] = {}
     given: dict[str, str] = {}
     for key, value in settings.items():
-        named = {_OF_FRAMEWORKS.get(key, key): value}
+        # `missing="error"` is the default, and so is everything that is empty.
+        if key in _COLUMN_SETTINGS and value and value != "error":
+            raise RequestError(
+                f"{key} is for tables, but here the data reach the model as they are: leave it out, and prepare the "
+                "data before, or in a Dataset"
+            )
+        named = {_ALIASES.get(key, key): value}
         if key == "betas":
             if not isinstance(value, tuple | list) or len(value) != 2:
                 raise JobError(f"betas is {value!r}; a pair is expected, such as (0.9, 0.999)")

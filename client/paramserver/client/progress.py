@@ -34,8 +34,10 @@ def progress_function(progress: ProgressArgument) -> Progress | None:
     """
     if progress is None:
         return notebook.progress()
-    if isinstance(progress, bool):
-        return (notebook.progress() or _line()) if progress else None
+    if progress is False:
+        return None
+    if progress is True:
+        return notebook.progress() or (_ChangingLine() if sys.stderr.isatty() else PlainLines().show)
     if callable(progress):
         return progress
     if not isinstance(progress, list | tuple) or not all(map(callable, progress)):
@@ -52,10 +54,6 @@ def progress_function(progress: ProgressArgument) -> Progress | None:
 def asks_to_stop(answer: object) -> bool:
     """Return whether a function for `progress` has returned True. Other objects that are merely true do not count."""
     return isinstance(answer, bool | np.bool) and bool(answer)
-
-
-def _line() -> Progress:
-    return _ChangingLine() if sys.stderr.isatty() else PlainLines().show
 
 
 class _ChangingLine:

@@ -38,7 +38,7 @@ def in_python(message: str) -> str:
 
 
 def speaks_python(train: _Function) -> _Function:
-    """Let the errors of a function speak of its arguments, unless its first one is a job, which has keys."""
+    """Apply `in_python` to the errors of a function, unless its first argument is a `Job`."""
 
     @wraps(train)
     def call(model: Any, *arguments: Any, **named: Any) -> Any:

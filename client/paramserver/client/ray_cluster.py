@@ -19,7 +19,6 @@ import uuid
 from contextlib import ExitStack, suppress
 from importlib import import_module
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Self
 
 from paramserver.client.client import Client
@@ -136,9 +135,7 @@ class RayCluster:
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._stop()
 
     def _on_largest_node(self) -> dict[str, Any]:

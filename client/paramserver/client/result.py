@@ -105,7 +105,7 @@ class Result:
         return self._trained().recommend(user, n, exclude)
 
     def save(self, folder: str | Path) -> None:
-        """Write the trained model to a new or empty directory, from which `load` reads it."""
+        """Write the trained model to a directory, from which `load` reads it. An earlier model there is replaced."""
         self._trained().save(folder)
 
     def export_chrome_trace(self, file: str | Path) -> None:

@@ -12,7 +12,7 @@ from typing import Any, Protocol, TypeVar
 
 import grpc
 
-from paramserver.wire.errors import ParamserverError, Unreachable, from_rpc_error
+from paramserver.wire.errors import Unreachable, from_rpc_error
 from paramserver.wire.transport.address import likely_cause
 from paramserver.wire.transport.grpc_channels import PINGS
 from paramserver.wire.transport.grpc_channels import open_channel as new_channel
@@ -89,6 +89,19 @@ class RetryPolicy:
         """Seconds until the deadline. Never 0, because gRPC fails at once then."""
         return max(self._deadline - time.monotonic(), 0.001)
 
+    def call(self, attempt: Callable[[float], T]) -> T:
+        """Repeat an idempotent call until the server answers. `attempt` gets the remaining seconds.
+
+        Raises:
+            Unreachable: if the server does not answer in time.
+            ParamserverError: if the server answers with an error.
+        """
+        while True:
+            try:
+                return attempt(self.left_s)
+            except grpc.RpcError as failure:
+                self.pause_after(failure)
+
     def pause_after(self, failure: grpc.RpcError) -> None:
         """Pause after a failed attempt, if another one can succeed.
 
@@ -99,15 +112,17 @@ class RetryPolicy:
         address = self._locate()
         # A function for the address may wait while the server moves.
         self._deadline += time.monotonic() - before
-        error = translated(failure, address)
-        if not isinstance(error, Unreachable):
+        error = from_rpc_error(failure, address)
+        # `replies` cancels a call if the server is silent.
+        is_timeout = failure.code() in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
+        if not is_timeout and not isinstance(error, Unreachable):
             raise error from None
         # Each time, because the server may have been restarted with another key.
         check_key(address)
         if self._check is not None:
             self._check()
         if time.monotonic() >= self._deadline:
-            reason = likely_cause(address) or ("" if _is_timeout(failure) else _details(failure))
+            reason = likely_cause(address) or ("" if is_timeout else failure.details() or failure.code().name)
             waited = f"no server answers at {address} within {self.timeout_s:g} s"
             raise Unreachable(f"{waited}: {reason}" if reason else waited) from None
         self.pause()
@@ -116,27 +131,6 @@ class RetryPolicy:
         """Pause before the next attempt, longer each time, with jitter so that clients do not return all at once."""
         time.sleep(min(self._pause_s * random.uniform(0.5, 1.0), self.left_s))
         self._pause_s = min(2 * self._pause_s, _LONGEST_PAUSE_S)
-
-
-def translated(failure: grpc.RpcError, address: str) -> ParamserverError:
-    """Return the paramserver error for a failed call. A cancelled call counts as an unreachable server."""
-    if failure.code() is grpc.StatusCode.CANCELLED:
-        return Unreachable(f"the call to {address} was interrupted: {_details(failure)}")
-    return from_rpc_error(failure, address)
-
-
-def call_with_retries(attempt: Callable[[float], T], retry: RetryPolicy) -> T:
-    """Repeat an idempotent call until the server answers. `attempt` gets the remaining seconds.
-
-    Raises:
-        Unreachable: if the server does not answer in time.
-        ParamserverError: if the server answers with an error.
-    """
-    while True:
-        try:
-            return attempt(retry.left_s)
-        except grpc.RpcError as failure:
-            retry.pause_after(failure)
 
 
 def replies(call: Call[T], silence_s: float) -> Iterator[T]:
@@ -170,11 +164,3 @@ def replies(call: Call[T], silence_s: float) -> Iterator[T]:
     finally:
         ended.set()
         call.cancel()
-
-
-def _is_timeout(failure: grpc.RpcError) -> bool:
-    return failure.code() in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
-
-
-def _details(failure: grpc.RpcError) -> str:
-    return failure.details() or failure.code().name

@@ -9,6 +9,7 @@ import os
 import re
 import shutil
 import tempfile
+import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -16,9 +17,8 @@ from typing import Any, NamedTuple, Self
 
 from numpy.typing import NDArray
 
-from paramserver.client.client import Point, Validation
+from paramserver.client.client import Point, Validation, new_job_id
 from paramserver.client.files import write_theta
-from paramserver.client.new_run import missing, remove_empty
 from paramserver.client.pictures.loss_curve import loss_curve
 from paramserver.client.pictures.trace import chrome_trace
 from paramserver.client.training_data import TrainingData, write_scaling
@@ -27,7 +27,7 @@ from paramserver.server.job.timeline import Span
 from paramserver.wire.errors import JobError, RequestError
 from paramserver.wire.job import Job
 from paramserver.wire.new_files import make_private, write_text
-from paramserver.wire.security import KEY_VARIABLE, is_signed, sign
+from paramserver.wire.security import KEY_VARIABLE, ensure_key, is_signed, sign
 from paramserver.worker.models.saved import DATA, JOB, SCALING, THETA
 from paramserver.worker.versions import changed
 
@@ -49,7 +49,7 @@ TRACE = "trace.json"
 
 LOGS = "logs"
 
-#: With `paramserver run`: locked by copy 0, the key for the other copies, and the error with which copy 0 has ended.
+#: With `paramserver run`: locked by rank 0, the key for the other ranks, and the error with which rank 0 has ended.
 LOCK = "lock"
 KEY = "key"
 FAILURE = f"{LOGS}/failure.txt"
@@ -61,7 +61,7 @@ _FOLDERS = frozenset((DATA_FOLDER, "state"))
 _LOG_FILES = re.compile(r"(server|worker|supervisor|proxy)(-\d+)?\.(log|address)|failure\.txt")
 
 
-class Origin(NamedTuple):
+class RunOrigin(NamedTuple):
     """How a run was started; it continues with the same settings."""
 
     job_id: str
@@ -77,9 +77,7 @@ class Record(NamedTuple):
     """The job of a run and how it was started. Each file is read only once, because others may be able to change it."""
 
     job: Job
-    origin: Origin
-    #: Whether both were signed with this user's key.
-    is_own: bool
+    origin: RunOrigin
 
 
 class RunDirectory:
@@ -92,31 +90,37 @@ class RunDirectory:
 
     Args:
         path: an empty directory, or one that does not exist.
+        earlier: the origin of the run that `path` already contains, to continue that run instead.
 
     Raises:
         RequestError: if the directory is not empty or cannot be created.
     """
 
-    #: Lines of the history, and the description of the data, that could not be written yet.
-    _unwritten: str
-    _unwritten_data: TrainingData | None
-
-    def __init__(self, job: Job, path: str | Path) -> None:
+    def __init__(self, job: Job, path: str | Path, earlier: RunOrigin | None = None) -> None:
         self.path = Path(path)
-        self._made = missing(self.path)
         self.logs = self.path / LOGS
+        #: State directory of the server.
+        self.state = self.path / "state"
+        #: Directory for the model and the data of the user's program.
+        self.files = self.path
+        self.is_new = earlier is None
+        self.job_id = new_job_id() if earlier is None else earlier.job_id
+        #: Lines of the history that could not be written yet.
         self._unwritten = ""
-        self._unwritten_data = None
-        with self._writing():
+        self._unwritten_data: TrainingData | None = None
+        if not self.is_new:
+            self._make_private()
+            return
+        with _writing(self.path):
+            self._made = _missing(self.logs)
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             # A start that was killed at once leaves the job.
             found = _names(self.path)
-            if found and not (found == {JOB} and (self.path / JOB).read_text(encoding="utf-8") == _job_text(job)):
+            if found and not (found == {JOB} and (self.path / JOB).read_text(encoding="utf-8") == job_text(job)):
                 raise RequestError(f"run directory {self.path} is not empty; choose an empty or a new one")
-            self._made = [*missing(self.logs)[:1], *self._made]
             self._others = frozenset(self.logs.iterdir()) if self.logs.exists() else frozenset()
         try:
-            with self._writing():
+            with _writing(self.path):
                 self._make_private()
             self.write_job(job)
         except RequestError:
@@ -124,48 +128,45 @@ class RunDirectory:
             raise
 
     @classmethod
-    def reopen(cls, path: str | Path) -> tuple[Self, Job, Origin]:
+    def reopen(cls, path: str | Path) -> tuple[Self, Job, RunOrigin]:
         """Return the directory of an earlier run on this machine, its job, and how it was started.
 
         Raises:
             RequestError: if the directory does not contain a run that can be resumed.
         """
-        self = cls._existing(Path(path))
         try:
-            record = _read_record(self.path)
-            self._make_private()
+            if record := _read_record(Path(path)):
+                return cls(record.job, path, record.origin), record.job, record.origin
         except OSError as error:
             raise RequestError(
                 f"{path} does not contain a run that was started on this machine: {error.filename}: {error.strerror}"
             ) from None
         except (JobError, ValueError, TypeError) as error:
             raise RequestError(f"{path} does not contain a run that can be resumed: {error}") from None
-        if not record.is_own:
-            raise RequestError(
-                f"the run in {path} is not signed with your key. It is not resumed, because its job could run any "
-                f"code. If you trust it, set {KEY_VARIABLE} to the key that it was started with, or start it again "
-                "with `paramserver train`"
-            )
-        return self, record.job, record.origin
+        raise RequestError(
+            f"the run in {path} is not signed with your key. It is not resumed, because its job could run any "
+            f"code. If you trust it, set {KEY_VARIABLE} to the key that it was started with, or start it again "
+            "with `paramserver train`"
+        )
 
     @classmethod
-    def earlier(cls, path: str | Path, job: Job, is_local: bool) -> tuple[Self, Job, str] | None:
-        """Return the directory, the job and its id if a run of the same job was started there before, and None if not.
+    def earlier(cls, path: str | Path, job: Job, is_local: bool) -> tuple[Self, Job] | None:
+        """Return the directory and its job if a run of the same job was started there before, and None if not.
 
         `is_local` says whether this machine trains the job, or a running server.
 
         Raises:
             RequestError: if the directory has another run, or if the job's files have changed since.
         """
-        self = cls._existing(Path(path))
+        path = Path(path)
         # Another process may be creating the run at this moment. It writes the job first.
-        found = _names(self.path)
+        found = _names(path)
         if found and JOB not in found:
             raise RequestError(f"run directory {path} is not empty; choose an empty or a new one")
         try:
-            origin = Origin(**json.loads((self.path / ORIGIN).read_text(encoding="utf-8")))
-            before = Job.from_json((self.path / JOB).read_text(encoding="utf-8"))
-            self._make_private()
+            origin = RunOrigin(**json.loads((path / ORIGIN).read_text(encoding="utf-8")))
+            before = Job.from_json((path / JOB).read_text(encoding="utf-8"))
+            directory = cls(before, path, origin)
         except (OSError, JobError, ValueError, TypeError):
             return None
         is_same = before.model_copy(update={"versions": job.versions}) == job
@@ -176,15 +177,7 @@ class RunDirectory:
                 f"{', '.join(files)} changed since the run in {path} was started: restore the old version to continue "
                 "this run, or choose a new directory to train with the new version"
             )
-        return self, before, origin.job_id
-
-    @classmethod
-    def _existing(cls, path: Path) -> Self:
-        self = cls.__new__(cls)
-        self.path, self.logs, self._made, self._others = path, path / LOGS, [], frozenset()
-        self._unwritten = ""
-        self._unwritten_data = None
-        return self
+        return directory, before
 
     def _make_private(self) -> None:
         """Remove the access of other users, and create the folder for logs. Check the directory before this call."""
@@ -204,24 +197,14 @@ class RunDirectory:
         """Whether a server has accepted the job of this run."""
         return (self.path / HISTORY).exists() or self.has_ended(self.path)
 
-    @property
-    def state(self) -> Path:
-        """State directory of the server."""
-        return self.path / "state"
-
-    @property
-    def files(self) -> Path:
-        """Directory for the model and the data of the user's program."""
-        return self.path
-
     def write_job(self, job: Job) -> None:
         """Write the job."""
-        with self._writing():
-            write_text(self.path / JOB, _job_text(job))
+        with _writing(self.path):
+            write_text(self.path / JOB, job_text(job))
 
-    def write_origin(self, origin: Origin) -> None:
+    def write_origin(self, origin: RunOrigin) -> None:
         """Write what `resume` needs."""
-        with self._writing():
+        with _writing(self.path):
             write_signed(self.path, origin)
 
     def write_data(self, data: TrainingData) -> None:
@@ -234,7 +217,7 @@ class RunDirectory:
 
     def _write_data(self) -> None:
         if (data := self._unwritten_data) is not None:
-            with self._writing():
+            with _writing(self.path):
                 write_text(self.path / DATA, json.dumps(data.summary(), indent=2) + "\n")
                 write_scaling(self.path / SCALING, data)
             self._unwritten_data = None
@@ -284,7 +267,7 @@ class RunDirectory:
         Raises:
             RequestError: if the disk is full.
         """
-        with self._writing():
+        with _writing(self.path):
             self._write_data()
             if theta:
                 write_theta(self.path / "theta.npz", theta)
@@ -298,20 +281,12 @@ class RunDirectory:
                 write_text(self.path / TRACE, chrome_trace(timeline))
             write_text(self.path / RESULT, json.dumps(result, indent=2) + "\n")
 
-    @contextmanager
-    def _writing(self) -> Iterator[None]:
-        """Turn an error of the disk into one that names the directory."""
-        try:
-            yield
-        except OSError as error:
-            raise RequestError(f"run directory {self.path}: {error.strerror}") from None
-
     def delete_data(self) -> None:
         """Delete the copy of the training data that was in memory. Only an unfinished run still needs it."""
         shutil.rmtree(self.path / DATA_FOLDER / "source", ignore_errors=True)
 
     def discard(self) -> None:
-        """Delete the files of the run, and the directories that were created for it and are empty then."""
+        """Delete the files of a new run, and the directories that were created for it and are empty then."""
         for name in _FOLDERS:
             shutil.rmtree(self.path / name, ignore_errors=True)
         logs = self.logs.iterdir() if self.logs.exists() else ()
@@ -321,10 +296,52 @@ class RunDirectory:
         for file in own:
             with suppress(OSError):
                 file.unlink(missing_ok=True)
-        remove_empty(self._made)
+        _remove_empty(self._made)
 
 
-def _job_text(job: Job) -> str:
+@contextmanager
+def new_run(job: Job) -> Iterator[Path]:
+    """Create a directory `runs/<timestamp>-<model>` that no other run uses. At the end, remove it if it is empty."""
+    model = re.sub(r"[^A-Za-z0-9_.-]+", "-", job.task.name)
+    name = f"{time.strftime('%Y%m%d-%H%M%S')}-{model}"
+    for suffix in ("", *(f"-{n}" for n in range(2, 1000))):
+        path = Path("runs") / f"{name}{suffix}"
+        made = _missing(path)
+        # Another process may have started in the same second.
+        with _writing(path), suppress(FileExistsError):
+            path.mkdir(mode=0o700, parents=True)
+            break
+    else:
+        raise RequestError(f"{Path('runs') / name} and 998 similar directories exist; choose another one")
+    try:
+        yield path
+    finally:
+        _remove_empty(made)
+
+
+@contextmanager
+def _writing(run: Path) -> Iterator[None]:
+    """Turn a disk error into one that names the directory."""
+    try:
+        yield
+    except OSError as error:
+        raise RequestError(f"run directory {run}: {error.strerror}") from None
+
+
+def _missing(folder: Path) -> list[Path]:
+    """Return those of a directory and its parents that do not exist."""
+    return [each for each in (folder, *folder.parents) if not each.exists()]
+
+
+def _remove_empty(folders: Sequence[Path]) -> None:
+    """Remove directories, which are listed before their parents, until one is not empty."""
+    with suppress(OSError):
+        for folder in folders:
+            folder.rmdir()
+
+
+def job_text(job: Job) -> str:
+    """Return the content of `job.json`."""
     return json.dumps(json.loads(job.to_json()), indent=2) + "\n"
 
 
@@ -347,8 +364,11 @@ class Unrecorded:
 
     path = None
     logs = None
+    is_new = True
+    was_submitted = False
 
     def __init__(self) -> None:
+        self.job_id = new_job_id()
         self._temporary: tempfile.TemporaryDirectory[str] | None = None
 
     @property
@@ -365,7 +385,7 @@ class Unrecorded:
 
     def write_job(self, job: Job) -> None: ...
 
-    def write_origin(self, origin: Origin) -> None: ...
+    def write_origin(self, origin: RunOrigin) -> None: ...
 
     def write_data(self, data: TrainingData) -> None: ...
 
@@ -385,8 +405,10 @@ class Unrecorded:
             self._temporary.cleanup()
 
 
-def write_signed(run: Path, origin: Origin) -> None:
+def write_signed(run: Path, origin: RunOrigin) -> None:
     """Write how a run was started, signed with this user's key."""
+    # Training in this process needs no key, so there may be none yet.
+    ensure_key()
     signed = origin._replace(signature=sign(_signed_text((run / JOB).read_text(encoding="utf-8"), origin)))
     write_text(run / ORIGIN, json.dumps(signed._asdict(), indent=2) + "\n")
 
@@ -394,23 +416,22 @@ def write_signed(run: Path, origin: Origin) -> None:
 def own_record(run: Path) -> Record | None:
     """Return the job of a run and how it was started; None unless both were signed with this user's key."""
     try:
-        record = _read_record(run)
+        return _read_record(run)
     except (OSError, ValueError, TypeError, RecursionError, RequestError):
         return None
-    return record if record.is_own else None
 
 
-def _read_record(run: Path) -> Record:
+def _read_record(run: Path) -> Record | None:
     job = (run / JOB).read_text(encoding="utf-8")
-    origin = Origin(**json.loads((run / ORIGIN).read_text(encoding="utf-8")))
-    try:
-        is_own = is_signed(_signed_text(job, origin), origin.signature)
-    except RequestError:
-        # Without a key, nothing is trusted.
-        is_own = False
-    return Record(Job.from_json(job), origin, is_own)
+    origin = RunOrigin(**json.loads((run / ORIGIN).read_text(encoding="utf-8")))
+    record = Record(Job.from_json(job), origin)
+    # Without a key, nothing is trusted.
+    with suppress(RequestError):
+        if is_signed(_signed_text(job, origin), origin.signature):
+            return record
+    return None
 
 
-def _signed_text(job: str, origin: Origin) -> str:
+def _signed_text(job: str, origin: RunOrigin) -> str:
     # JSON keeps the fields apart. The job names files with code of the user's program by the hash of their content.
     return json.dumps([job, *origin._replace(signature="")])

@@ -21,15 +21,13 @@ import numpy as np
 from paramserver.client.arguments import Arguments
 from paramserver.client.client import Point
 from paramserver.client.evaluate import encoding_of
-from paramserver.client.local.in_process import InProcessClient, LocalStream
-from paramserver.client.local.in_process import Training as LocalTraining
-from paramserver.client.moment import Moment
+from paramserver.client.local.in_process import InProcessClient, LocalStream, Training
 from paramserver.client.progress import ProgressArgument, asks_to_stop, progress_function
 from paramserver.client.result import Result
 from paramserver.client.run_directory import Unrecorded
 from paramserver.client.settings import Settings
 from paramserver.client.train_call import check_model, warn_of_idle_workers
-from paramserver.client.training import Training, recorded
+from paramserver.client.training import TrainingRun
 from paramserver.server.engine import events as ev
 from paramserver.server.job.timeline import Span
 from paramserver.v1 import paramserver_pb2 as pb
@@ -82,6 +80,40 @@ class SimulatedWorker:
             raise RequestError(f"away is {self.away!r}; pairs of rising times are expected, such as [(10, 60)]")
 
 
+@dataclass(frozen=True, eq=False)
+class Moment:
+    """A simulated training right after an update of the parameters, as the function `until` of `simulate` gets it.
+
+    Attributes:
+        version: number of updates so far.
+        seconds: virtual time since training began.
+        epoch: passes over the data so far, by the examples in all gradients that count.
+        gradients: number of gradients that the workers have computed and sent.
+        pushed_bytes: bytes of these gradients, as they were sent.
+    """
+
+    version: int
+    seconds: float
+    epoch: float
+    gradients: int
+    pushed_bytes: int
+    _pull: Callable[[], dict[str, Array]]
+    _score: Callable[[dict[str, Array]], dict[str, float]]
+
+    @property
+    def theta(self) -> dict[str, Array]:
+        """A copy of the parameters by name. Only the function `until` itself can read them."""
+        return self._pull()
+
+    def scores(self) -> dict[str, float]:
+        """Return the loss and the metrics of these parameters on the validation data, which takes no virtual time.
+
+        Raises:
+            DataError: if the job has no validation data.
+        """
+        return self._score(self.theta)
+
+
 def simulate(
     model: Any,
     data: Any = None,
@@ -114,23 +146,19 @@ def simulate(
         RequestError: if the model, the data or a setting is invalid.
         JobFailed: if training failed.
     """
-    if isinstance(labels, str):
-        settings["label"] = labels
-    elif labels is not None:
-        data = data, labels
     found = [each if isinstance(each, SimulatedWorker) else SimulatedWorker(each) for each in workers]
     if not found:
         raise RequestError("workers is empty: say how long each worker needs for a step, such as workers=[1, 1, 5]")
     if not isinstance(model, Job):
         # Further workers would have nothing to do.
         settings.setdefault("shards", len(found))
-    root = Path(base or (model.folder if isinstance(model, Job) else ".")).resolve()
-    arguments = Arguments(model, {"source": data, "test": test, "validation": validation}, options, settings, root)
+    sources = {"source": data, "test": test, "validation": validation}
+    arguments = Arguments(model, sources, options, settings, base, labels)
+    root = arguments.base
     with arguments.in_this_process() as job:
         check_model(job, root)
         warn_of_idle_workers(job, len(found))
-        training = Training(job, "simulation", Unrecorded(), root)
-        with recorded(training, lambda: None), SimulatedClient(job, root, found, until) as client:
+        with TrainingRun(job, Unrecorded(), root) as training, SimulatedClient(job, root, found, until) as client:
             return training.run(client, progress_function(progress))
 
 
@@ -144,19 +172,19 @@ class SimulatedClient(InProcessClient):
         workers: Sequence[SimulatedWorker],
         until: Callable[[Moment], object] | None = None,
     ) -> None:
-        # Workers of equal speed push at the same time. In their old order, a quorum would always count the same ones.
+        # Workers of equal speed push at the same time. In a fixed order, a quorum would always count the same ones.
         self._time = VirtualTime(np.random.default_rng(job.train.seed) if job.train.quorum else None)
         self._until, self._seen_version = until, 0
         self._limit: asyncio.Task[None] | None = None
         self._base = base
-        training = LocalTraining(job, base, clock=lambda: self._time.now)
+        training = Training(job, base, clock=lambda: self._time.now)
         self._begin(training, self._train(training, workers), self._time.new_loop())
 
     def timeline(self) -> list[Span]:
         """Return which worker computed which step, and when, see `Client.timeline`."""
         return self._training.run.timeline.since(self._training.run.engine.train_started)
 
-    def _on_message(self, training: LocalTraining) -> None:
+    def _on_message(self, training: Training) -> None:
         super()._on_message(training)
         engine, limit_s = training.run.engine, training.run.job.stop.max_seconds
         if limit_s and self._limit is None and not math.isnan(engine.train_started):
@@ -199,28 +227,17 @@ class SimulatedClient(InProcessClient):
         encoding = encoding_of(job, self._status(Point(0, 0, 0.0, 0.0, 0)))
         return model, open_test(job, encoding, self._base, "validation", model)
 
-    async def _train(self, training: LocalTraining, workers: Sequence[SimulatedWorker]) -> None:
+    async def _train(self, training: Training, workers: Sequence[SimulatedWorker]) -> None:
         seeds = np.random.SeedSequence(training.run.job.train.seed).spawn(len(workers))
         lives = [
             asyncio.create_task(self._live(training, f"w{number}", worker, np.random.default_rng(seed)))
             for number, (worker, seed) in enumerate(zip(workers, seeds, strict=True))
         ]
         self._time.on_standstill = lambda: self.stop("no simulated worker can go on")
-        ended = asyncio.create_task(training.end())
-        try:
-            await asyncio.wait([ended, *lives], return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for task in (ended, *lives):
-                task.cancel()
-            outcomes = await asyncio.gather(*lives, return_exceptions=True)
-        for outcome in outcomes:
-            if isinstance(outcome, Exception):
-                raise outcome
+        await training.wait(lives)
 
-    async def _live(
-        self, training: LocalTraining, name: str, worker: SimulatedWorker, random: np.random.Generator
-    ) -> None:
-        """Work, die and return."""
+    async def _live(self, training: Training, name: str, worker: SimulatedWorker, random: np.random.Generator) -> None:
+        """Run a worker, which dies and returns at the times in `away`."""
         compute = self._compute_by(worker, random)
         for dies, returns in (*worker.away, (math.inf, math.inf)):
             stream = _Link(training, self._time, worker)
@@ -271,7 +288,7 @@ def _drawn(seconds: Duration, random: np.random.Generator) -> float:
 class _Link(LocalStream):
     """A stream whose messages need time."""
 
-    def __init__(self, training: LocalTraining, time: VirtualTime, worker: SimulatedWorker) -> None:
+    def __init__(self, training: Training, time: VirtualTime, worker: SimulatedWorker) -> None:
         super().__init__(training)
         self._time, self._latency, self._bandwidth = time, worker.latency, worker.bandwidth
 

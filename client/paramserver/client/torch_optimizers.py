@@ -1,4 +1,4 @@
-"""Translates optimizers of PyTorch to the settings of a job."""
+"""Translates PyTorch optimizers to the settings of a job."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from paramserver.client.familiar_names import with_our_names
 from paramserver.wire.errors import JobError
 from paramserver.worker.models.torch_module import without_compiler
 
-#: The optimizers of PyTorch that have the same update rule here. That of SparseAdam leaves out rows without gradient.
+#: The PyTorch optimizers that have the same update rule here. That of SparseAdam leaves out rows without gradient.
 _NAMES: dict[type[Any], str] = {
     torch.optim.SGD: "sgd",
     torch.optim.Adam: "adam",
@@ -24,8 +24,8 @@ _NAMES: dict[type[Any], str] = {
 _OPTIONS = ("lr", "betas", "eps", "alpha", "momentum", "nesterov", "weight_decay", "initial_accumulator_value")
 #: Options that only decide how an update is computed, or belong to the name.
 _WITHOUT_EFFECT = ("foreach", "fused", "capturable", "differentiable", "decoupled_weight_decay")
-#: What a group of tensors can have for itself.
-_OF_GROUPS = ("learning_rate", "weight_decay")
+#: Settings that can differ between groups of tensors.
+_GROUP_SETTINGS = ("learning_rate", "weight_decay")
 
 
 def translated(
@@ -41,13 +41,13 @@ def translated(
     """
     for value in settings.values():
         if isinstance(value, lr_scheduler.LRScheduler):
-            raise _instead_of(value)
+            raise _scheduler_error(value)
     found = with_our_names(settings)
     optimizer = found.get("optimizer")
     kind = getattr(torch.optim, optimizer, None) if isinstance(optimizer, str) else optimizer
     if isinstance(kind, type) and issubclass(kind, torch.optim.Optimizer):
         _check(kind)
-        return _in_our_words(kind, kind([torch.zeros(1)]).defaults) | found | {"optimizer": _NAMES[kind]}, [*groups]
+        return _as_settings(kind, kind([torch.zeros(1)]).defaults) | found | {"optimizer": _NAMES[kind]}, [*groups]
     if not isinstance(optimizer, torch.optim.Optimizer):
         return found, [*groups]
     if "initial_lr" in optimizer.param_groups[0] and "schedule" not in found:
@@ -94,7 +94,7 @@ def _of_object(optimizer: Any, module: torch.nn.Module) -> tuple[dict[str, Any],
         # A scheduler has already changed the present one.
         options["lr"] = float(group.get("initial_lr", group["lr"]))
         if trained:
-            found.append(([names.pop(parameter) for parameter in trained], _in_our_words(kind, options)))
+            found.append(([names.pop(parameter) for parameter in trained], _as_settings(kind, options)))
     if names:
         raise JobError(
             f"the optimizer lacks parameters of the module, such as {next(iter(names.values()))!r}: freeze those that "
@@ -105,13 +105,13 @@ def _of_object(optimizer: Any, module: torch.nn.Module) -> tuple[dict[str, Any],
     first, groups = found[0][1], list[Mapping[str, Any]]()
     for tensors, own in found[1:]:
         for key in own:
-            if own[key] != first[key] and key not in _OF_GROUPS:
+            if own[key] != first[key] and key not in _GROUP_SETTINGS:
                 raise JobError(
                     f"the groups of the optimizer have different values of {key}, {first[key]} and {own[key]}: only "
-                    f"{' and '.join(_OF_GROUPS)} can differ"
+                    f"{' and '.join(_GROUP_SETTINGS)} can differ"
                 )
         if own != first:
-            groups.append({"tensors": tensors} | {key: own[key] for key in _OF_GROUPS if key in own})
+            groups.append({"tensors": tensors} | {key: own[key] for key in _GROUP_SETTINGS if key in own})
     return first, groups
 
 
@@ -127,8 +127,8 @@ def _check(kind: type[Any]) -> None:
         )
 
 
-def _in_our_words(kind: type[Any], options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of an optimizer of PyTorch as settings, the name first."""
+def _as_settings(kind: type[Any], options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of a PyTorch optimizer as settings, the name first."""
     for option, value in options.items():
         if value and option not in (*_OPTIONS, *_WITHOUT_EFFECT):
             raise JobError(f"{option}={value} of {kind.__name__} has no equivalent here: leave it out")
@@ -136,7 +136,7 @@ def _in_our_words(kind: type[Any], options: Mapping[str, Any]) -> dict[str, Any]
     return {"optimizer": name} | with_our_names({key: options[key] for key in _OPTIONS if key in options})
 
 
-def _instead_of(scheduler: Any) -> JobError:
+def _scheduler_error(scheduler: Any) -> JobError:
     """Return the error that says which settings to use instead of a scheduler."""
     name = type(scheduler).__name__
     parts = [*map(_settings_like, getattr(scheduler, "_schedulers", [scheduler]))]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import uuid
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Literal, Unpack
@@ -18,15 +17,14 @@ from paramserver.client.local.supervisor import MAX_RESTARTS
 from paramserver.client.progress import Progress, ProgressArgument, progress_function
 from paramserver.client.python_words import speaks_python
 from paramserver.client.result import Result
-from paramserver.client.run_directory import Origin, RunDirectory, Unrecorded
+from paramserver.client.run_directory import RunDirectory, RunOrigin, Unrecorded
 from paramserver.client.settings import Settings
-from paramserver.client.training import Training, recorded, train_here
+from paramserver.client.training import TrainingRun, train_here
 from paramserver.data.user import script
 from paramserver.data.user.access import data_path
 from paramserver.data.user.user_code import check_may_start
 from paramserver.wire.errors import DataError, JobFailed, RequestError
 from paramserver.wire.job import Job
-from paramserver.wire.security import ensure_key
 from paramserver.wire.tables import check_job
 from paramserver.wire.transport.address import Server
 from paramserver.worker.methods import load_own_methods
@@ -109,10 +107,6 @@ def train(
     if not script.is_for_worker():
         check_may_start("train()")
         own_script.count_call()
-    if isinstance(labels, str):
-        settings["label"] = labels
-    elif labels is not None:
-        data = data, labels
     if workers == 0 and server is None:
         servers = 1
     check_counts(workers or 1, 1 if servers is None else servers)
@@ -120,12 +114,13 @@ def train(
     show = progress_function(progress)
     if servers is not None:
         settings["partitions"] = servers
-    root = Path(base or (model.folder if isinstance(model, Job) else ".")).resolve()
-    arguments = Arguments(model, {"source": data, "test": test, "validation": validation}, options, settings, root)
+    sources = {"source": data, "test": test, "validation": validation}
+    arguments = Arguments(model, sources, options, settings, base, labels)
+    root = arguments.base
     if script.is_for_worker():
         script.give(arguments.by_part())
     if server is not None:
-        with arguments.for_others(root) as job:
+        with arguments.for_others() as job:
             if job.data.test:
                 check_model(job, root)
             return _train_on_server(job, server, run, root, show, wait)
@@ -135,24 +130,19 @@ def train(
             workers = _cores_for(job)
         if not workers:
             job = with_versions(job, root)
-            training = Training(job, uuid.uuid4().hex[:12], _directory(job, run), root)
-            with recorded(training, training.directory.discard), InProcessClient(job, root) as client:
+        directory = _directory(job, run)
+        if not workers:
+            with TrainingRun(job, directory, root) as training, InProcessClient(job, root) as client:
                 needs_others = workers is None and _needs_processes(client, _cores_for(job), bool(run))
                 if not needs_others or not arguments.can_be_sent:
-                    if training.directory.path is not None:
-                        if arguments.can_be_sent:
-                            # So that other programs can load the model of the run.
-                            files = training.directory.files
-                            training.directory.write_job(arguments.with_code_in_files(job, files))
-                        # Loading the run's own model needs the signature.
-                        ensure_key()
-                        training.directory.write_origin(Origin("", str(root), 0))
+                    if run and arguments.can_be_sent:
+                        # Other programs need the code and its signature to load the model of the run.
+                        directory.write_job(arguments.with_code_in_files(job, directory.files))
+                    directory.write_origin(RunOrigin("", str(root), 0))
                     return training.run(client, show)
             # Worker processes give the same result.
-            training.directory.discard()
             workers = _cores_for(job)
     warn_of_idle_workers(job, workers)
-    directory = _directory(job, run)
     try:
         job = with_versions(arguments.in_files(directory.files), root)
         directory.write_job(job)
@@ -179,22 +169,17 @@ def _train_on_server(
 ) -> Result:
     """Train on a running server. If the run directory has this job, continue to follow it."""
     earlier = RunDirectory.earlier(run, job, is_local=False) if run else None
-    if earlier is None:
-        directory, job_id = _directory(job, run), uuid.uuid4().hex[:12]
-        training = Training(job, job_id, directory, base)
-        with recorded(training, directory.discard), Client(server) as client:
-            directory.write_origin(Origin(job_id, str(base), 0))
-            return training.on_server(client, progress, wait)
-    known, job, job_id = earlier
-    training = Training(job, job_id, known, base, known.was_submitted)
-    with recorded(training, lambda: None), Client(server) as client:
+    directory, job = earlier or (_directory(job, run), job)
+    with TrainingRun(job, directory, base, directory.was_submitted) as training, Client(server) as client:
+        if directory.is_new:
+            directory.write_origin(RunOrigin(directory.job_id, str(base), 0))
         try:
             return training.on_server(client, progress, wait)
         except JobFailed as error:
-            if training.is_found:
+            if training.is_found or directory.is_new:
                 raise
             # The job is not trained again unless the user asks for it.
-            if known.has_ended(known.path):
+            if RunDirectory.has_ended(directory.files):
                 state = f"has ended, and the server no longer has its job. The results are in {run}"
             else:
                 state = f"cannot continue: {error}"
@@ -206,7 +191,7 @@ def _directory(job: Job, run: str | Path | Literal[False] | None) -> RunDirector
 
 
 def _needs_processes(client: InProcessClient, cores: int, has_directory: bool) -> bool:
-    """Return whether worker processes should go on with a training, one for each core."""
+    """Return whether worker processes should take over a training, one for each core."""
     if cores == 1:
         return False
     forecast = client.forecast(cores)

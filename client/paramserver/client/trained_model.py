@@ -8,6 +8,7 @@ import re
 import shutil
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
+from copy import deepcopy
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -19,22 +20,20 @@ from numpy.typing import NDArray
 from paramserver.client.evaluate import score
 from paramserver.client.files import write_theta
 from paramserver.client.privacy import Privacy, privacy_of, publishable
-from paramserver.client.run_directory import ORIGIN, Origin, own_record, write_signed
+from paramserver.client.run_directory import ORIGIN, RunOrigin, job_text, own_record, write_signed
 from paramserver.client.training_data import predicts_classes
 from paramserver.data import Source, open_source
 from paramserver.data.encoding import Encoding, log_unknown
-from paramserver.data.examples import Examples
 from paramserver.data.memory import open_table
 from paramserver.data.sparse import Features, hashed
 from paramserver.data.tables.columns import EVERY
 from paramserver.data.user import session_objects
-from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, ModelError, RequestError
 from paramserver.wire.job import Job
 from paramserver.wire.labels import kind_of_labels, labels_of
 from paramserver.wire.layout import Array
 from paramserver.wire.new_files import write_text
-from paramserver.wire.security import KEY_VARIABLE, ensure_key
+from paramserver.wire.security import KEY_VARIABLE
 from paramserver.worker.models import Model, load_model, reads_examples, with_rows
 from paramserver.worker.models.loading import BUILT_IN
 from paramserver.worker.models.model import call
@@ -49,9 +48,9 @@ BLOCK_ROWS = 1 << 14
 USUAL_RATINGS = 20
 #: The guarantee of a private model, for readers without paramserver.
 PRIVACY = "privacy.json"
-#: The files of a saved model. Its own code is in `model-HASH.pickle`, or in `model.pickle`.
+#: The files of a saved model. Its own code is in `model-HASH.pickle`.
 _FILE = re.compile(
-    "|".join([*map(re.escape, (JOB, DATA, SCALING, THETA, ORIGIN, PRIVACY)), r"model(-[0-9a-f]{32})?\.pickle"])
+    "|".join([*map(re.escape, (JOB, DATA, SCALING, THETA, ORIGIN, PRIVACY)), r"model-[0-9a-f]{32}\.pickle"])
 )
 
 
@@ -59,7 +58,7 @@ class TrainedModel:
     """A model with its parameters, and with the columns, classes and scaling of its training data.
 
     New data can be an array, a scipy matrix, a pandas, polars or pyarrow table, or the name of a file. If the new data
-    and the training data both have column titles, columns are matched by title, and additional columns are ignored.
+    and the training data both have column names, columns are matched by name, and additional columns are ignored.
     """
 
     def __init__(self, model: Model, job: Job, encoding: Encoding, theta: dict[str, Array]) -> None:
@@ -83,8 +82,7 @@ class TrainedModel:
 
     def with_classes(self, labels: NDArray[Any]) -> TrainedModel:
         """Return this model with other labels for its classes."""
-        census = pb.Census()
-        census.CopyFrom(self._encoding.census)
+        census = deepcopy(self._encoding.census)
         del census.labels[:], census.names[:]
         census.classes = len(labels)
         census.label_type = "bool" if labels.dtype.kind == "b" else "integer"
@@ -97,8 +95,7 @@ class TrainedModel:
 
     def with_columns(self, names: Sequence[str]) -> TrainedModel:
         """Return this model with names for its columns, if they have none."""
-        census = pb.Census()
-        census.CopyFrom(self._encoding.census)
+        census = deepcopy(self._encoding.census)
         if not census.columns and len(names) == census.features:
             census.columns[:] = map(str, names)
         encoding = Encoding(self.job.data, census, self._encoding.scaling)
@@ -110,7 +107,7 @@ class TrainedModel:
 
     @property
     def classes(self) -> NDArray[Any]:
-        """The labels of the classes, in the order of `predict_proba`; empty if predictions are no class numbers."""
+        """The labels of the classes, in the order of `predict_proba`; empty if predictions are not classes."""
         census = self._encoding.census
         if not predicts_classes(self.job, census):
             return np.array([])
@@ -293,48 +290,39 @@ class TrainedModel:
         if self.privacy is not None:
             write_text(folder / PRIVACY, json.dumps(asdict(self.privacy), indent=2) + "\n")
         if self.job.task.use not in BUILT_IN:
-            # Training in this process needs no key, so there may be none yet.
-            ensure_key()
-            write_signed(folder, Origin("", "", 0))
+            write_signed(folder, RunOrigin("", "", 0))
 
     def _call(self, method: str, x: Any) -> Iterator[NDArray[Any]]:
         """Yield what a method of the model returns for the rows, block by block."""
         if not hasattr(self.model, method):
             raise ModelError(f"{type(self.model).__name__} has no method {method!r}")
-        if are_read_by_model(self._encoding.census) and reads_examples(self.model):
-            yield self._call_on(self.model.examples(x, has_targets=False), method)
+        census, data = self._encoding.census, self.job.data
+        if are_read_by_model(census) and reads_examples(self.model):
+            examples = self.model.examples(x, has_targets=False)
+            batch = batch_of(examples, np.arange(len(examples)), self.job)
+            yield self._call_on(replace(batch, kind="values" if census.label_type == "float" else "classes"), method)
             return
         source = self._open(x, has_label=False)
         unknown = Counter[tuple[str, str]]()
         for start in range(0, source.rows, BLOCK_ROWS):
             rows, _ = source.read(start, min(start + BLOCK_ROWS, source.rows))
-            data = self.job.data
-            if data.missing != "mean" and (gap := _first_gap(rows)):
+            if data.missing != "mean" and (gap := _first_missing(rows)):
                 ways = "or leave the row out" if data.hash else "leave the row out, or train again with missing='mean'"
                 raise DataError(
                     f"row {start + gap[0]} has an empty cell in {self._title(gap[1])}, and the model has learnt "
                     f"nothing about such cells: fill it, {ways}"
                 )
             unknown += self._encoding.unknown(rows, source.texts)
-            features, census = (
-                features_of(rows, source, self._encoding, self.job, "the new data"),
-                self._encoding.census,
-            )
+            features = features_of(rows, source, self._encoding, self.job, "the new data")
             y = np.zeros(features.shape[0], self.job.train.dtype)
             batch = Batch(features, y, census.classes, kind=kind_of_labels(census))
-            params = with_rows(self.model, self.theta, batch, self.job.train.seed)
-            found = np.asarray(call(self.model, method, params, batch))
+            found = self._call_on(batch, method)
             if found.shape[:1] != (batch.n,):
                 raise ModelError(f"{method} returned shape {found.shape} for {batch.n} rows")
             yield found
         log_unknown(unknown)
 
-    def _call_on(self, examples: Examples, method: str) -> NDArray[Any]:
-        """Return what a method of the model returns for examples that it reads itself."""
-        is_float = self._encoding.census.label_type == "float"
-        batch = replace(
-            batch_of(examples, np.arange(len(examples)), self.job), kind="values" if is_float else "classes"
-        )
+    def _call_on(self, batch: Batch, method: str) -> NDArray[Any]:
         params = with_rows(self.model, self.theta, batch, self.job.train.seed)
         return np.asarray(call(self.model, method, params, batch))
 
@@ -367,7 +355,7 @@ def write_saved(folder: Path, saved: SavedModel) -> None:
     Raises:
         OSError, RequestError: if it cannot be written.
     """
-    write_text(folder / JOB, json.dumps(json.loads(saved.job.to_json()), indent=2) + "\n")
+    write_text(folder / JOB, job_text(saved.job))
     write_text(folder / DATA, json.dumps({"census": MessageToDict(saved.encoding.census)}, indent=2) + "\n")
     if (scaling := saved.encoding.scaling) is not None:
         # As in a run directory: without `deviation`, the features are not scaled.
@@ -378,7 +366,7 @@ def write_saved(folder: Path, saved: SavedModel) -> None:
     write_theta(folder / THETA, saved.theta)
 
 
-def _first_gap(x: Features) -> tuple[int, int] | None:
+def _first_missing(x: Features) -> tuple[int, int] | None:
     """Return row and column of the first NaN in dense or csr x."""
     if isinstance(x, np.ndarray):
         found = np.argwhere(np.isnan(x))

@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import logging
 import signal
-import uuid
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from numpy.typing import NDArray
 
 from paramserver.client import learning_checks
 from paramserver.client.cli.status import mode
-from paramserver.client.client import ENDED, Client, Point, Validation
-from paramserver.client.ctrl_c import STOPPED, CtrlC, ends_tidily
-from paramserver.client.evaluate import encoding_of, open_test, scores_on_test
+from paramserver.client.client import ENDED, Client, Point, Validation, user_and_host
+from paramserver.client.ctrl_c import STOPPED, CtrlC, exit_on_sigterm
+from paramserver.client.evaluate import encoding_of, evaluate, open_test
 from paramserver.client.files import is_full
 from paramserver.client.local.cluster import START_S, LocalCluster, Others, check_counts, check_transport
 from paramserver.client.local.in_process import InProcessClient
@@ -26,13 +25,11 @@ from paramserver.client.privacy import check_accountant
 from paramserver.client.progress import Progress, ProgressArgument, asks_to_stop, progress_function
 from paramserver.client.python_words import in_python
 from paramserver.client.result import Result
-from paramserver.client.run_directory import Origin, RunDirectory, Unrecorded
+from paramserver.client.run_directory import RunDirectory, RunOrigin, Unrecorded
 from paramserver.client.trained_model import TrainedModel
 from paramserver.client.training_data import TrainingData
-from paramserver.client.user import user_and_host
 from paramserver.data.user.script import program_of
 from paramserver.data.user.user_code import check_may_start
-from paramserver.server.job.timeline import Span
 from paramserver.server.storage.state_directory import has_other_job
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import (
@@ -48,7 +45,6 @@ from paramserver.wire.errors import (
 from paramserver.wire.fingerprint import theta_sha256
 from paramserver.wire.job import Job
 from paramserver.wire.logs import warn_once
-from paramserver.wire.security import ensure_key
 from paramserver.worker.models import Model, load_model, reads_examples
 from paramserver.worker.shards.batches import Batch
 from paramserver.worker.versions import check_code
@@ -87,11 +83,8 @@ def train_here(
     proxy_seed: int | None = None,
 ) -> Result:
     """Train with local processes, as `train` does; for `proxy_seed` see `LocalCluster`."""
-    training = Training(job, uuid.uuid4().hex[:12], directory, base)
-    with ends_tidily(), recorded(training, directory.discard):
-        # The origin is signed with it.
-        ensure_key()
-        directory.write_origin(Origin(training.job_id, str(base), workers))
+    with exit_on_sigterm(), TrainingRun(job, directory, base) as training:
+        directory.write_origin(RunOrigin(directory.job_id, str(base), workers))
         return training.here(workers, restarts, progress, transport, on_start, proxy_seed)
 
 
@@ -134,50 +127,22 @@ def resume(
     root = Path(origin.base)
     check_code(job, job.task.use, root)
     load_model(job.task.use, job.task.options, root)
-    training = Training(job, origin.job_id, directory, root)
-    with recorded(training, lambda: None):
+    with TrainingRun(job, directory, root) as training:
         return training.here(count, restarts, show, transport)
 
 
-@contextmanager
-def recorded(training: Training, discard: Callable[[], None]) -> Iterator[None]:
-    """Record a run that fails or is interrupted. Call `discard` if it failed before training began."""
-    try:
-        yield
-    except (KeyboardInterrupt, SystemExit) as error:
-        by = "the user" if type(error) is KeyboardInterrupt else str(error) or "the program"
-        training.record("interrupted", f"interrupted by {by}")
-        raise
-    except ParamserverError as error:
-        if training.is_kept(error):
-            training.record("interrupted", str(error))
-        elif training.begun or isinstance(error, JobFailed):
-            training.record("failed", str(error))
-        else:
-            discard()
-        raise
-    except BaseException as error:
-        training.record("failed", f"{type(error).__name__}: {error}")
-        raise
+class TrainingRun:
+    """One job on one server, with its run directory.
 
-
-class Training:
-    """One job on one server, with its run directory."""
+    As a context manager, it records a failure or an interruption. A new run that is refused leaves no files.
+    """
 
     #: Loaded by `run`.
     _model: Model
 
-    def __init__(
-        self,
-        job: Job,
-        job_id: str,
-        directory: RunDirectory | Unrecorded,
-        base: Path,
-        is_submitted: bool = False,
-    ) -> None:
+    def __init__(self, job: Job, directory: RunDirectory | Unrecorded, base: Path, is_submitted: bool = False) -> None:
         # `result.job` can be trained again from another working directory.
         self._job = job.in_folder(base)
-        self.job_id = job_id
         self.directory = directory
         self._base = base
         self._history: list[Point] = []
@@ -197,16 +162,30 @@ class Training:
         self._test: Batch | None = None
         self._contributions: dict[str, int] = {}
         self._bytes_exchanged = 0
-        #: Workers that take no part in the job, of which the user has been told.
+        #: Workers whose refusal of the job has been logged.
         self._refusing: set[str] = set()
         #: On a running server, Ctrl-C says how to fetch the parameters.
         self._is_on_server = False
         #: How to continue, for example if the results cannot be written now.
         self._continue = f"run: paramserver train --resume {directory.path}"
 
-    def is_kept(self, error: ParamserverError) -> bool:
-        """Return whether the server still has the job or its result after an error, so that the run can continue."""
-        return self._is_over or (self._is_submitted and isinstance(error, Unreachable))
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, KeyboardInterrupt | SystemExit):
+            by = "the user" if type(error) is KeyboardInterrupt else str(error) or "the program"
+            self._record("interrupted", f"interrupted by {by}")
+        elif isinstance(error, ParamserverError):
+            if self._is_over or (self._is_submitted and isinstance(error, Unreachable)):
+                # The server still has the job or its result, so the run can continue.
+                self._record("interrupted", str(error))
+            elif self.begun or isinstance(error, JobFailed):
+                self._record("failed", str(error))
+            elif self.directory.is_new:
+                self.directory.discard()
+        elif error is not None:
+            self._record("failed", f"{type(error).__name__}: {error}")
 
     @property
     def begun(self) -> bool:
@@ -270,7 +249,7 @@ class Training:
         self._is_on_server = True
         self._continue = f"run the same command again, with --run {self.directory.path}"
         if self._is_submitted:
-            client.follow(self.job_id)
+            client.follow(self.directory.job_id)
         try:
             return self.run(client, progress, wait)
         except Unreachable as error:
@@ -307,19 +286,16 @@ class Training:
         """Add a note to an error if the job names the running script, whose model anybody can fetch with the script."""
         if program_of(self._job.task.use):
             at = client.address
-            is_module = hasattr(self._model, "trained")
-            way = (
-                f"paramserver.torch.load(server={at!r})"
-                if is_module
-                else f"paramserver export --server {at} --out FILE"
-            )
+            way = f"paramserver export --server {at} --out FILE"
+            if hasattr(self._model, "trained"):
+                way = f"paramserver.torch.load(server={at!r})"
             error.add_note(
                 f"{why} To get its parameters at any time: {way}. To stop it: paramserver stop --server {at}"
             )
 
     def _withdraw(self, client: Client, reason: str) -> str:
         """Stop the job if the server still runs it. Return what happened to it, for the user."""
-        if client.status().job_id != self.job_id:
+        if client.status().job_id != self.directory.job_id:
             return "the job had ended" if self._is_submitted else "the job was not started"
         try:
             client.stop(reason)
@@ -336,7 +312,7 @@ class Training:
         """Submit the job. With `wait`, first wait for the end of another job."""
         while not self._is_submitted:
             try:
-                client.submit(self._job, self.job_id)
+                client.submit(self._job, self.directory.job_id)
                 self._is_submitted = True
             except Busy:
                 if not wait:
@@ -369,52 +345,17 @@ class Training:
                 with suppress(ParamserverError):
                     self._pull(client)
             raise failure(status.failure, status.reason)
-        timeline: list[Span] = []
         with suppress(NotReady):
             self._pull(client)
-        # An earlier version of the server has none.
+        result = self._result(status.state, status.reason, min(status.clock, default=0), status.seconds)
+        # The parameters are here, so the result does not depend on the server any more.
         with suppress(ParamserverError):
-            timeline = client.timeline()
-        theta, metrics = self._theta, {}
-        if theta and self._test is None and self._job.data.test:
-            self._test = open_test(job, status, self._base, self._model)
-        if theta and self._test is not None:
-            metrics = scores_on_test(self._model, theta, self._test, job.train.seed)
-        if theta and self._data is not None:
-            notes = learning_checks.after_training(job, status, self._history, self._model, theta, self._base)
-            self._data = replace(self._data, notes=(*self._data.notes, *notes))
-            self.directory.write_data(self._data)
-            for note in notes:
-                warn_once(log, in_python(note))
-        digest, steps = theta_sha256(theta) if theta else "", min(status.clock, default=0)
-        if theta and reads_examples(self._model):
-            theta = self._model.whole_theta(theta, steps)
-        model = TrainedModel(self._model, job, encoding_of(job, status), theta) if theta else None
-        result = Result(
-            status=status.state,
-            reason=status.reason,
-            theta=theta,
-            history=self._history,
-            metrics=metrics,
-            steps=steps,
-            seconds=status.seconds,
-            theta_sha256=digest,
-            run=self.directory.path,
-            job=self._job,
-            contributions=self._contributions,
-            bytes_exchanged=self._bytes_exchanged,
-            data=self._data,
-            model=model,
-            validations=self._validations,
-            best=self._best,
-            timeline=timeline,
-            modes=self._modes,
-        )
+            result = replace(result, timeline=client.timeline())
+        if self._theta:
+            result = self._evaluated(result, status)
         self._is_over = True
         try:
-            self.directory.finish(
-                self._job, self._history, theta, result.summary(), self._validations, self._modes, timeline
-            )
+            self._write(result)
         except RequestError as error:
             raise RequestError(
                 f"the job is {status.state}, but its results cannot be written: {error}; free some space, then "
@@ -423,30 +364,56 @@ class Training:
         self.directory.delete_data()
         return result
 
+    def _evaluated(self, result: Result, status: pb.StatusResponse) -> Result:
+        """Return the result with the trained model, its test scores, and warnings if it has learnt too little."""
+        job, model, theta = self._job, self._model, self._theta
+        test = self._open_test(status)
+        metrics = {} if test is None else evaluate(job, theta, test, self._base, model)
+        if self._data is not None:
+            notes = learning_checks.after_training(job, status, self._history, model, theta, self._base)
+            self._data = replace(self._data, notes=(*self._data.notes, *notes))
+            self.directory.write_data(self._data)
+            for note in notes:
+                warn_once(log, in_python(note))
+        if reads_examples(model):
+            theta = model.whole_theta(theta, result.steps)
+        trained = TrainedModel(self._model, job, encoding_of(job, status), theta)
+        return replace(result, theta=theta, metrics=metrics, data=self._data, model=trained)
+
+    def _open_test(self, status: pb.StatusResponse) -> Batch | None:
+        if self._test is None and self._job.data.test:
+            self._test = open_test(self._job, status, self._base, self._model)
+        return self._test
+
     def _pull(self, client: Client | InProcessClient) -> None:
         """Fetch the parameters with the best validation score, or the last ones.
 
-        A search has found the minimum at its end. What scored better before was chance, unless the user wants that.
+        L-BFGS ends at the minimum, so its last parameters count, unless the user set `early_stopping` or `watch`.
         """
         stop = self._job.stop
         wants_best = not self._job.optimizer.searches or stop.early_stopping > 0 or stop.watch != "loss"
         self._theta, version = client.pull(best=wants_best)
         self._best = next((each for each in self._validations if each.version == version), None)
 
-    def record(self, status: str, reason: str) -> None:
+    def _record(self, status: str, reason: str) -> None:
         """Write the result of a run that failed or was interrupted."""
         if not self.is_found and self.directory.path is not None and RunDirectory.has_ended(self.directory.path):
             # The complete result of an earlier start stays.
             return
         last = self._history[-1] if self._history else Point(0, 0, 0.0, 0.0, 0)
-        result = Result(
+        # The original error is reported.
+        with suppress(RequestError):
+            self._write(self._result(status, reason, last.step, last.seconds))
+
+    def _result(self, status: str, reason: str, steps: int, seconds: float) -> Result:
+        return Result(
             status=status,
             reason=reason,
             theta=self._theta,
             history=self._history,
             metrics={},
-            steps=last.step,
-            seconds=last.seconds,
+            steps=steps,
+            seconds=seconds,
             theta_sha256=theta_sha256(self._theta) if self._theta else "",
             run=self.directory.path,
             job=self._job,
@@ -457,14 +424,13 @@ class Training:
             best=self._best,
             modes=self._modes,
         )
-        # The original error is reported.
-        with suppress(RequestError):
-            self.directory.finish(
-                self._job, self._history, self._theta, result.summary(), self._validations, self._modes
-            )
+
+    def _write(self, result: Result) -> None:
+        self.directory.finish(
+            self._job, self._history, result.theta, result.summary(), result.validations, result.modes, result.timeline
+        )
 
     def _follow(self, client: Client | InProcessClient, progress: Progress | None, ctrl_c: CtrlC) -> pb.StatusResponse:
-        status, described = pb.StatusResponse(), pb.StatusResponse()
         for update in client.watch(absent_s=ABSENT_S):
             status = update.status
             if not self.is_found:
@@ -483,11 +449,9 @@ class Training:
             self._history += update.points
             self._validations += update.validations
             self.directory.append(update.points, update.validations)
-            # Warnings of the workers make the notes longer.
-            if len(status.census.notes) > len(described.census.notes) or (
-                self._data is None and status.HasField("census")
-            ):
-                described = status
+            # Workers can add notes during training.
+            is_new = self._data is None or len(status.census.notes) > len(self._data.census.notes)
+            if is_new and status.HasField("census"):
                 self._data = TrainingData.of(status)
                 self.directory.write_data(self._data)
                 if not isinstance(progress, ShowsNotes):
@@ -501,13 +465,8 @@ class Training:
                     client.stop(why)
             # Open the test data early, to find errors in them before hours of training. After the end of the job the
             # parameters are more urgent, because the server may keep them only until the next job.
-            is_running = status.state not in ENDED
-            if is_running and self._test is None and self._job.data.test and status.HasField("census"):
-                self._test = open_test(self._job, status, self._base, self._model)
-        if described.HasField("census") and not status.HasField("census"):
-            # The server describes the data only once.
-            status.census.CopyFrom(described.census)
-            status.moments = described.moments
+            if status.state not in ENDED and status.HasField("census"):
+                self._open_test(status)
         return status
 
 

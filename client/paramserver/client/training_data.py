@@ -143,15 +143,15 @@ def predicts_classes(job: Job, census: pb.Census) -> bool:
     return classifies(load_model(job.task.use, job.task.options), Batch(nothing, nothing, census.classes, kind=kind))
 
 
-def surveyed(job: Job, base: Path | None = None) -> Encoding:
+def surveyed(job: Job) -> Encoding:
     """Read the training data of a job in this process, and return the encoding that its workers would use.
 
     Raises:
         DataError: if the data are malformed.
     """
-    source, surveys = open_data(job, base), Surveys()
+    source, surveys = open_data(job), Surveys()
     for number in range(job.data.shards):
-        survey = Shard.open(job, number, base, source).survey()
+        survey = Shard.open(job, number, None, source).survey()
         surveys.hold(survey.to_proto(number), survey.moments)
     census, moments = surveys.combine(job.data.needs_moments, job.data.max_categories)
     return Encoding(job.data, census, None if moments is None else Standardizer.from_moments(moments))
@@ -168,7 +168,7 @@ def _keys(census: pb.Census) -> dict[str, int]:
 
 
 def write_scaling(path: Path, data: TrainingData) -> bool:
-    """Write `mean` and `deviation` as .npz and return True, or return False if the job does not standardise."""
+    """Write `mean` and `deviation` to a file. Return False if the job has neither."""
     found = {"mean": data.mean, "deviation": data.deviation}
     arrays = {name: values for name, values in found.items() if values is not None}
     if arrays:

@@ -68,7 +68,7 @@ def disturbed(asked: Job, plan: dict[int, str]) -> tuple[Training, list[int]]:
     async def train(training: Training) -> None:
         workers.update({name: training.start_worker(name) for name in ("a", "b")})
         async with asyncio.timeout(DEADLINE_S):
-            await training.end()
+            await training.wait([])
         for worker in workers.values():
             worker.cancel()
 

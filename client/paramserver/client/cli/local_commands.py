@@ -120,7 +120,7 @@ def train(
 ) -> None:
     """Train a job on this machine, or on a running server."""
     from paramserver.client import run_directory, training
-    from paramserver.client.new_run import new_run
+    from paramserver.client.run_directory import new_run
     from paramserver.client.train_call import train as train_job
 
     if (job_file is None) == (resume is None) or (resume and (server or run)):
@@ -165,26 +165,25 @@ def run(
         Path,
         typer.Argument(
             metavar="DIR",
-            help="Directory for the results, on a disk that all copies see; empty, new, or of the run to continue.",
+            help="Directory for the results, on a disk that all ranks see; empty, new, or of the run to continue.",
         ),
     ],
     as_json: AsJson = False,
 ) -> None:
-    """Train a job as one of several copies of this command, started by srun, mpirun, torchrun or Kubernetes.
+    """Train a job as one of several processes (ranks), started by srun, mpirun, torchrun or Kubernetes.
 
-    Copy 0 runs the server and a worker, and prints the result. The other copies run a worker each, and end with the
+    Rank 0 runs the server and a worker, and prints the result. The other ranks run a worker each, and end with the
     job. The same command continues an interrupted run.
     """
-    from paramserver.client.copies import assist, lead
-    from paramserver.client.launcher import find_copy
+    from paramserver.client.launcher import assist, find_launch, lead
 
-    copy = find_copy(os.environ)
+    launch = find_launch(os.environ)
     job, base = Job.from_toml(job_file), job_file.parent.resolve()
-    if copy.number:
-        assist(job, base, directory, copy)
+    if launch.rank:
+        assist(job, base, directory, launch)
         return
     with progress_on_stderr() as progress:
-        result = lead(job, base, directory, copy, progress)
+        result = lead(job, base, directory, launch, progress)
     _print(result, as_json)
 
 
@@ -227,7 +226,7 @@ def chaos(
 
     Trains the job twice. During the second run, processes are killed or frozen, and messages are lost or sent twice.
     """
-    from paramserver.client.new_run import new_run
+    from paramserver.client.run_directory import new_run
     from paramserver.client.selftest.chaos import run_chaos
 
     job = Job.from_toml(job_file)

@@ -10,8 +10,7 @@ import typer
 from paramserver.client.cli.output import print_json, print_status
 from paramserver.client.cli.progress import progress_on_stderr
 from paramserver.client.cli.status import summary
-from paramserver.client.client import Client
-from paramserver.client.user import user_and_host
+from paramserver.client.client import Client, user_and_host
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, RequestError
 

@@ -12,10 +12,9 @@ from typing import Any, Unpack
 from paramserver.client import notebook
 from paramserver.client.comparing.comparison import Comparison
 from paramserver.client.comparing.processes import Case, run_all
-from paramserver.client.moment import Moment
 from paramserver.client.privacy import refuse_repeats
 from paramserver.client.settings import Settings
-from paramserver.client.simulation import Duration, SimulatedWorker
+from paramserver.client.simulation import Duration, Moment, SimulatedWorker
 from paramserver.data.user.user_code import check_may_start
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job import MAX_STEPS, Job

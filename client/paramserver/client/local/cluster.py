@@ -8,7 +8,6 @@ import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from types import TracebackType
 from typing import NamedTuple, Self
 
 from paramserver.client.client import Client
@@ -163,9 +162,7 @@ class LocalCluster:
             )
             self._workers.append(LocalProcess(name, self._logs, "paramserver.worker", *arguments, key=self._key))
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.stop()
 
     def wait_for_workers(self, client: Client) -> None:

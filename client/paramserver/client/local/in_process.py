@@ -13,7 +13,6 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 from paramserver.client.client import Point, Update, as_update
@@ -111,8 +110,11 @@ class Training:
 
     async def train(self, *computes: Compute | None) -> None:
         """Train as `finish` does, in a running event loop."""
-        workers = [self.start_worker(f"w{number}", compute) for number, compute in enumerate(computes)]
-        ended = asyncio.create_task(self.end())
+        await self.wait([self.start_worker(f"w{number}", compute) for number, compute in enumerate(computes)])
+
+    async def wait(self, workers: Sequence[asyncio.Task[None]]) -> None:
+        """Wait until the job ends, `stop` is called or a worker raises. Then cancel the workers."""
+        ended = asyncio.create_task(self._stopped.wait())
         try:
             await asyncio.wait([ended, *workers], return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -122,10 +124,6 @@ class Training:
             await asyncio.gather(ended, *workers, return_exceptions=True)
         for worker in failed:
             worker.result()
-
-    async def end(self) -> None:
-        """Return once the job has ended or `stop` was called."""
-        await self._stopped.wait()
 
     def start_worker(
         self, name: str, compute: Compute | None = at_once, stream: LocalStream | None = None
@@ -234,9 +232,7 @@ class InProcessClient:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         # After Ctrl-C in the user's code, several tasks end with KeyboardInterrupt, and the loop may stop once more.
         self._loop.set_exception_handler(lambda _loop, _context: None)
         while pending := asyncio.all_tasks(self._loop):
