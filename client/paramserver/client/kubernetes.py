@@ -1,6 +1,6 @@
 """Describes a training job as Kubernetes objects.
 
-One pod runs the server, the client and a worker, like copy 0 of `paramserver run`. Its run directory is on a volume, so
+One pod runs the server, the client and a worker, like rank 0 of `paramserver run`. Its run directory is on a volume, so
 Kubernetes can replace the pod on another node. The other workers are the pods of a second Job.
 """
 
