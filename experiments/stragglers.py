@@ -28,7 +28,8 @@ from paramserver.client.local.cluster import LocalCluster
 from paramserver.client.local.process import LocalProcess
 from paramserver.data import open_source
 from paramserver.wire.errors import NotReady
-from paramserver.worker.models import Model, load_model, loss_and_gradient
+from paramserver.worker.models import Model, load_model
+from paramserver.worker.models.model import loss_and_gradient
 from paramserver.worker.shards.batches import Batch
 
 HERE = Path(__file__).parent

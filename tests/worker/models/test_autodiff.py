@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 from paramserver.wire.errors import ModelError
-from paramserver.worker.models import loss_and_gradient, loss_of
+from paramserver.worker.models import loss_of
+from paramserver.worker.models.model import loss_and_gradient
 from paramserver.worker.shards.batches import Batch, RowWeights
 
 pytest.importorskip("autograd")

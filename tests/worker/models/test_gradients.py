@@ -7,7 +7,8 @@ import pytest
 from scipy.sparse import csr_array
 
 from paramserver.wire.errors import ModelError
-from paramserver.worker.models import initial_parameters, load_model, loss_and_gradient, metrics, takes_out
+from paramserver.worker.models import load_model, metrics
+from paramserver.worker.models.model import initial_parameters, loss_and_gradient, takes_out
 from paramserver.worker.shards.batches import Batch, RowWeights
 
 LABELS = {

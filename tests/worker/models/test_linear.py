@@ -4,7 +4,8 @@ from sklearn.linear_model import LogisticRegression, Ridge
 
 from paramserver.data import open_source
 from paramserver.wire.errors import ModelError
-from paramserver.worker.models import initial_parameters, load_model, loss_and_gradient, metrics
+from paramserver.worker.models import load_model, metrics
+from paramserver.worker.models.model import initial_parameters, loss_and_gradient
 from paramserver.worker.shards.batches import Batch
 
 

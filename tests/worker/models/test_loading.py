@@ -1,7 +1,8 @@
 import pytest
 
 from paramserver.wire.errors import ModelError
-from paramserver.worker.models import load_model, loss_and_gradient
+from paramserver.worker.models import load_model
+from paramserver.worker.models.model import loss_and_gradient
 
 OWN = """
 class Model:

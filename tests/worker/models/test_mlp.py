@@ -1,6 +1,7 @@
 import numpy as np
 
-from paramserver.worker.models import initial_parameters, load_model, metrics
+from paramserver.worker.models import load_model, metrics
+from paramserver.worker.models.model import initial_parameters
 from paramserver.worker.shards.batches import Batch
 
 

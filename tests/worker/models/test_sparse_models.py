@@ -18,7 +18,8 @@ from paramserver.wire.errors import ModelError
 from paramserver.wire.job import Job
 from paramserver.wire.tables import initial_rows, tensor_names
 from paramserver.worker.compute import GradientComputation
-from paramserver.worker.models import load_model, loss_and_gradient, metrics
+from paramserver.worker.models import load_model, metrics
+from paramserver.worker.models.model import loss_and_gradient
 from paramserver.worker.models.sparse import sum_rows
 from paramserver.worker.models.tables import declared_tables, keys_of
 from paramserver.worker.shards.batches import Batch

@@ -9,7 +9,8 @@ import pytest
 from scipy.optimize import check_grad
 
 from paramserver.wire.errors import ModelError
-from paramserver.worker.models import initial_parameters, load_model, loss_and_gradient
+from paramserver.worker.models import load_model
+from paramserver.worker.models.model import initial_parameters, loss_and_gradient
 from paramserver.worker.shards.batches import Batch, RowWeights
 
 RNG = np.random.default_rng(3)

@@ -31,22 +31,17 @@ from paramserver.wire.privacy import expected_batch_size
 from paramserver.wire.tables import Keys, Table, check_job
 from paramserver.worker import privacy
 from paramserver.worker.methods import load_own_methods
-from paramserver.worker.models import (
-    Model,
-    classifies,
+from paramserver.worker.models import Model, classifies, declared_tables, evaluate, load_model, reads_examples
+from paramserver.worker.models.loading import BUILT_IN
+from paramserver.worker.models.model import (
+    check_predictions,
     curvature,
-    declared_tables,
-    evaluate,
     initial_parameters,
     learn,
-    load_model,
     loss_and_gradient,
     own_steps,
-    reads_examples,
     takes_out,
 )
-from paramserver.worker.models.loading import BUILT_IN
-from paramserver.worker.models.model import check_predictions
 from paramserver.worker.models.online import distinct
 from paramserver.worker.models.start import Start, open_start
 from paramserver.worker.models.tables import keys_of, with_tables_apart
@@ -66,8 +61,8 @@ class Gradient:
     samples: int
 
 
-class Piece(NamedTuple):
-    """Examples that a model learns one by one between two exchanges."""
+class IndexedBatch(NamedTuple):
+    """Examples that a model learns one by one between two exchanges, and the table rows that they need."""
 
     batch: Batch
     #: The keys of the rows that they need, sorted and without duplicates, by table.
@@ -94,9 +89,9 @@ class GradientComputation:
         #: Shard, step and batch of the last call of `keys`: its gradient is computed next.
         self._batch: tuple[int, int, Batch] | None = None
         #: If the model learns between exchanges: step and examples of the last call of `keys`, by shard.
-        self._pieces: dict[int, tuple[int, Piece]] = {}
+        self._indexed: dict[int, tuple[int, IndexedBatch]] = {}
         #: The next step and its examples, which are read ahead, by shard.
-        self._ahead: dict[int, tuple[int, Future[Piece | None]]] = {}
+        self._ahead: dict[int, tuple[int, Future[IndexedBatch | None]]] = {}
         #: Known once the training data is open, see `check_source`.
         self._source_version = ""
         #: Made from the data statistics of all shards; None until they are known.
@@ -139,20 +134,20 @@ class GradientComputation:
         """
         if self.learns:
             ahead = self._ahead.pop(shard, None)
-            piece = ahead[1].result() if ahead is not None and ahead[0] == step else None
-            piece = piece or self._piece(shard, step)
-            self._pieces[shard] = step, piece
-            return piece.keys
+            indexed = ahead[1].result() if ahead is not None and ahead[0] == step else None
+            indexed = indexed or self._indexed_batch(shard, step)
+            self._indexed[shard] = step, indexed
+            return indexed.keys
         batch = self.batch(shard, step)
         self._batch = shard, step, batch
         return keys_of(self.model, self.tables, batch)
 
-    def _piece(self, shard: int, step: int) -> Piece:
+    def _indexed_batch(self, shard: int, step: int) -> IndexedBatch:
         batch = self.batch(shard, step)
         keys = keys_of(self.model, self.tables, batch)
         # Tables may share an array of keys.
         found = {id(each): distinct(each) for each in keys.values()}
-        return Piece(
+        return IndexedBatch(
             batch,
             {name: found[id(each)][0] for name, each in keys.items()},
             {name: found[id(each)][1] for name, each in keys.items()},
@@ -232,7 +227,7 @@ class GradientComputation:
         except ModelError as error:
             if self._start is None or self._encoding is None:
                 raise
-            raise ModelError(f"{error}{self._start.news(self._encoding.census)}") from None
+            raise ModelError(f"{error}{self._start.describe_new(self._encoding.census)}") from None
         server = self.job.server
         if (server.table_max_rows or server.table_max_age) and (whole := sorted(initial.keys() & self.tables.keys())):
             key = "table_max_rows" if server.table_max_rows else "table_max_age"
@@ -276,9 +271,10 @@ class GradientComputation:
         if self._batch is not None and self._batch[:2] == (shard, step):
             batch, self._batch = self._batch[2], None
             return batch
+        opened = self._shard(shard)
         if self.learns:
-            return self._shard(shard).batch_to_learn(step, self.job.train.local_steps)
-        return self._shard(shard).batch(step)
+            return opened.batch_of(opened.order.rows_to_learn(step, self.job.train.local_steps), step)
+        return opened.batch(step)
 
     def _shard(self, shard: int) -> Shard | ExampleShard:
         if shard not in self._shards:
@@ -296,16 +292,13 @@ class GradientComputation:
         examples = open_examples(self.job, self.job.data.source, self.model, self._base)
         if examples is not None:
             return examples
-        return open_data(self.job, self._base, None if self._learnt is None else self._learnt.census)
+        earlier = None if self._start is None else self._start.encoding
+        return open_data(self.job, self._base, None if earlier is None else earlier.census)
 
     @cached_property
     def _start(self) -> Start | None:
         """What the job starts from."""
         return open_start(self.job, self._base) if self.job.task.start else None
-
-    @property
-    def _learnt(self) -> Encoding | None:
-        return None if self._start is None else self._start.encoding
 
     def _open(self, shard: int) -> Shard | ExampleShard:
         if isinstance(self._source, Examples):
@@ -314,7 +307,7 @@ class GradientComputation:
 
     def forget(self, shard: int) -> None:
         """Free the memory of a shard that another worker has now; it is read again if needed."""
-        for held in (self._shards, self._pieces, self._ahead):
+        for held in (self._shards, self._indexed, self._ahead):
             held.pop(shard, None)
 
     def gradient(
@@ -331,7 +324,7 @@ class GradientComputation:
         Raises:
             ModelError: with the shard and the step, if the model fails or returns something wrong.
         """
-        with self._computing(shard, step):
+        with self.computing(shard, step):
             return loss_and_gradient(self.model, theta, batch, out if self._takes_out else None)
 
     def private_gradient(self, theta: dict[str, Array], shard: int, step: int, clip: float) -> Gradient:
@@ -343,32 +336,12 @@ class GradientComputation:
         samples = max(1, round(rate * opened.rows))
         if not rows.size:
             return Gradient(0.0, {name: np.zeros_like(values) for name, values in theta.items()}, samples)
-        with self._computing(shard, step):
+        with self.computing(shard, step):
             total = privacy.clipped_sum(self.model, theta, opened.batch_of(rows, step), rows, clip)
         return Gradient(0.0, {name: np.asarray(total[name] / samples, theta[name].dtype) for name in theta}, samples)
 
-    def curvature(self, theta: dict[str, Array], batch: Batch, shard: int, step: int) -> dict[str, Array]:
-        """Return the checked second derivative of the loss by each parameter.
-
-        Raises:
-            ModelError: with the shard and the step, if the model fails or returns something wrong.
-        """
-        with self._computing(shard, step):
-            return curvature(self.model, theta, batch)
-
-    def own_steps(
-        self, theta: dict[str, Array], batches: Iterator[Batch], shard: int, step: int, rate: float
-    ) -> tuple[float, dict[str, Array]]:
-        """Return the checked mean loss and the new parameters of a model that takes its local steps itself.
-
-        Raises:
-            ModelError: with the shard and the step, if the model fails or returns something wrong.
-        """
-        with self._computing(shard, step):
-            return own_steps(self.model, theta, batches, rate)
-
     @contextmanager
-    def _computing(self, shard: int, step: int) -> Iterator[None]:
+    def computing(self, shard: int, step: int) -> Iterator[None]:
         """Name the shard and the step in errors of the model, and check the data file afterwards."""
         try:
             yield
@@ -389,18 +362,18 @@ class GradientComputation:
         Raises:
             ModelError: with the shard and the step, if the model fails or returns something wrong.
         """
-        rate, (known, piece) = self.job.train.local_learning_rate, self._pieces.pop(shard)
+        rate, (known, indexed) = self.job.train.local_learning_rate, self._indexed.pop(shard)
         assert rate is not None
         assert known == step
         new = {name: values.copy() for name, values in theta.items()}
-        with self._computing(shard, step):
-            loss = learn(self.model, new, piece.places, piece.batch, rate)
+        with self.computing(shard, step):
+            loss = learn(self.model, new, indexed.places, indexed.batch, rate)
         # Read the next examples while the server applies this step.
         self._ahead[shard] = step + 1, self._reader.submit(self._read_ahead, shard, step + 1)
-        return Gradient(loss, {name: theta[name] - new[name] for name in theta}, piece.batch.n)
+        return Gradient(loss, {name: theta[name] - new[name] for name in theta}, indexed.batch.n)
 
-    def _read_ahead(self, shard: int, step: int) -> Piece | None:
-        return self._piece(shard, step) if shard in self._shards else None
+    def _read_ahead(self, shard: int, step: int) -> IndexedBatch | None:
+        return self._indexed_batch(shard, step) if shard in self._shards else None
 
 
 def contribute(
@@ -423,13 +396,14 @@ def contribute(
     batch = computation.batch(shard, step)
     if not step and computation.job.optimizer.curvature:
         loss, _ = computation.gradient(theta, batch, shard, step)
-        return Gradient(loss, computation.curvature(theta, batch, shard, step), batch.n)
+        with computation.computing(shard, step):
+            return Gradient(loss, curvature(computation.model, theta, batch), batch.n)
     try:
         return Gradient(*computation.gradient(theta, batch, shard, step, out), batch.n)
     except NotFinite:
         if not (step and computation.job.optimizer.searches):
             raise
-        # The search has gone too far. Such a loss makes it return.
+        # The line search has gone too far. A huge loss makes it backtrack.
         return Gradient(sys.float_info.max, {name: np.zeros_like(values) for name, values in theta.items()}, batch.n)
 
 
@@ -465,7 +439,8 @@ def _local_steps(computation: GradientComputation, theta: dict[str, Array], shar
                 sizes.append(batch.n)
                 yield batch
 
-        loss, new = computation.own_steps(theta, batches(), shard, step, rate)
+        with computation.computing(shard, step):
+            loss, new = own_steps(computation.model, theta, batches(), rate)
         return Gradient(loss, {name: theta[name] - new[name] for name in theta}, sum(sizes))
     averaged = optimizer.averaged(theta)
     local = {name: values.copy() for name, values in theta.items()}

@@ -1,8 +1,8 @@
-"""Arrays as the functions of JAX get them: with their own types and shapes, also pairs and dicts of them."""
+"""Arrays as JAX functions get them: with their own types and shapes, also pairs and dicts of them."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Self
 
 import numpy as np
@@ -65,26 +65,33 @@ def array_examples(data: Any, has_targets: bool = True, names: Sequence[str] = (
         return data
     if has_targets and (not isinstance(data, tuple | list) or len(data) != 2):
         raise DataError(f"the data are of type {type(data).__name__}; a pair (X, y) of arrays is expected")
+    return ArrayExamples(*inputs_and_targets(data, has_targets, names, as_array))
+
+
+def inputs_and_targets(
+    data: Any, has_targets: bool, names: Sequence[str], as_leaf: Callable[[Any], Any]
+) -> tuple[Any, Any, Sequence[str]]:
+    """Return inputs and targets as trees with the same number of rows, and the names of the classes."""
     x, y = data if has_targets else (data, None)
     if y is not None:
-        y = as_tree(y)
+        y = as_tree(y, as_leaf)
         if isinstance(y, np.ndarray) and y.dtype.kind in "US":
             names = names or np.unique(y).tolist()
             y = class_numbers_of(y, names)
-    x = as_tree(x, 0 if y is None else rows_in(y))
+    x = as_tree(x, as_leaf, rows_in(y))
     if not rows_in((x, y)):
-        sizes = ", ".join(str(np.shape(each)[:1] or 0) for each in leaves((x, y)))
+        sizes = ", ".join(str(len(each) if each.ndim else 0) for each in leaves((x, y)))
         raise DataError(f"the parts of the data have {sizes} rows; the same number is expected, above 0")
-    return ArrayExamples(x, y, names)
+    return x, y, names
 
 
-def as_tree(data: Any, rows: int = 0) -> Any:
+def as_tree(data: Any, as_leaf: Callable[[Any], Any], rows: int = 0) -> Any:
     """Return data as a tree of arrays. A list with an item for each of the `rows` is one array."""
     if isinstance(data, Mapping):
-        return {name: as_tree(each) for name, each in data.items()}
+        return {name: as_tree(each, as_leaf) for name, each in data.items()}
     if isinstance(data, tuple) or (isinstance(data, list) and data and hasattr(data[0], "shape") and len(data) != rows):
-        return tuple(map(as_tree, data))
-    return as_array(data)
+        return tuple(as_tree(each, as_leaf) for each in data)
+    return as_leaf(data)
 
 
 def as_array(values: Any) -> NDArray[Any]:

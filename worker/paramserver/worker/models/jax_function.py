@@ -71,7 +71,7 @@ class JaxFunction(FrameworkModel):
             x, y = batch.x, batch.whole_labels if self.classifies(batch) else batch.y
         else:
             x, y = batch.examples.take(batch.x)
-        x, y = mapped(_as_jax_has_it, x), mapped(_as_jax_has_it, y)
+        x, y = mapped(_with_jax_integers, x), mapped(_with_jax_integers, y)
         return (x, y, jax.random.key(batch.seed % 2**32)) if self._takes_key else (x, y)
 
 
@@ -104,8 +104,8 @@ def _takes_key(loss: Callable[..., Any]) -> bool:
     return any(each.default is each.empty and each.kind is not each.VAR_KEYWORD for each in parameters)
 
 
-def _as_jax_has_it(values: NDArray[Any]) -> NDArray[Any]:
-    """Return whole numbers as the integers of JAX, which would cut off larger ones without a word."""
+def _with_jax_integers(values: NDArray[Any]) -> NDArray[Any]:
+    """Return whole numbers as the integers of JAX, which would silently truncate larger ones."""
     if values.dtype.kind not in "iu":
         return values
     found = values.astype(jax.dtypes.canonicalize_dtype(values.dtype))

@@ -13,6 +13,7 @@ from paramserver.wire.errors import ModelError
 from paramserver.worker.models.losses import (
     Layer,
     Loss,
+    Penalty,
     cross_entropy,
     linear_curvature,
     log_loss,
@@ -21,7 +22,7 @@ from paramserver.worker.models.losses import (
     two_classes,
 )
 from paramserver.worker.models.model import Axes, Params
-from paramserver.worker.models.options import check_count, check_l2, describe_classes
+from paramserver.worker.models.options import check_count, describe_classes
 from paramserver.worker.models.value_loss import ValueLoss
 from paramserver.worker.shards.batches import Batch
 
@@ -47,28 +48,25 @@ def _mean_loss(loss: Loss, params: Params, batch: Batch, labels: NDArray[Any]) -
     return total, grad
 
 
-def _layers(loss: Loss, params: Params, batch: Batch, labels: NDArray[Any]) -> list[Layer]:
-    return [Layer("w", "b", batch.flat, loss(batch.flat @ params["w"] + params["b"], labels, None)[1])]
+def _scores(params: Params, batch: Batch) -> NDArray[Any]:
+    return np.asarray(batch.flat @ params["w"] + params["b"])
 
 
 @dataclass(frozen=True)
-class LinearRegression:
+class LinearRegression(Penalty):
     """A loss of x · w + b, by default the mean squared error, plus (l2 + alpha / rows) · ‖w‖².
 
     w (features,) starts at zero, and b (1,) where it suits the labels of the first batch, so that labels far from zero
     do not move weights that only the penalty holds. Some losses have a parameter `scale`.
     """
 
-    l2: float = 0.0
-    alpha: float = 0.0
     #: One of `value_loss.LOSSES`.
     loss: str = "squared"
     quantile: float = 0.5
 
     def __post_init__(self) -> None:
         self.value_loss  # noqa: B018 (checks the options)
-        check_l2(self.l2)
-        check_l2(self.alpha, "alpha")
+        super().__post_init__()
 
     @cached_property
     def value_loss(self) -> ValueLoss:
@@ -88,15 +86,15 @@ class LinearRegression:
 
     def layers(self, params: Params, batch: Batch) -> list[Layer]:
         """Return the only layer, without penalties."""
-        return _layers(self.value_loss.of(params, batch.n)[0], params, batch, batch.y)
+        loss, _ = self.value_loss.of(params, batch.n)
+        return [Layer("w", "b", batch.flat, loss(_scores(params, batch), batch.y, None)[1])]
 
     def curvature(self, params: Params, batch: Batch) -> Params:
         """Return the second derivative of the loss by each parameter."""
-        w, b = linear_curvature(self, batch, self.value_loss.curvature(params, params["b"][0]))
-        return {name: w if name == "w" else np.full_like(value, b) for name, value in params.items()}
+        return linear_curvature(self, params, "w", batch, self.value_loss.curvature(params, params["b"][0]))
 
     def axes(self, batch: Batch) -> Axes:  # noqa: ARG002
-        """Return that w has a number for each feature."""
+        """Return the axes: w has a number for each feature."""
         return {"w": ("features",)}
 
     def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
@@ -105,11 +103,48 @@ class LinearRegression:
 
     def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
         """Return the values for x · w + b, shape (n,)."""
-        return self.value_loss.predict(np.asarray(batch.flat @ params["w"] + params["b"]))
+        return self.value_loss.predict(_scores(params, batch))
+
+
+class _LinearClassifier(Penalty):
+    """A classifier with a score for each class if w is a matrix, and one score for two classes if w is a vector."""
+
+    def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
+        """Return the loss and its gradient."""
+        loss, grad = _mean_loss(cross_entropy if params["w"].ndim == 2 else log_loss, params, batch, batch.labels)
+        return loss + penalise(self, batch, params["w"], grad["w"], of_two=grad["b"].size == 2), grad
+
+    def layers(self, params: Params, batch: Batch) -> list[Layer]:
+        """Return the only layer, without penalties."""
+        loss = cross_entropy if params["w"].ndim == 2 else log_loss
+        return [Layer("w", "b", batch.flat, loss(_scores(params, batch), batch.labels)[1])]
+
+    def curvature(self, params: Params, batch: Batch) -> Params:
+        """Return the second derivative of the loss by each parameter, where all classes are equally likely."""
+        share = 1 / params["b"].size if params["w"].ndim == 2 else 0.5
+        return linear_curvature(self, params, "w", batch, share * (1 - share))
+
+    def axes(self, batch: Batch) -> Axes:  # noqa: ARG002
+        """Return the axes: w has a number for each feature and class, and b for each class."""
+        return {"w": ("features", "classes"), "b": ("classes",)}
+
+    def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
+        """Return True."""
+        return True
+
+    def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
+        """Return class numbers, shape (n,)."""
+        scores = _scores(params, batch)
+        return np.asarray(np.argmax(scores, axis=1) if scores.ndim == 2 else scores > 0, dtype=np.int64)
+
+    def predict_proba(self, params: Params, batch: Batch) -> NDArray[Any]:
+        """Return the probability of each class, shape (n, classes)."""
+        scores = _scores(params, batch)
+        return softmax(scores) if scores.ndim == 2 else two_classes(scores)
 
 
 @dataclass(frozen=True)
-class SoftmaxRegression:
+class SoftmaxRegression(_LinearClassifier):
     """Mean cross-entropy of softmax(x · w + b), plus (l2 + alpha / rows) · ‖w‖².
 
     w (features, classes) and b (classes,) start at zero.
@@ -117,12 +152,9 @@ class SoftmaxRegression:
 
     #: Number of classes; 0 takes it from the data.
     classes: int = 0
-    l2: float = 0.0
-    alpha: float = 0.0
 
     def __post_init__(self) -> None:
-        check_l2(self.l2)
-        check_l2(self.alpha, "alpha")
+        super().__post_init__()
         check_count("classes", self.classes, least=0)
 
     def init(self, rng: np.random.Generator, batch: Batch) -> Params:  # noqa: ARG002
@@ -138,61 +170,14 @@ class SoftmaxRegression:
         dtype = batch.y.dtype
         return {"w": np.zeros((batch.flat.shape[1], classes), dtype), "b": np.zeros(classes, dtype)}
 
-    def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
-        """Return the loss and its gradient."""
-        loss, grad = _mean_loss(cross_entropy, params, batch, batch.labels)
-        return loss + penalise(self, batch, params["w"], grad["w"], of_two=grad["b"].size == 2), grad
-
-    def layers(self, params: Params, batch: Batch) -> list[Layer]:
-        """Return the only layer, without penalties."""
-        return _layers(cross_entropy, params, batch, batch.labels)
-
-    def curvature(self, params: Params, batch: Batch) -> Params:
-        """Return the second derivative of the loss by each parameter, where all classes are equally likely."""
-        classes = params["b"].size
-        share = 1 / classes
-        w, b = linear_curvature(self, batch, share * (1 - share), of_two=classes == 2)
-        return {"w": np.repeat(w[:, None], classes, axis=1), "b": np.full_like(params["b"], b)}
-
-    def axes(self, batch: Batch) -> Axes:  # noqa: ARG002
-        """Return that w has a number for each feature and class, and b for each class."""
-        return {"w": ("features", "classes"), "b": ("classes",)}
-
-    def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
-        """Return True."""
-        return True
-
-    def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
-        """Return class numbers, shape (n,)."""
-        return np.asarray(np.argmax(self._scores(params, batch), axis=1))
-
-    def predict_proba(self, params: Params, batch: Batch) -> NDArray[Any]:
-        """Return the probability of each class, shape (n, classes)."""
-        return softmax(self._scores(params, batch))
-
-    def _scores(self, params: Params, batch: Batch) -> NDArray[Any]:
-        return np.asarray(batch.flat @ params["w"] + params["b"])
-
 
 @dataclass(frozen=True)
-class LogisticRegression:
+class LogisticRegression(_LinearClassifier):
     """Mean log loss of the classes, plus (l2 + alpha / rows) · ‖w‖². Parameters start at zero.
 
-    Of two classes, w (features,) and b (1,) score the second: x · w + b above 0 predicts it. More classes have the
+    With two classes, w (features,) and b (1,) score the second: x · w + b above 0 predicts it. More classes have the
     parameters of `SoftmaxRegression`.
     """
-
-    l2: float = 0.0
-    alpha: float = 0.0
-
-    def __post_init__(self) -> None:
-        check_l2(self.l2)
-        check_l2(self.alpha, "alpha")
-
-    @cached_property
-    def _of_many(self) -> SoftmaxRegression:
-        """The model for more than two classes."""
-        return SoftmaxRegression(l2=self.l2, alpha=self.alpha)
 
     def init(self, rng: np.random.Generator, batch: Batch) -> Params:
         """Return zeros: the loss is convex.
@@ -206,46 +191,9 @@ class LogisticRegression:
                 "to predict values"
             )
         if batch.classes > 2:
-            return self._of_many.init(rng, batch)
+            return SoftmaxRegression().init(rng, batch)
         return {"w": np.zeros(batch.flat.shape[1], batch.y.dtype), "b": np.zeros(1, batch.y.dtype)}
 
-    def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
-        """Return the loss and its gradient."""
-        if params["w"].ndim == 2:
-            return self._of_many.loss_and_grad(params, batch)
-        loss, grad = _mean_loss(log_loss, params, batch, batch.labels)
-        return loss + penalise(self, batch, params["w"], grad["w"]), grad
-
-    def layers(self, params: Params, batch: Batch) -> list[Layer]:
-        """Return the only layer, without penalties."""
-        return _layers(cross_entropy if params["w"].ndim == 2 else log_loss, params, batch, batch.labels)
-
-    def curvature(self, params: Params, batch: Batch) -> Params:
-        """Return the second derivative of the loss by each parameter, where all classes are equally likely."""
-        if params["w"].ndim == 2:
-            return self._of_many.curvature(params, batch)
-        w, b = linear_curvature(self, batch, 0.25)
-        return {"w": w, "b": np.full_like(params["b"], b)}
-
     def axes(self, batch: Batch) -> Axes:
-        """Return that w has a number for each feature, and for each of more than two classes."""
-        return self._of_many.axes(batch) if batch.classes > 2 else {"w": ("features",)}
-
-    def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
-        """Return True."""
-        return True
-
-    def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
-        """Return class numbers, shape (n,)."""
-        if params["w"].ndim == 2:
-            return self._of_many.predict(params, batch)
-        return np.asarray(self._score(params, batch) > 0, dtype=np.int64)
-
-    def predict_proba(self, params: Params, batch: Batch) -> NDArray[Any]:
-        """Return the probability of each class, shape (n, classes)."""
-        if params["w"].ndim == 2:
-            return self._of_many.predict_proba(params, batch)
-        return two_classes(self._score(params, batch))
-
-    def _score(self, params: Params, batch: Batch) -> NDArray[Any]:
-        return np.asarray(batch.flat @ params["w"] + params["b"])
+        """Return the axes: w has a number for each feature, and for each class if there are more than two."""
+        return super().axes(batch) if batch.classes > 2 else {"w": ("features",)}

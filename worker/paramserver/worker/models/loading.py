@@ -77,8 +77,7 @@ def _build(use: str, factory: Callable[..., Any], options: dict[str, Any]) -> An
     except RequestError as error:
         raise ModelError(f"{use}: {error}") from None
     except Exception as error:
-        raised = f"{explain(error)}"
-        raise ModelError(f"{use!r} cannot be created with {options}: {raised}") from error
+        raise ModelError(f"{use!r} cannot be created with {options}: {explain(error)}") from error
 
 
 def _check_options(use: str, factory: Callable[..., Any], options: dict[str, Any]) -> None:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
+from paramserver.worker.models.model import Params
+from paramserver.worker.models.options import check_l2
 from paramserver.worker.shards.batches import Batch
 
 #: Examples whose numbers fit in the cache together.
@@ -69,16 +72,18 @@ def two_classes(scores: NDArray[Any]) -> NDArray[Any]:
     return softmax(np.column_stack([np.zeros_like(scores), scores]))
 
 
-class Penalty(Protocol):
-    """The options of a model that make weights small."""
+@dataclass(frozen=True, kw_only=True)
+class Penalty:
+    """The options of a model that keep its weights small."""
 
-    @property
-    def l2(self) -> float:
-        """The penalty on the mean loss, λ in λ · ‖w‖²."""
+    #: The penalty on the mean loss, λ in λ · ‖w‖².
+    l2: float = 0.0
+    #: The penalty on the sum of the losses of all rows, as in scikit-learn's Ridge: λ is `alpha` / rows.
+    alpha: float = 0.0
 
-    @property
-    def alpha(self) -> float:
-        """The penalty on the sum of the losses of all rows, as in scikit-learn's Ridge: λ is `alpha` / rows."""
+    def __post_init__(self) -> None:
+        check_l2(self.l2)
+        check_l2(self.alpha, "alpha")
 
 
 def penalise(options: Penalty, batch: Batch, w: NDArray[Any], grad: NDArray[Any], *, of_two: bool = False) -> float:
@@ -99,14 +104,15 @@ def _strength(options: Penalty, batch: Batch, of_two: bool) -> float:
     return options.l2 + options.alpha * (1 + of_two) / (batch.total or batch.n)
 
 
-def linear_curvature(options: Penalty, batch: Batch, of_score: float, *, of_two: bool = False) -> tuple[Any, float]:
-    """Return the second derivative of a loss by the weight of each feature, shape (features,), and by the intercept.
+def linear_curvature(options: Penalty, params: Params, weight: str, batch: Batch, of_score: float) -> Params:
+    """Return the second derivative of the loss of a linear model by each parameter.
 
     Args:
         options: the penalties.
+        params: the parameters. All but the weights get the curvature of the intercept.
+        weight: the name of the weights, whose shape is (features,) or (features, outputs).
         batch: the examples.
         of_score: the second derivative of the loss of an example by its score.
-        of_two: as in `penalise`.
     """
     x, weights = batch.flat, batch.weights
     each = np.ones(batch.n, batch.y.dtype) if weights is None else weights
@@ -114,8 +120,11 @@ def linear_curvature(options: Penalty, batch: Batch, of_score: float, *, of_two:
         squares = np.einsum("ij,ij,i->j", x, x, each)
     else:
         squares = np.bincount(x.indices, np.square(x.data) * np.repeat(each, np.diff(x.indptr)), x.shape[1])
-    found = of_score / batch.n * squares + 2 * _strength(options, batch, of_two)
-    return found.astype(batch.y.dtype), of_score / batch.n * float(each.sum())
+    of_intercept = of_score / batch.n * float(each.sum())
+    found = {name: np.full_like(values, of_intercept) for name, values in params.items()}
+    of_two = params[weight].shape[1:] == (2,)
+    found[weight].T[:] = of_score / batch.n * squares + 2 * _strength(options, batch, of_two)
+    return found
 
 
 def log_loss(

@@ -12,9 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.wire.errors import ModelError
-from paramserver.worker.models.losses import Layer, cross_entropy, linear_curvature, penalise, softmax
+from paramserver.worker.models.losses import Layer, Penalty, cross_entropy, linear_curvature, penalise, softmax
 from paramserver.worker.models.model import Axes, Params
-from paramserver.worker.models.options import check_choice, check_count, check_l2, describe_classes
+from paramserver.worker.models.options import check_choice, check_count, describe_classes
 from paramserver.worker.models.value_loss import ValueLoss
 from paramserver.worker.shards.batches import Batch
 
@@ -23,7 +23,7 @@ OUTPUTS = ("auto", "classes", "value")
 
 
 @dataclass(frozen=True)
-class Mlp:
+class Mlp(Penalty):
     """Fully connected layers: softmax and cross-entropy for class labels, else one value and a loss of it.
 
     Layer i has the tensors `w{i}` (inputs, outputs) and `b{i}` (outputs,). Initial weights are normally distributed
@@ -37,16 +37,13 @@ class Mlp:
     activation: str = "relu"
     #: Kind of the output. "auto": the type of the labels decides, see `wire.labels`.
     output: str = "auto"
-    l2: float = 0.0
-    alpha: float = 0.0
     #: One of `value_loss.LOSSES`. All but "squared" say that the output is a value.
     loss: str = "squared"
     quantile: float = 0.5
 
     def __post_init__(self) -> None:
         self.value_loss  # noqa: B018 (checks the options)
-        check_l2(self.l2)
-        check_l2(self.alpha, "alpha")
+        super().__post_init__()
         if not isinstance(self.hidden, list | tuple):
             raise ModelError(f"option 'hidden' is {self.hidden!r}; a list of layer sizes is expected, such as [256]")
         for size in self.hidden:
@@ -130,13 +127,10 @@ class Mlp:
         """
         if self.hidden:
             raise ModelError("optimizer.curvature = true needs a linear model: mlp with the option hidden = []")
-        outputs = params["b0"].size
-        share = 1 / outputs
+        share = 1 / params["b0"].size
         is_class = self.classifies(batch)
         of_score = share * (1 - share) if is_class else self.value_loss.curvature(params, params["b0"][0])
-        w, b = linear_curvature(self, batch, of_score, of_two=is_class and outputs == 2)
-        w0 = np.repeat(w[:, None], outputs, axis=1)
-        return {name: w0 if name == "w0" else np.full_like(value, b) for name, value in params.items()}
+        return linear_curvature(self, params, "w0", batch, of_score)
 
     def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
         """Return class numbers or values, shape (n,)."""
@@ -150,7 +144,7 @@ class Mlp:
         return softmax(self._forward(params, batch)[-1])
 
     def axes(self, batch: Batch) -> Axes:
-        """Return that the first layer has weights for each feature, and the last one an output for each class."""
+        """Return the axes: the first layer has weights for each feature, and the last an output for each class."""
         last, output = len(self.hidden), "classes" if self.classifies(batch) else None
         first = {"w0": ("features", None)} if last else {}
         return first | {f"w{last}": (None if last else "features", output), f"b{last}": (output,)}

@@ -107,7 +107,7 @@ def initial_parameters(model: Model, rng: np.random.Generator, batch: Batch) -> 
 
 
 def _is_ours(model: Model) -> bool:
-    """Return whether the class of a model belongs to this package, as that of a module of PyTorch does too."""
+    """Return whether a model is built in, or is our wrapper for PyTorch or JAX."""
     return type(model).__module__.startswith("paramserver.")
 
 
@@ -167,13 +167,17 @@ def loss_and_gradient(model: Model, params: Params, batch: Batch, out: Params | 
             raise
         except Exception as error:
             raise _failure(model, "loss", error) from error
-    if not isinstance(result, tuple) or len(result) != 2:
-        raise ModelError(f"loss_and_grad returned {describe(result)}; a pair (loss, gradient) is expected")
-    loss, grad = result
-    grad = _as_numpy_dict(grad)
-    check_form(params, grad, loss)
+    found = _checked_pair(params, result, "loss_and_grad", "gradient")
     _check_weights(batch)
-    return float(loss), grad
+    return found
+
+
+def _checked_pair(params: Params, result: Any, method: str, second: str) -> tuple[float, Params]:
+    """Return the loss and the arrays that a method has returned; error messages call the arrays `second`."""
+    if not isinstance(result, tuple) or len(result) != 2:
+        raise ModelError(f"{method} returned {describe(result)}; a pair (loss, {second}) is expected")
+    arrays = _checked_arrays(params, result[1])
+    return _checked_loss(result[0]), arrays
 
 
 def curvature(model: Model, params: Params, batch: Batch) -> Params:
@@ -186,9 +190,7 @@ def curvature(model: Model, params: Params, batch: Batch) -> Params:
         raise ModelError(
             f"optimizer.curvature = true needs a model with the method 'curvature', which {type(model).__name__} lacks"
         )
-    found = _as_numpy_dict(call(model, "curvature", params, batch))
-    check_form(params, found, 0.0)
-    return cast(Params, found)
+    return _checked_arrays(params, call(model, "curvature", params, batch))
 
 
 def _check_weights(batch: Batch) -> None:
@@ -206,13 +208,7 @@ def own_steps(model: Model, params: Params, batches: Iterator[Batch], rate: floa
     Raises:
         ModelError: if `local_steps` fails or returns something wrong.
     """
-    result = call(model, "local_steps", params, batches, rate)
-    if not isinstance(result, tuple) or len(result) != 2:
-        raise ModelError(f"local_steps returned {describe(result)}; a pair (loss, parameters) is expected")
-    loss, new = result
-    new = _as_numpy_dict(new)
-    check_form(params, new, loss)
-    return float(loss), new
+    return _checked_pair(params, call(model, "local_steps", params, batches, rate), "local_steps", "parameters")
 
 
 def learn(model: Model, params: Params, places: dict[str, NDArray[np.int32]], batch: Batch, rate: float) -> float:
@@ -221,9 +217,7 @@ def learn(model: Model, params: Params, places: dict[str, NDArray[np.int32]], ba
     Raises:
         ModelError: if `learn` fails or returns something wrong.
     """
-    loss = call(model, "learn", params, places, batch, rate)
-    check_form({}, {}, loss)
-    return float(loss)
+    return _checked_loss(call(model, "learn", params, places, batch, rate))
 
 
 def loss_of(model: Model, params: Params, batch: Batch) -> float:
@@ -240,18 +234,17 @@ def loss_of(model: Model, params: Params, batch: Batch) -> float:
     # The factorization machine has an option of this name.
     if not callable(getattr(model, "loss", None)):
         return loss_and_gradient(model, params, batch)[0]
-    loss = call(model, "loss", params, batch)
-    check_form({}, {}, loss)
+    loss = _checked_loss(call(model, "loss", params, batch))
     _check_weights(batch)
-    return float(loss)
+    return loss
 
 
 def check_gradient(params: Params, grad: Any, loss: Any) -> Params:
-    """Check a loss and a gradient with `check_form` and `check_finite`. Return the gradient as numpy arrays."""
-    grad = _as_numpy_dict(grad)
-    check_form(params, grad, loss)
-    check_finite(grad)
-    return cast(Params, grad)
+    """Check a loss, and the names, shapes, dtypes and values of a gradient. Return the gradient as numpy arrays."""
+    arrays = _checked_arrays(params, grad)
+    _checked_loss(loss)
+    check_finite(arrays)
+    return arrays
 
 
 def as_numpy(value: Any) -> Any:
@@ -267,10 +260,6 @@ def as_numpy(value: Any) -> Any:
             f"an array of type {type(value).__name__} cannot be converted to a numpy array: {error}. Return it "
             "detached and in CPU memory"
         ) from error
-
-
-def _as_numpy_dict(grad: Any) -> Any:
-    return {name: as_numpy(value) for name, value in grad.items()} if isinstance(grad, dict) else grad
 
 
 def check_finite(grad: Params, where: str = "") -> None:
@@ -297,15 +286,11 @@ def check_flat(flat: Array, layout: Layout, where: str) -> None:
         check_finite(layout.views(flat), where)
 
 
-def check_form(params: Params, grad: Any, loss: Any) -> None:
-    """Check a loss, and the names, shapes and dtypes of a gradient.
-
-    Raises:
-        ModelError: naming the tensor, if its name, shape or dtype differs from the parameter's, or if the loss is not
-        a number. NotFinite: if the loss is NaN or infinite.
-    """
+def _checked_arrays(params: Params, grad: Any) -> Params:
+    """Return a gradient as numpy arrays, after checking that it has the names, shapes and dtypes of `params`."""
     if not isinstance(grad, dict):
         raise ModelError(f"the gradient is {describe(grad)}; a dict of arrays is expected")
+    arrays = {name: as_numpy(value) for name, value in grad.items()}
     for name in grad:
         if name not in params:
             hint = nearest(str(name), params) or "."
@@ -313,13 +298,18 @@ def check_form(params: Params, grad: Any, loss: Any) -> None:
     for name, param in params.items():
         if name not in grad:
             raise ModelError(f"the gradient lacks {name!r}; found: {', '.join(grad) or 'nothing'}")
-        _check_tensor(name, grad[name], param)
+        _check_tensor(name, arrays[name], param)
+    return arrays
+
+
+def _checked_loss(loss: Any) -> float:
     try:
         value = float(loss)
     except (TypeError, ValueError):
         raise ModelError(f"the loss is {describe(loss)}; a number is expected") from None
     if not math.isfinite(value):
         raise NotFinite(f"the loss is {value}; a finite number is expected")
+    return value
 
 
 def evaluate(model: Model, params: Params, batch: Batch) -> tuple[float, dict[str, float]]:

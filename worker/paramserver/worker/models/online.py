@@ -29,18 +29,13 @@ from paramserver.worker.shards.batches import Batch
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
 
-def check_available() -> None:
-    """Raise an error if numba is missing."""
-    if not kernels.AVAILABLE:
-        raise ModelError("learning example by example needs numba, which is missing: pip install 'paramserver[sparse]'")
-
-
 def distinct(keys: Keys) -> tuple[Keys, NDArray[np.int32]]:
     """Return the sorted different keys, shape (n,), and the place of each key among them, in the shape of `keys`.
 
     This is several times as fast as `np.unique`, which sorts all keys.
     """
-    check_available()
+    if not kernels.AVAILABLE:
+        raise ModelError("learning example by example needs numba, which is missing: pip install 'paramserver[sparse]'")
     bits = max(10, (2 * keys.size).bit_length())
     slots = np.full(1 << bits, -1, np.int32)
     found, places = np.empty(keys.size, np.uint64), np.empty(keys.size, np.int32)

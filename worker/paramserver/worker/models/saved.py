@@ -54,7 +54,6 @@ def read_description(folder: Path) -> tuple[Job, Encoding]:
     Raises:
         RequestError: as `read_saved`.
     """
-    _check_access(folder)
     with _reading(folder):
         job = Job.from_json((folder / JOB).read_text(encoding="utf-8"))
         census = ParseDict(json.loads((folder / DATA).read_text(encoding="utf-8"))["census"], pb.Census())
@@ -72,20 +71,16 @@ def read_theta(folder: Path) -> dict[str, Array]:
     Raises:
         RequestError: as `read_saved`.
     """
-    _check_access(folder)
     with _reading(folder):
         return read_tensors(folder / THETA)
 
 
-def _check_access(folder: Path) -> None:
+@contextmanager
+def _reading(folder: Path) -> Iterator[None]:
+    """Check that this worker may read a model, and name the model in errors."""
     for name in (JOB, DATA, SCALING, THETA):
         # A file can be a link to somewhere else.
         data_path(None, str((folder / name).absolute()), RequestError)
-
-
-@contextmanager
-def _reading(folder: Path) -> Iterator[None]:
-    """Say which model cannot be read."""
     try:
         yield
     except FileNotFoundError as error:

@@ -47,7 +47,7 @@ class SparseLogisticRegression:
 
     def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
         """Return the loss and its gradient."""
-        loss, delta = log_loss(self._score(params, batch), batch.labels, batch.weights)
+        loss, delta = log_loss(_weighted_sum(params, batch) + params["b"], batch.labels, batch.weights)
         each = batch.x.data * np.repeat(delta, np.diff(batch.x.indptr))
         return loss, {"w": each[:, None], "b": delta.sum(keepdims=True)}
 
@@ -65,15 +65,11 @@ class SparseLogisticRegression:
 
     def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
         """Return class numbers 0 and 1, shape (n,)."""
-        return np.asarray(self._score(params, batch) > 0, dtype=np.int64)
+        return np.asarray(_weighted_sum(params, batch) + params["b"] > 0, dtype=np.int64)
 
     def predict_proba(self, params: Params, batch: Batch) -> NDArray[Any]:
         """Return the probability of each class, shape (n, classes)."""
-        return two_classes(self._score(params, batch))
-
-    def _score(self, params: Params, batch: Batch) -> NDArray[Any]:
-        scores: NDArray[Any] = sum_rows(batch.x.data * params["w"][:, 0], batch.x.indptr) + params["b"]
-        return scores
+        return two_classes(_weighted_sum(params, batch) + params["b"])
 
 
 @dataclass(frozen=True)
@@ -124,10 +120,11 @@ class FactorizationMachine:
     def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
         """Return the loss and its gradient."""
         x, w, v = batch.x, params["w"], params["v"]
-        weighted = x.data[:, None] * v
-        totals = sum_rows(weighted, x.indptr)
-        score = self._score(params, batch, weighted, totals)
-        loss, delta = self._loss(score, batch)
+        score, weighted, totals = self._forward(params, batch)
+        if self.classifies(batch):
+            loss, delta = log_loss(score, batch.labels, batch.weights)
+        else:
+            loss, delta = squared_loss(score, batch.y, batch.weights)
         counts = np.diff(x.indptr)
         each = (x.data * np.repeat(delta, counts))[:, None]
         grad = {"w": each.copy(), "v": each * (np.repeat(totals, counts, axis=0) - weighted)}
@@ -143,28 +140,22 @@ class FactorizationMachine:
 
     def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
         """Return class numbers 0 and 1, or values, shape (n,)."""
-        score = self._score_of(params, batch)
+        score = self._forward(params, batch)[0]
         return np.asarray(score > 0, dtype=np.int64) if self.classifies(batch) else score
 
     def predict_proba(self, params: Params, batch: Batch) -> NDArray[Any]:
         """Return the probability of each class, shape (n, classes)."""
         if not self.classifies(batch):
             raise ModelError("this factorization machine predicts values, which have no probabilities")
-        return two_classes(self._score_of(params, batch))
+        return two_classes(self._forward(params, batch)[0])
 
-    def _loss(self, score: NDArray[Any], batch: Batch) -> tuple[float, NDArray[Any]]:
-        if self.classifies(batch):
-            return log_loss(score, batch.labels, batch.weights)
-        return squared_loss(score, batch.y, batch.weights)
-
-    def _score_of(self, params: Params, batch: Batch) -> NDArray[Any]:
-        weighted = batch.x.data[:, None] * params["v"]
-        return self._score(params, batch, weighted, sum_rows(weighted, batch.x.indptr))
-
-    def _score(self, params: Params, batch: Batch, weighted: NDArray[Any], totals: NDArray[Any]) -> NDArray[Any]:
+    def _forward(self, params: Params, batch: Batch) -> tuple[NDArray[Any], NDArray[Any], NDArray[Any]]:
+        """Return the scores, vᵢ·xᵢ for each stored entry of x, and the sum of these for each example."""
         x = batch.x
+        weighted = x.data[:, None] * params["v"]
+        totals = sum_rows(weighted, x.indptr)
         pairs = np.square(totals).sum(axis=1) - sum_rows(np.square(weighted).sum(axis=1), x.indptr)
-        return np.asarray(sum_rows(x.data * params["w"][:, 0], x.indptr) + pairs / 2 + params["b"])
+        return _weighted_sum(params, batch) + pairs / 2 + params["b"], weighted, totals
 
     def axes(self, batch: Batch) -> Axes:  # noqa: ARG002
         """Return nothing: only the tables grow."""
@@ -173,6 +164,10 @@ class FactorizationMachine:
     def classifies(self, batch: Batch) -> bool:
         """Return whether the labels are two classes and not values; see `loss`."""
         return self.loss == "logistic" or (self.loss == "auto" and batch.kind == "classes" and batch.classes in (1, 2))
+
+
+def _weighted_sum(params: Params, batch: Batch) -> NDArray[Any]:
+    return sum_rows(batch.x.data * params["w"][:, 0], batch.x.indptr)
 
 
 def sum_rows(values: NDArray[Any], starts: NDArray[Any]) -> NDArray[Any]:

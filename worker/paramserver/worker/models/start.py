@@ -105,14 +105,14 @@ class Start(NamedTuple):
             raise ModelError(
                 f"{self} has the parameters {_listed(start)}, but this model and its data need "
                 + ", ".join([_listed(initial), *sorted(of_tables)])
-                + self.news(now)
+                + self.describe_new(now)
             )
         for name, table in tables.items():
             keys, rows = tensor_names(name)
             theta[keys], theta[rows] = start[keys], self._rows(job, name, table, start[keys], start[rows])
         return theta
 
-    def news(self, now: pb.Census) -> str:
+    def describe_new(self, now: pb.Census) -> str:
         """Return the end of a message that names the classes and categories which the earlier model does not have."""
         census = now if self.encoding is None else self.encoding.census
         new = [*new_classes(now, census), *new_categories(now, census)]
@@ -136,7 +136,7 @@ class Start(NamedTuple):
         # Without an output for each class, the classes must keep their numbers.
         stay = "classes" in used or np.array_equal(places["classes"][: numbers.size], numbers)
         if is_classifier != classifies(model, replace(batch, classes=before.classes)) or (is_classifier and not stay):
-            raise ModelError(f"{job.task.use} cannot learn other classes than those of {self}{self.news(now)}")
+            raise ModelError(f"{job.task.use} cannot learn other classes than those of {self}{self.describe_new(now)}")
         return {tensor: [places.get(name) for name in axes] for tensor, axes in named.items()}
 
     def _rows(self, job: Job, name: str, table: Table, keys: Keys, rows: Array) -> Array:

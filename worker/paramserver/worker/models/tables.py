@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from paramserver.wire.errors import ModelError, RequestError
 from paramserver.wire.layout import Array
@@ -53,7 +51,8 @@ def keys_of(model: Model, tables: Mapping[str, Table], batch: Batch) -> dict[str
     for name, keys in found.items():
         if not isinstance(keys, np.ndarray) or keys.dtype.kind not in "iu":
             raise ModelError(f"keys returned {describe(keys)} for table {name!r}; an array of int64 is expected")
-    return {name: _as_int64(found[name]) for name in tables}
+    # Hashes above 2⁶³ keep their bits: the cast wraps around.
+    return {name: found[name].astype(np.int64, copy=False) for name in tables}
 
 
 def with_tables_apart(tables: Mapping[str, Table], initial: Params) -> Params:
@@ -88,8 +87,3 @@ def with_rows(model: Model, theta: Mapping[str, Array], batch: Batch, seed: int)
         values[known] = rows[places[known], : tables[name].dim]
         params[name] = values.reshape(*keys.shape, tables[name].dim)
     return params
-
-
-def _as_int64(keys: NDArray[Any]) -> Keys:
-    # Hashes above 2⁶³ keep their bits: this wraps around.
-    return keys.astype(np.int64, copy=False)

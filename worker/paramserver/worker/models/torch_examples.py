@@ -12,8 +12,8 @@ from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset,
 
 from paramserver.data.examples import Examples
 from paramserver.wire.errors import DataError
-from paramserver.worker.models.array_examples import as_array, class_numbers_of
-from paramserver.worker.models.trees import leaves, mapped, rows_in
+from paramserver.worker.models.array_examples import as_array, inputs_and_targets
+from paramserver.worker.models.trees import mapped, rows_in
 
 #: The names that datasets of Hugging Face give to targets.
 TARGETS = ("labels", "label")
@@ -114,7 +114,7 @@ def examples_of(data: Any, has_targets: bool = True, names: Sequence[str] = ()) 
             "Dataset with __len__ and __getitem__"
         )
     rows, inner = None, data
-    # Not those of a user's own kind, which may change the examples.
+    # Not subclasses, which may change the examples.
     while type(inner) is Subset:
         if np.asarray(inner.indices).dtype == bool:
             raise DataError("the indices of the Subset are truth values: give the numbers of the examples")
@@ -172,7 +172,7 @@ def inputs_of(batch: Any) -> Any:
 
 
 def _of_loader(loader: DataLoader[Any], has_targets: bool) -> TorchExamples:
-    """Return the examples of a `DataLoader`. Its order does not count."""
+    """Return the examples of a `DataLoader`. Its order is ignored."""
     sampler = type(loader.sampler).__name__
     if loader.batch_size is None or sampler not in ("RandomSampler", "SequentialSampler", "DistributedSampler"):
         found = "a batch_sampler" if loader.batch_size is None else f"a {sampler}"
@@ -191,29 +191,14 @@ def _of_arrays(data: Any, has_targets: bool, names: Sequence[str]) -> TorchExamp
         raise DataError(
             f"the data are of type {type(data).__name__}; a pair (X, y), a Dataset or a DataLoader is expected"
         )
-    if not has_targets:
-        tree: Tree = (_parts(data),)
-    else:
-        y = _parts(data[1])
-        if isinstance(y, np.ndarray) and y.dtype.kind in "US":
-            names = names or np.unique(y).tolist()
-            y = class_numbers_of(y, names)
-        tree = _parts(data[0], rows_in(y)), y
-    if not rows_in(tree):
-        sizes = ", ".join(str(len(each) if each.ndim else 0) for each in leaves(tree))
-        raise DataError(f"the parts of the data have {sizes} rows; the same number is expected, above 0")
-    return TorchExamples(tree, names=names)
+    if has_targets and data[1] is None:
+        raise DataError("y is None; a pair (X, y) with targets is expected")
+    x, y, names = inputs_and_targets(data, has_targets, names, _as_leaf)
+    return TorchExamples((x, y) if has_targets else (x,), names=names)
 
 
-def _parts(data: Any, rows: int = 0) -> Tree:
-    """Return data as tensors on the CPU or as arrays, with their own types. A list with an item for each of the `rows`
-    is one tensor."""
-    if isinstance(data, list) and data and isinstance(data[0], torch.Tensor) and len(data) == rows:
+def _as_leaf(data: Any) -> Any:
+    """Return data as one tensor on the CPU or as one array, with its own type."""
+    if isinstance(data, list) and data and isinstance(data[0], torch.Tensor):
         data = torch.stack(data)
-    if isinstance(data, torch.Tensor):
-        return data.detach().cpu()
-    if isinstance(data, Mapping):
-        return {name: _parts(each) for name, each in data.items()}
-    if isinstance(data, tuple) or (isinstance(data, list) and data and hasattr(data[0], "shape") and len(data) != rows):
-        return tuple(map(_parts, data))
-    return as_array(data)
+    return data.detach().cpu() if isinstance(data, torch.Tensor) else as_array(data)

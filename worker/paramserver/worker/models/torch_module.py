@@ -1,4 +1,4 @@
-"""A module of PyTorch as a model: the parameters have the names of its `state_dict`."""
+"""A PyTorch module as a model: the parameters have the names of its `state_dict`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _OF_STEPS = np.random.MT19937()
 _MOST_LOST = 0.001
 #: The relative error of sums in float64.
 _ROUNDING = 1e-12
-#: Above this output, a loss of truth values predicts "true".
+#: Above this output, a binary loss predicts "true".
 _THRESHOLDS: dict[Any, float] = {
     torch.nn.BCEWithLogitsLoss: 0.0,
     functional.binary_cross_entropy_with_logits: 0.0,
@@ -124,7 +124,7 @@ class TorchModule(FrameworkModel):
     @property
     def description(self) -> str:
         """The layers of the module with their options, and those of the loss."""
-        # Without places in memory.
+        # Without memory addresses.
         return re.sub(r" at 0x[0-9a-f]+", "", f"{without_compiler(self._module)!r} {self._loss!r}")
 
     def examples(self, data: Any, has_targets: bool = True) -> TorchExamples:
@@ -280,10 +280,6 @@ class TorchModule(FrameworkModel):
                 )
         return float(loss.detach())
 
-    def loss(self, params: Params, batch: Batch) -> float:
-        """Return the loss of a batch in evaluation mode: without dropout, and with the running statistics."""
-        return self.evaluate(params, batch)[0]
-
     def evaluate(self, params: Params, batch: Batch) -> tuple[float, dict[str, float]]:
         """Return the loss and the scores of a batch in evaluation mode, block by block.
 
@@ -354,7 +350,7 @@ class TorchModule(FrameworkModel):
         return _THRESHOLDS.get(self._loss, _THRESHOLDS.get(type(self._loss)))
 
     def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
-        """Return the place of the largest output if the targets are classes, else the output, in evaluation mode."""
+        """Return the index of the largest output if the targets are classes, else the output, in evaluation mode."""
         output = self._outputs(params, batch)
         if output.ndim == 2 and output.shape[1] == 1:
             output = output[:, 0]
@@ -548,7 +544,7 @@ class _Placed:
                     tensor.copy_(torch.from_numpy(np.array(params[name])))
 
     def moved(self, tree: Any) -> Any:
-        """Return the tensors of a tree on the device, and fractions in the precision of the module.
+        """Return the tensors of a tree on the device, and floats in the precision of the module.
 
         Raises:
             ModelError: if the values would lose what makes them differ, such as times in seconds since 1970.
@@ -602,7 +598,7 @@ def _scores_in(output: Any) -> torch.Tensor | None:
 
 
 def _joined(blocks: Sequence[Any]) -> Any:
-    """Return the outputs or the targets of all blocks as one; what is no tensor stays a list."""
+    """Return the outputs or the targets of all blocks as one; anything but tensors stays a list."""
     scores = [_scores_in(each) for each in blocks]
     return torch.cat(scores).cpu() if all(isinstance(each, torch.Tensor) for each in scores) else [*blocks]
 

@@ -20,7 +20,7 @@ from paramserver.wire.labels import combined, labels_of, to_send
 from paramserver.wire.moments import Moments
 from paramserver.worker.shards.survey import Survey
 
-#: The number of rows that a text counts as having if its feature must stay.
+#: The count given to an earlier category, so that it is never dropped as rare.
 ALWAYS = 1 << 40
 
 

@@ -32,7 +32,7 @@ class ExampleShard:
     file: MappedFile | None = None
 
     #: Made by `prepare`, since it may depend on the number of rows in all shards.
-    _order: BatchOrder
+    order: BatchOrder
 
     def __init__(self, job: Job, shard: int, examples: Examples) -> None:
         self._job, self._shard, self._examples = job, shard, examples
@@ -67,19 +67,15 @@ class ExampleShard:
         """Take in the number of examples in all shards. Must be called once, before the first batch."""
         rows, total = len(self._rows), encoding.census.rows or len(self._examples)
         batches = batches_of(self._job.data, self._shard, rows, total)
-        self._order = BatchOrder(self._job.train.seed, self._shard, batches)
+        self.order = BatchOrder(self._job.train.seed, self._shard, batches)
 
     def batch(self, step: int) -> Batch:
         """Return the batch of a step, counted from 0."""
-        return self.batch_of(self._order.rows_of(step), step)
+        return self.batch_of(self.order.rows_of(step), step)
 
     def batch_of(self, rows: slice | NDArray[np.int64], step: int) -> Batch:
         """Return these examples of the shard as the batch of a step."""
         return batch_of(self._examples, self._rows[rows], self._job, (self._job.train.seed, self._shard, step))
-
-    def batch_to_learn(self, step: int, batches: int) -> Batch:
-        """Models that read their own data do not learn example by example."""
-        raise NotImplementedError
 
 
 def open_examples(job: Job, name: str, model: Model, base: Path | None) -> Examples | None:
@@ -97,18 +93,6 @@ def open_examples(job: Job, name: str, model: Model, base: Path | None) -> Examp
         return data
     examples: Examples = call(model, "examples", data)
     return examples
-
-
-def all_examples(job: Job, name: str, model: Model, base: Path | None) -> Batch:
-    """Return test or validation data as one batch, if the model read the training data itself.
-
-    Raises:
-        DataError: if they are a table.
-    """
-    examples = open_examples(job, name, model, base)
-    if examples is None:
-        raise DataError(f"{name} is a table, but the training data are not: give both in the same form")
-    return batch_of(examples, np.arange(len(examples)), job)
 
 
 def are_read_by_model(census: pb.Census) -> bool:

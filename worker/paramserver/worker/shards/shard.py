@@ -37,7 +37,7 @@ from paramserver.wire.notes import MAX_NOTES
 from paramserver.worker.models import Model, classifies, load_model
 from paramserver.worker.shards.batch_order import BatchOrder, batches_of
 from paramserver.worker.shards.batches import Batch, RowWeights, shard_range
-from paramserver.worker.shards.example_shard import all_examples, are_read_by_model
+from paramserver.worker.shards.example_shard import are_read_by_model, batch_of, open_examples
 from paramserver.worker.shards.label_skew import dealt_rows
 from paramserver.worker.shards.mapped import mapped_file
 from paramserver.worker.shards.statistics import LARGE_SCALE, large_feature, moments
@@ -47,9 +47,9 @@ log = logging.getLogger(__name__)
 
 #: The moments of more features do not fit in a message.
 MAX_STANDARDIZED = 1_000_000
-#: The titles of more features are not sent.
+#: Maximum number of column names that are sent.
 MAX_COLUMNS = 10_000
-#: Features of more values are made batch by batch, even if the columns are in memory.
+#: A shard with more encoded values than this is encoded batch by batch, even if it is in memory.
 MAX_ENCODED = 1 << 26
 #: If there are text columns, the scale of the numbers is estimated from this many rows.
 SCALE_ROWS = 10_000
@@ -64,7 +64,7 @@ class Shard:
     """
 
     #: Made by `prepare`, since it may depend on the number of rows in all shards.
-    _order: BatchOrder
+    order: BatchOrder
 
     def __init__(self, job: Job, shard: int, rows: Rows, source: Source, notes: Sequence[str] = ()) -> None:
         self.rows, self.features = rows.x.shape
@@ -134,6 +134,7 @@ class Shard:
         label_type, labels = source.label_type, () if names else distinct_labels(self._y)
         if is_for_framework:
             label_type, labels = "float" if label_type == "float" else "whole", ()
+        has_classes = bool(names) or label_type == "whole"
         return Survey(
             rows=self.rows,
             features=features,
@@ -143,7 +144,7 @@ class Shard:
             names=names,
             columns=source.columns if len(source.columns) <= MAX_COLUMNS else (),
             label=source.label,
-            notes=self._all_notes(has_classes=bool(names) or label_type == "whole")[:MAX_NOTES],
+            notes=(*self._notes, *self._unscaled(), *(() if has_classes else self._unscaled_label()))[:MAX_NOTES],
             sparse=not isinstance(self._x, np.ndarray),
             source_rows=0 if self._data.sites else source.rows,
             texts=self._survey_texts(),
@@ -156,21 +157,21 @@ class Shard:
         """Apply the statistics of all shards. Must be called once, before the first batch."""
         census = encoding.census
         total = census.rows or self._source.rows
-        self._order = BatchOrder(*self._place, batches_of(self._data, self._place[1], self.rows, total))
+        self.order = BatchOrder(*self._place, batches_of(self._data, self._place[1], self.rows, total))
         self._classes, self._kind, self._total = census.classes, kind_of_labels(census), _total(census)
         self._y, self._numbers = labelled(self._y, self._source, census, census.labels, self._dtype)
         if self._weights is not None:
             self._weights = _normalised(self._weights, census.rows, census.weight, self._dtype)
-        self._take_order(census.columns)
+        self._reorder_columns(census.columns)
         if not isinstance(self._x, np.ndarray) and census.features:
             self._x = with_features(self._x, census.features)
         self._encoding = encoding if encoding.changes else None
         is_small = self.file is None and self.rows * encoding.width <= MAX_ENCODED
-        if self._order.is_whole or is_small:
+        if self.order.is_whole or is_small:
             self._x = _frozen(self._ready(self._x))
             self._encoding = None
 
-    def _take_order(self, titles: Sequence[str]) -> None:
+    def _reorder_columns(self, titles: Sequence[str]) -> None:
         """Bring the columns into the order that they have at the first site."""
         own = self._source.columns
         if own == tuple(titles) or sorted(own) != sorted(titles) or not isinstance(self._x, np.ndarray):
@@ -181,15 +182,12 @@ class Shard:
 
     def batch(self, step: int) -> Batch:
         """Return the batch of a step, counted from 0."""
-        return self.batch_of(self._order.rows_of(step), step)
-
-    def batch_to_learn(self, step: int, batches: int) -> Batch:
-        """Return the examples of `batches` batches as one, in random order, for a model that learns them one by one."""
-        return self.batch_of(self._order.rows_to_learn(step, batches), step)
+        return self.batch_of(self.order.rows_of(step), step)
 
     def batch_of(self, rows: slice | NDArray[np.int64], step: int) -> Batch:
         """Return these rows of the shard as the batch of a step."""
-        x = self._ready(_rows(self._x, rows))
+        # A slice stands for all rows, which csr would copy.
+        x = self._ready(self._x if isinstance(rows, slice) else take_rows(self._x, rows))
         return Batch(
             _shaped(x, self._source),
             self._y[rows],
@@ -236,9 +234,6 @@ class Shard:
         if not isinstance(total.count, int):
             total.count[columns] = self.rows if self._weights is None else self._weights.sum(dtype=np.float64)
         return total
-
-    def _all_notes(self, *, has_classes: bool) -> tuple[str, ...]:
-        return (*self._notes, *self._unscaled(), *(() if has_classes else self._unscaled_label()))
 
     def _unscaled(self) -> tuple[str, ...]:
         """Return a warning if the features are too large to train on without scaling."""
@@ -416,13 +411,6 @@ def _shaped(x: Features, source: Source) -> Features:
     return x.reshape(len(x), *source.shape) if source.shape else x
 
 
-def _rows(x: Features, rows: slice | NDArray[np.int64]) -> Features:
-    if isinstance(rows, slice):
-        # All rows. csr would copy them.
-        return x
-    return take_rows(x, rows)
-
-
 def open_test(
     job: Job,
     encoding: Encoding,
@@ -443,7 +431,9 @@ def open_test(
         raise DataError(f"the job has no data.{key} to evaluate on")
     model = model or load_model(job.task.use, job.task.options, base)
     if are_read_by_model(census):
-        return all_examples(job, name, model, base)
+        if (examples := open_examples(job, name, model, base)) is None:
+            raise DataError(f"{name} is a table, but the training data are not: give both in the same form")
+        return batch_of(examples, np.arange(len(examples)), job)
     source = open_source(name, _test_label(job, key), base, **known_columns(job, census))
     return read_test(job, source, name.removeprefix(session_objects.PREFIX), encoding, model)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 
 import numpy as np
 
@@ -13,7 +13,7 @@ from paramserver.wire.moments import Moments
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Survey:
-    """The statistics of a shard."""
+    """The statistics of a shard. All fields but `moments` are those of the message `Survey`."""
 
     rows: int
     #: 0 if column numbers are hashes.
@@ -46,23 +46,5 @@ class Survey:
     def to_proto(self, shard: int, epoch: int = 0) -> pb.Survey:
         """Return the message; the moments are its payload."""
         counts = None if self.moments is None else self.moments.count
-        return pb.Survey(
-            shard=shard,
-            epoch=epoch,
-            rows=self.rows,
-            features=self.features,
-            classes=self.classes,
-            labels=self.labels,
-            names=self.names,
-            columns=self.columns,
-            label=self.label,
-            notes=self.notes,
-            sparse=self.sparse,
-            source_rows=self.source_rows,
-            source_version=self.source_version,
-            texts=self.texts,
-            weight=self.weight,
-            dates=self.dates,
-            label_type=self.label_type,
-            counts=counts if isinstance(counts, np.ndarray) else (),
-        )
+        values = {field.name: getattr(self, field.name) for field in fields(self) if field.name != "moments"}
+        return pb.Survey(shard=shard, epoch=epoch, counts=counts if isinstance(counts, np.ndarray) else (), **values)
