@@ -245,11 +245,11 @@ def test_in_rounds_a_push_is_acknowledged_with_its_round(cluster: Cluster) -> No
     done: list[Step] = []
     with Worker(control.address, base=str(cluster.folder)) as worker:
         for step in worker.steps():
-            with pytest.raises(ParamserverError, match="not pushed yet"):
+            with pytest.raises(ParamserverError, match="push all steps of its round first"):
                 step.wait(0.0)
             step.push({"sum": np.zeros(4)}, loss=1.0, samples=1)
             if step.shard == 0:
-                with pytest.raises(ParamserverError, match="not pushed yet: 1"):
+                with pytest.raises(ParamserverError, match=r"round first \(1 missing\)"):
                     step.wait(0.0)
             else:
                 assert all(earlier.wait(DEADLINE_S) for earlier in done)

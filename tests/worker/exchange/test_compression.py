@@ -15,8 +15,8 @@ from paramserver.server.parameters.decoder import Decoder
 from paramserver.wire.errors import ModelError, TensorError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Layout
-from paramserver.worker.exchange.compression import Encoder, Piece
-from paramserver.worker.exchange.other_servers import send_pieces
+from paramserver.worker.exchange.compression import Chunk, Encoder
+from paramserver.worker.exchange.other_servers import send_chunks
 
 Array = np.ndarray[Any, Any]
 
@@ -34,18 +34,18 @@ def gradients(count: int, layout: Layout = LAYOUT) -> list[Array]:
     return [rng.normal(size=layout.size).astype(np.float32) for _ in range(count)]
 
 
-def received(asked: Job, pieces: list[Piece], step: int, layout: Layout = LAYOUT, chunk: int = CHUNK) -> Array:
-    """Return the values that a server decodes from the pieces."""
-    decoder, chunks, next_offset = Decoder(asked, layout), [], 0
-    assert sum(piece.nbytes for _, piece in pieces) == decoder.nbytes(step)
-    for offset, piece in pieces:
+def received(asked: Job, chunks: list[Chunk], step: int, layout: Layout = LAYOUT, size: int = CHUNK) -> Array:
+    """Return the values that a server decodes from the chunks."""
+    decoder, decoded, next_offset = Decoder(asked, layout), [], 0
+    assert sum(chunk.nbytes for _, chunk in chunks) == decoder.nbytes(step)
+    for offset, chunk in chunks:
         assert offset == next_offset
-        values, finite = decoder.read(memoryview(piece.tobytes()), offset, step, chunk)
+        values, finite = decoder.read(memoryview(chunk.tobytes()), offset, step, size)
         assert finite
-        chunks.append(values)
+        decoded.append(values)
         next_offset += values.size
     assert next_offset == decoder.size(step)
-    return np.concatenate(decoder.whole(chunks, 0, step))
+    return np.concatenate(decoder.whole(decoded, 0, step))
 
 
 ALL = [
@@ -70,19 +70,19 @@ def test_the_server_reads_what_is_laid_down_in_shared_memory(wire: dict[str, Any
 
 
 @pytest.mark.parametrize("wire", ALL, ids=str)
-def test_pieces_made_when_they_are_asked_for_are_the_same(wire: dict[str, Any]) -> None:
+def test_chunks_made_when_they_are_asked_for_are_the_same(wire: dict[str, Any]) -> None:
     at_once, one_by_one = Encoder(job(**wire), LAYOUT, [CHUNK]), Encoder(job(**wire), LAYOUT, [CHUNK])
     for step, gradient in enumerate(gradients(5)):
         [expected] = at_once.encode(gradient.copy(), 3, step)
-        [coming] = one_by_one.pieces(gradient.copy(), 3, step)
+        [coming] = one_by_one.encode_lazily(gradient.copy(), 3, step)
         assert len(coming) == len(expected)
-        for (start, piece), (offset, same) in zip(coming, expected, strict=True):
+        for (start, chunk), (offset, same) in zip(coming, expected, strict=True):
             assert start == offset
-            np.testing.assert_array_equal(piece, same)
+            np.testing.assert_array_equal(chunk, same)
 
 
 @pytest.mark.parametrize("wire", [{"push": "bf16"}, {"push": SIGN, "exact_every": 1}], ids=str)
-def test_the_last_piece_is_sent_as_the_last(wire: dict[str, Any]) -> None:
+def test_the_last_chunk_is_sent_as_the_last(wire: dict[str, Any]) -> None:
     sent: list[list[bytes]] = []
 
     class DataChannel:
@@ -91,21 +91,21 @@ def test_the_last_piece_is_sent_as_the_last(wire: dict[str, Any]) -> None:
 
     told: list[tuple[int, bool]] = []
 
-    def framed(start: int, piece: Array, is_last: bool) -> bytes:
+    def framed(start: int, chunk: Array, is_last: bool) -> bytes:
         told.append((start, is_last))
-        return piece.tobytes()
+        return chunk.tobytes()
 
-    [pieces] = Encoder(job(**wire), LAYOUT, [CHUNK]).pieces(gradients(1)[0], 0, 0)
+    [chunks] = Encoder(job(**wire), LAYOUT, [CHUNK]).encode_lazily(gradients(1)[0], 0, 0)
     line: Any = DataChannel()
-    asyncio.run(send_pieces(line, pieces, framed))
+    asyncio.run(send_chunks(line, chunks, framed))
     assert told == [(0, False), (CHUNK, True)]
     # What lies in one place is sent before the next one is made.
-    assert [len(messages) for messages in sent] == ([2] if isinstance(pieces, list) else [1, 1])
+    assert [len(messages) for messages in sent] == ([2] if isinstance(chunks, list) else [1, 1])
 
 
-def test_pieces_of_one_server_without_memory_lie_in_one_place() -> None:
-    [coming] = Encoder(job(push="bf16"), LAYOUT, [CHUNK]).pieces(gradients(1)[0], 0, 0)
-    first, second = (piece for _, piece in coming)
+def test_chunks_of_one_server_without_memory_lie_in_one_place() -> None:
+    [coming] = Encoder(job(push="bf16"), LAYOUT, [CHUNK]).encode_lazily(gradients(1)[0], 0, 0)
+    first, second = (chunk for _, chunk in coming)
     assert np.shares_memory(first, second)
 
 
@@ -114,7 +114,7 @@ def test_what_cannot_be_encoded_is_found_before_any_of_several_servers_has_its_p
     gradient = gradients(1)[0]
     gradient[75_003] = np.nan
     with pytest.raises(ModelError, match="holds nan"):
-        Encoder(asked, LAYOUT, [CHUNK, CHUNK]).pieces(gradient, 2, 9)
+        Encoder(asked, LAYOUT, [CHUNK, CHUNK]).encode_lazily(gradient, 2, 9)
 
 
 @pytest.mark.parametrize("wire", [w for w in ALL if "exact_every" in w], ids=str)

@@ -11,7 +11,7 @@ import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError
-from paramserver.wire.layout import Array, Layout
+from paramserver.wire.layout import Array
 from paramserver.wire.transport.framing import Message, whole
 from paramserver.worker.exchange.other_servers import OtherServer, OtherServers
 
@@ -80,40 +80,38 @@ class Answering:
 def test_an_answer_that_comes_twice_is_not_taken_for_the_next_one(
     answers: list[tuple[int, int, float | None]], wanted: list[int], found: float
 ) -> None:
-    part = Layout([("a", (1,))], "float64")
     theta = np.zeros(1)
 
     async def fetch() -> None:
         partition = OtherServer(Answering(*answers))  # type: ignore[arg-type]
         for version in wanted:
-            await partition.fetch(pb.PullWork(version=version), part, theta, None, in_step=False)
+            await partition.fetch(version, theta, None, in_step=False)
 
     asyncio.run(fetch())
     assert theta[0] == found
 
 
 def asked_ahead(
-    answers: list[tuple[int, int, float | None]], wanted: pb.PullWork, in_step: bool = True
+    answers: list[tuple[int, int, float | None]], wanted: int, in_step: bool = True
 ) -> tuple[Answering, float]:
-    """Fetch version 3, push a gradient in two pieces that also ask for the next version, and fetch that."""
-    part = Layout([("a", (1,))], "float64")
+    """Fetch version 3, push a gradient in two chunks that also ask for the next version, and fetch that."""
     theta = np.zeros(1)
 
     async def fetch() -> Answering:
         stream = Answering(*answers)
         partition = OtherServer(stream)  # type: ignore[arg-type]
-        await partition.fetch(pb.PullWork(version=3), part, theta, None, in_step=True)
+        await partition.fetch(3, theta, None, in_step=True)
         assert stream.destination is None
         await partition.push(pb.Push(version=3), [(0, np.ones(1)), (1, np.ones(1))], 0, asks=True)
         assert stream.destination(0, 8).tobytes() == theta.tobytes()
-        await partition.fetch(wanted, part, theta, None, in_step=in_step)
+        await partition.fetch(wanted, theta, None, in_step=in_step)
         return stream
 
     return asyncio.run(fetch()), theta[0]
 
 
 def test_what_was_asked_for_with_a_push_is_not_asked_for_again() -> None:
-    stream, found = asked_ahead([(1, 3, 3.0), (2, 4, 4.0)], pb.PullWork(version=4))
+    stream, found = asked_ahead([(1, 3, 3.0), (2, 4, 4.0)], 4)
     assert [pull.number for pull in stream.pulls] == [1]
     # With the last chunk alone.
     assert [push.number for push in stream.pushes] == [0, 2]
@@ -122,12 +120,12 @@ def test_what_was_asked_for_with_a_push_is_not_asked_for_again() -> None:
 
 @pytest.mark.parametrize(
     ("wanted", "in_step"),
-    [(pb.PullWork(version=3), True), (pb.PullWork(version=4), False)],
+    [(3, True), (4, False)],
     ids=["another shard of the round", "under another policy"],
 )
 @pytest.mark.parametrize("answers", [[(1, 3, 3.0), (3, 5, 5.0)], [(1, 3, 3.0), (2, 4, 4.0), (3, 5, 5.0)]])
 def test_what_is_wanted_after_all_is_asked_for(
-    wanted: pb.PullWork, in_step: bool, answers: list[tuple[int, int, float | None]]
+    wanted: int, in_step: bool, answers: list[tuple[int, int, float | None]]
 ) -> None:
     stream, found = asked_ahead(answers, wanted, in_step)
     assert [pull.number for pull in stream.pulls] == [1, 3]
@@ -154,7 +152,7 @@ def test_what_was_asked_for_in_the_job_before_is_passed_over() -> None:
         stream.receive = receive  # type: ignore[method-assign]
         partition = OtherServer(stream)  # type: ignore[arg-type]
         partition.start_job("next")
-        await partition.fetch(pb.PullWork(), Layout([("a", (1,))], "float64"), theta, None, in_step=True)
+        await partition.fetch(0, theta, None, in_step=True)
         assert not received
 
     asyncio.run(fetch())

@@ -130,7 +130,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"error: {error}", file=sys.stderr)
         return exit_status(error)
     if arguments.once and not ends:
-        # A scheduler that has stopped this worker shall start another one.
+        # A scheduler that has stopped this worker should start another one.
         return 128 + signal.SIGTERM
     if arguments.once and ends[-1].status not in ("done", "stopped"):
         print(f"error: job {ends[-1].job_id}: {ends[-1].reason}", file=sys.stderr)

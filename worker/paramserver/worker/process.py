@@ -22,7 +22,7 @@ from paramserver.worker.session import WorkerSession
 
 log = logging.getLogger(__name__)
 
-#: Short too: a worker that starts together with its server is often ready a moment earlier.
+#: Short, since a worker that starts together with its server is often ready a moment earlier.
 FIRST_BACKOFF_S = 0.02
 #: Short, since nothing is computed until the worker has found a restarted server.
 LONGEST_BACKOFF_S = 1.0
@@ -38,17 +38,7 @@ Locate = Callable[[], Sequence[str]]
 
 
 async def work_until_signalled(locate: Locate, worker_session: WorkerSession, patience_s: float) -> None:
-    """Work for a server until a signal ends the process, see `signals`.
-
-    Args:
-        locate: see `Locate`.
-        worker_session: the session.
-        patience_s: how long to wait for a server that does not answer.
-
-    Raises:
-        Unreachable: if no server answers for `patience_s` seconds.
-        ProtocolError: if the server speaks another protocol.
-    """
+    """Run `work` until a signal ends the process, see `signals`."""
     working = asyncio.current_task()
     assert working is not None
     on_end(working.cancel)

@@ -11,7 +11,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
 from pathlib import Path
@@ -22,38 +22,31 @@ import numpy as np
 
 from paramserver.data.user.user_code import explain
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import (
-    ModelError,
-    ParamserverError,
-    PeerGone,
-    ProtocolError,
-    Unreachable,
-    failure_kind,
-)
+from paramserver.wire.errors import ModelError, ParamserverError, PeerGone, ProtocolError, Unreachable, failure_kind
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout, pack
 from paramserver.wire.message_size import MAX_REASON, check_statistics
 from paramserver.wire.moments import Moments
+from paramserver.wire.partitioning import parts_of
 from paramserver.wire.tables import Keys, Table, tables_from_proto, tables_to_proto, tensor_names
 from paramserver.wire.transport.malloc import release_free_memory
 from paramserver.worker import user_warnings
 from paramserver.worker.compute import Gradient, GradientComputation, contribute
-from paramserver.worker.exchange.acknowledgements import Acknowledgements
 from paramserver.worker.exchange.other_servers import OtherServers, in_chunks, prove
 from paramserver.worker.exchange.parameters import LocalParameters
-from paramserver.worker.exchange.pushes import Contribution, Pushes
+from paramserver.worker.exchange.pushes import PackedGradient, Pushes
 from paramserver.worker.exchange.stream import Stream
-from paramserver.worker.exchange.table_rows import RowExchange, RowExchanges, Wanted, WorkGivenUp, count_rows
+from paramserver.worker.exchange.table_rows import Aside, RowExchange, RowExchanges, Wanted, WorkGivenUp, count_rows
 from paramserver.worker.heartbeats import Heartbeats
 from paramserver.worker.identity import Identity
 
 log = logging.getLogger(__name__)
 
-#: The ways of tensors, see `WorkerSession`.
+#: How tensors can be sent, see `WorkerSession`.
 TRANSPORTS = ("auto", "shm", "stream", "grpc")
 
 #: If the last step took less than this, the next one runs in the event loop: a thread would cost a third of a
-#: millisecond. Gradients of such steps are also sent together, since each is not worth a message.
+#: millisecond. Gradients of such steps are also sent together, since none is worth its own message.
 SHORT_STEP_S = 0.001
 
 T = TypeVar("T")
@@ -74,7 +67,6 @@ class WorkerSession:
         transport: `auto` shares memory with a server on this machine, and else sends tensors in messages; `stream`
             always sends messages; `shm` raises an error if memory cannot be shared. Messages use a data channel if
             possible, except with `grpc`.
-        acknowledgements: is told the outcome of each push.
         executor: runs the user's code; by default one thread.
     """
 
@@ -92,7 +84,6 @@ class WorkerSession:
         compute: Compute | None = None,
         on_end: Callable[[pb.JobEnded], None] = lambda _ended: None,
         transport: str = "auto",
-        acknowledgements: Acknowledgements | None = None,
         executor: Executor | None = None,
     ) -> None:
         self._identity = identity
@@ -100,7 +91,6 @@ class WorkerSession:
         self._compute = compute or self._compute_with_model
         self._on_end = on_end
         self._transport = transport
-        self._acknowledgements = acknowledgements
         self._executor = executor or ThreadPoolExecutor(max_workers=1, thread_name_prefix="compute")
 
         #: True once the server has welcomed the worker on the current stream.
@@ -110,6 +100,8 @@ class WorkerSession:
         self._chunk_bytes = 0
         #: Epoch and step of the last push of each shard on this stream, unless it was refused.
         self._pushed: dict[int, tuple[int, int]] = {}
+        #: The pushes whose outcome a user may be waiting for, by shard and step.
+        self._unacknowledged: dict[tuple[int, int], Future[bool]] = {}
 
         #: The current job; empty when the worker knows that it has ended.
         self._job_id = ""
@@ -153,11 +145,10 @@ class WorkerSession:
         heartbeats.add_done_callback(lambda task: task.cancelled() or task.exception())
         try:
             while (received := await self._others.receive(stream)) is not None:
-                await self._take(*received)
+                await self._take_message(*received)
         finally:
             heartbeats.cancel()
-            if self._acknowledgements is not None:
-                self._acknowledgements.give_up()
+            self._abandon_pushes()
 
     async def run_in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
         """Run the user's code or read data, while the event loop sends heartbeats."""
@@ -165,7 +156,7 @@ class WorkerSession:
         inside = partial(copy_context().run, function, *arguments)
         return await asyncio.get_running_loop().run_in_executor(self._executor, inside)
 
-    async def _take(self, message: pb.TrainResponse, payload: memoryview) -> None:
+    async def _take_message(self, message: pb.TrainResponse, payload: memoryview) -> None:
         """Act on a message."""
         match message.WhichOneof("kind"):
             case "work":
@@ -178,7 +169,8 @@ class WorkerSession:
                 log.info("joined %s as %s", self._stream.address, self._identity.name)
             case "job":
                 self._fault, self._reported_end = None, ""
-                self._others.start_job(message.job.job_id)
+                for other in self._others:
+                    other.start_job(message.job.job_id)
                 self._heartbeats.set_interval(message.job.heartbeat_s)
                 with self._keeping_fault():
                     self._start(message.job)
@@ -195,8 +187,7 @@ class WorkerSession:
                         "memory; use auto"
                     )
             case "acknowledged":
-                if self._acknowledgements is not None:
-                    self._acknowledgements.resolve(message.acknowledged.shard, message.acknowledged.step, True)
+                self._resolve_push(message.acknowledged.shard, message.acknowledged.step, True)
             case "rows":
                 # They belong to work that was given up.
                 pass
@@ -207,8 +198,7 @@ class WorkerSession:
                 self._computation = self._parameters = self._pushes = self._rows = self._stream.destination = None
                 self._job_id = ""
                 self._heartbeats.set_interval(None)
-                if self._acknowledgements is not None:
-                    self._acknowledgements.give_up()
+                self._abandon_pushes()
                 release_free_memory()
                 self._report_end(message.ended)
             case other:
@@ -220,14 +210,17 @@ class WorkerSession:
             return
         if self._transport != "stream":
             try:
-                proof, proofs = prove(welcome, self._stream.address), self._others.proofs()
+                proof = prove(welcome, self._stream.address)
+                proofs = {other.stream: prove(other.welcome, other.stream.address) for other in self._others}
             except ProtocolError as reason:
                 if self._transport == "shm":
                     raise ProtocolError(f"transport shm is impossible: {reason}; use auto") from None
             else:
-                await self._others.share(proofs)
+                for stream, other_proof in proofs.items():
+                    await stream.share(other_proof)
                 await self._stream.share(proof)
-        await self._others.connect()
+        offering = [other for other in self._others if other.welcome.port]
+        await asyncio.gather(*(other.stream.connect(other.welcome.port, other.welcome.token) for other in offering))
         if welcome.port:
             await self._stream.connect(welcome.port, welcome.token)
 
@@ -280,7 +273,7 @@ class WorkerSession:
     async def _take_layout(self, layout: pb.Layout) -> None:
         self._parameters = self._pushes = self._rows = None
         computation = self._current
-        parameters = LocalParameters(layout, computation.job, self._others)
+        parameters = LocalParameters(layout, computation.job)
         declared = await self.run_in_thread(lambda: computation.tables)
         tables = tables_from_proto(layout.tables, (tensor.name for tensor in parameters.layout.tensors))
         if tables != declared:
@@ -293,8 +286,9 @@ class WorkerSession:
         self._parameters = parameters
 
     def _exchanges(self, tables: dict[str, Table], dtype: np.dtype[Any]) -> RowExchanges:
-        own = RowExchange(self._stream, tables, dtype, self._chunk_bytes, self._take)
-        return RowExchanges([own, *self._others.exchanges(tables, dtype, self._chunk_bytes)])
+        servers: list[tuple[Stream, Aside]] = [(self._stream, self._take_message)]
+        servers += [(other.stream, other.take_unrequested) for other in self._others]
+        return RowExchanges([RowExchange(stream, tables, dtype, self._chunk_bytes, aside) for stream, aside in servers])
 
     async def _take_refusal(self, refusal: pb.Refusal) -> None:
         expected = refusal.code in (pb.Refusal.CODE_SUPERSEDED, pb.Refusal.CODE_STALE)
@@ -303,8 +297,7 @@ class WorkerSession:
         if refusal.code == pb.Refusal.CODE_DUPLICATE:
             return
         _, step = self._pushed.pop(refusal.shard, (0, -1))
-        if self._acknowledgements is not None:
-            self._acknowledgements.resolve(refusal.shard, refusal.step, False)
+        self._resolve_push(refusal.shard, refusal.step, False)
         if refusal.code == pb.Refusal.CODE_INVALID and refusal.step == step and self._pushes is not None:
             try:
                 self._pushes.check_last(refusal.shard, refusal.step)
@@ -346,7 +339,7 @@ class WorkerSession:
         try:
             if parameters is not None and parameters.fault:
                 raise ModelError(parameters.fault)
-            await self._do(work)
+            await self._do_assignments(work)
         except WorkGivenUp as given_up:
             if given_up.asks_again:
                 await self._stream.send(pb.TrainRequest(pull=pb.PullWork(held=work.version)))
@@ -356,7 +349,7 @@ class WorkerSession:
             # The process must survive: a new one would only meet the same job.
             await self._fail(_without_exit(error))
 
-    async def _do(self, work: pb.Work) -> None:
+    async def _do_assignments(self, work: pb.Work) -> None:
         """Compute and send what the server has assigned, and ask for more."""
         self.work = work
         self._forget_shards(work)
@@ -364,16 +357,16 @@ class WorkerSession:
         is_short = len(assignments) > 1 and self._last_step_s < SHORT_STEP_S
         if is_short and pushes is not None and pushes.fit_one_message(assignments):
             pushes.reserve_rows(len(assignments))
-            done = [await self._contribute(assignment, work.version, row) for row, assignment in enumerate(assignments)]
+            done = [await self._gradient(assignment, work.version, row) for row, assignment in enumerate(assignments)]
             await pushes.send_together(done)
             return
         for assignment in assignments:
             is_last = assignment is assignments[-1]
             match assignment.kind:
                 case pb.Assignment.KIND_GRADIENT:
-                    contribution = await self._contribute(assignment, work.version)
+                    gradient = await self._gradient(assignment, work.version)
                     assert pushes is not None
-                    await pushes.send(contribution, is_last, work.in_step)
+                    await pushes.send(gradient, is_last, work.in_step)
                     continue
                 case pb.Assignment.KIND_SURVEY:
                     await self._send_survey(assignment)
@@ -412,18 +405,19 @@ class WorkerSession:
         layout = Layout.of(arrays, self._current.job.train.dtype)
         flat = np.empty(layout.size, layout.dtype)
         pack(arrays, layout.views(flat))
-        self._others.set_layout(layout, self._current.job)
-        own, *others = count_rows(rows, 1 + len(self._others))
-        first = pb.Initial(shard=assignment.shard, epoch=assignment.epoch, tensors=layout.to_proto(), rows=own)
-        first.tables.extend(tables_to_proto(tables))
-        await self._others.initialise(first, flat, others, self._chunk_bytes)
-        for start, chunk in in_chunks(self._others.coordinator_part(flat), self._chunk_bytes):
-            message = pb.Initial(shard=assignment.shard, epoch=assignment.epoch, offset=start) if start else first
-            await self._stream.send(pb.TrainRequest(initial=message), chunk)
+        streams = [self._stream, *(other.stream for other in self._others)]
+        parts = parts_of(layout, self._current.job)
+        coordinator, *others = zip(streams, parts, count_rows(rows, len(streams)), strict=True)
+        for stream, part, count in (*others, coordinator):
+            for start, chunk in in_chunks(part.part_of(flat), self._chunk_bytes):
+                message = pb.Initial(shard=assignment.shard, epoch=assignment.epoch, offset=start)
+                if start == 0:
+                    message.MergeFrom(pb.Initial(tensors=layout.to_proto(), tables=tables_to_proto(tables), rows=count))
+                await stream.send(pb.TrainRequest(initial=message), chunk)
         if rows:
             await self._exchanges(tables, layout.dtype).initialise(assignment, rows, self._chunk_bytes)
 
-    async def _contribute(self, assignment: pb.Assignment, version: int, row: int = 0) -> Contribution:
+    async def _gradient(self, assignment: pb.Assignment, version: int, row: int = 0) -> PackedGradient:
         """Compute a gradient and prepare it for sending."""
         parameters, pushes, computation = self._parameters, self._pushes, self._current
         if parameters is None or pushes is None:
@@ -434,8 +428,7 @@ class WorkerSession:
         if self._rows is not None:
             keys = await self.run_in_thread(computation.keys, shard, step)
             theta, wanted = await self._with_rows(assignment, theta, keys)
-        computing = self._compute(computation, theta, shard, step, buffer.views)
-        gradient = await (computing if self._acknowledgements is None else self._listen_during(computing))
+        gradient = await self._compute(computation, theta, shard, step, buffer.views)
         await self._send_warnings()
         self._pushed[shard] = (assignment.epoch, step)
         return await pushes.prepare(assignment, version, gradient, buffer, wanted)
@@ -466,7 +459,7 @@ class WorkerSession:
         """Pull table rows; return θ with the rows of these keys, and what was wanted of each table."""
         assert self._rows is not None
         wanted = {name: Wanted.of(named) for name, named in keys.items()}
-        rows = await self._rows.pull(assignment, wanted)
+        rows = await self._rows.pull(assignment, {name: each.keys for name, each in wanted.items()})
         return theta | {name: wanted[name].spread(values) for name, values in rows.items()}, wanted
 
     async def _compute_with_model(
@@ -484,10 +477,23 @@ class WorkerSession:
         self._last_step_s = time.perf_counter() - started
         return gradient
 
-    async def _listen_during(self, computing: Coroutine[Any, Any, Gradient]) -> Gradient:
-        """Compute a gradient, and meanwhile receive the outcome of earlier pushes, for which the user may be
-        waiting."""
-        assert self._acknowledgements is not None
+    def expect_acknowledgement(self, shard: int, step: int) -> Future[bool]:
+        """Return a future that tells any thread whether the server acknowledges the push of (shard, step)."""
+        self._resolve_push(shard, step, False)
+        future = self._unacknowledged[shard, step] = Future()
+        return future
+
+    def _resolve_push(self, shard: int, step: int, acknowledged: bool) -> None:
+        if (future := self._unacknowledged.pop((shard, step), None)) is not None:
+            future.set_result(acknowledged)
+
+    def _abandon_pushes(self) -> None:
+        """Mark all pending pushes as not acknowledged: the stream or the job has ended."""
+        for shard, step in list(self._unacknowledged):
+            self._resolve_push(shard, step, False)
+
+    async def listen_during(self, computing: Coroutine[Any, Any, Gradient]) -> Gradient:
+        """Compute a gradient while receiving the outcome of earlier pushes, which the user may be waiting for."""
         computed = asyncio.ensure_future(computing)
         try:
             while await self._stream.arrives(computed):
@@ -496,16 +502,16 @@ class WorkerSession:
                     # Most likely the end of the stream or of the job.
                     self._stream.put_back(received)
                     break
-                await self._take(*received)
+                await self._take_message(*received)
         except (grpc.RpcError, Unreachable):
-            self._acknowledgements.give_up()
+            self._abandon_pushes()
             await computed
             raise
         except asyncio.CancelledError:
             computed.cancel()
             raise
         if not computed.done():
-            self._acknowledgements.give_up()
+            self._abandon_pushes()
         return await computed
 
     async def _send_warnings(self) -> None:

@@ -10,7 +10,7 @@ import warnings
 from collections.abc import Callable
 from contextvars import ContextVar
 from pathlib import Path
-from typing import TextIO
+from typing import Any
 
 from paramserver.data.user.access import restriction
 from paramserver.wire.notes import MAX_WARNING, MAX_WARNINGS, kind_of
@@ -48,19 +48,13 @@ class _Show:
         self._show = show
 
     def __call__(
-        self,
-        message: Warning | str,
-        category: type[Warning],
-        filename: str,
-        lineno: int,
-        file: TextIO | None = None,
-        line: str | None = None,
+        self, message: Warning | str, category: type[Warning], filename: str, lineno: int, *more: Any, **named: Any
     ) -> None:
         collected = _collected.get()
         if collected is not None:
             collected.add(_described(str(message), category.__name__, f"{Path(filename).name}, line {lineno}"))
         if collected is None or collected.is_shown:
-            self._show(message, category, filename, lineno, file, line)
+            self._show(message, category, filename, lineno, *more, **named)
 
 
 def collect(is_shown: bool) -> None:
@@ -80,7 +74,7 @@ def take() -> list[str]:
 
 
 def _described(text: str, category: str, place: str) -> str:
-    """Return a warning as one line. A restricted worker keeps the text, which may hold data."""
+    """Return a warning as one line. A restricted worker withholds the text, which may hold data."""
     if restriction() is not None:
         return f"{category} ({place}), which the worker's log explains"
     return f"{category} ({place}): {printable(' '.join(text.split()))}"[:MAX_WARNING]

@@ -36,7 +36,7 @@ def with_versions(job: Job, base: Path) -> Job:
     names = [getattr(job.data, key) for key in _DATA]
     found: dict[str, str] = {}
     for name in (job.task.use, *own_methods(job).values(), *names):
-        found |= code_versions(name, base)
+        found |= {key: source.digest for key, source in _sources(name, base).items()}
     # Every site has data of its own.
     for name in [] if job.data.sites else names:
         found |= data_versions(name, base)
@@ -104,16 +104,10 @@ def check_data(job: Job, name: str, base: Path | None) -> str:
     return "".join(found.values())
 
 
-def code_versions(name: str, base: Path) -> dict[str, str]:
-    """Return the versions of the user's files that make `module:Name`, `file.py:Name` or `train.py:train(model)`; empty
-    for any other name."""
-    return {key: source.digest for key, source in _sources(name, base).items()}
-
-
 def _sources(name: str, base: Path) -> dict[str, Source]:
-    """Return these files: `net.py` itself, and what it imports as `net.py > layers.py`.
+    """Return the user's files behind `module:Name`, `file.py:Name` or `train.py:train(model)`; none for other names.
 
-    Two files that a job names may import different modules of the same name.
+    An imported file has a key such as `net.py > layers.py`, since two files may import different modules of one name.
     """
     origin, _, attribute = name.rpartition(":")
     if not (attribute.isidentifier() or program_of(name)) or session_objects.is_named(name):

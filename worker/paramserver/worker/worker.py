@@ -9,7 +9,6 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import Future
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 from paramserver.data.user.access import Access, restricted
@@ -20,7 +19,6 @@ from paramserver.wire.features import OF_OWN_LOOP
 from paramserver.wire.layout import Array
 from paramserver.wire.transport.address import Server, addresses_of, check_addresses
 from paramserver.worker.compute import Gradient, GradientComputation
-from paramserver.worker.exchange.acknowledgements import Acknowledgements
 from paramserver.worker.identity import Identity, new_name
 from paramserver.worker.models.model import check_gradient
 from paramserver.worker.process import work
@@ -104,8 +102,8 @@ class Step:
         missing = self._group_size - sum(step.is_pushed for step in self._group)
         if missing and not self._acknowledged.done():
             raise ParamserverError(
-                f"shard {self.shard}, step {self.number} would wait forever: steps of its round that are not pushed "
-                f"yet: {missing}"
+                f"shard {self.shard}, step {self.number} would wait forever: push all steps of its round first "
+                f"({missing} missing)"
             )
         return self._acknowledged.result(timeout_s)
 
@@ -156,7 +154,7 @@ class Worker:
             check_addresses(server)
         self._server = server
         self._connect_timeout_s = connect_timeout_s
-        #: Steps to compute and ends of jobs; at last the error that ended the worker.
+        #: Steps to compute and ends of jobs; finally the error that ended the worker.
         self._events: queue.SimpleQueue[Step | pb.JobEnded | BaseException] = queue.SimpleQueue()
         #: The last step that `steps` has yielded.
         self._step: Step | None = None
@@ -164,13 +162,11 @@ class Worker:
         self._task: asyncio.Task[None] | None = None
         self._thread = threading.Thread(target=self._run, name="paramserver-worker", daemon=True)
         self._base = Path(base or ".").resolve()
-        self._acknowledgements = Acknowledgements()
-        self._session = WorkerSession(
+        self._session: WorkerSession = WorkerSession(
             Identity(name or new_name(), shards, acknowledge=True, features=OF_OWN_LOOP),
             None if base is None else Path(base),
-            self._compute,
+            lambda *step: self._session.listen_during(self._compute(*step)),
             self._events.put,
-            acknowledgements=self._acknowledgements,
         )
         #: The current work, and its steps that were yielded.
         self._work: pb.Work | None = None
@@ -188,9 +184,7 @@ class Worker:
         self._thread.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_exception: object) -> None:
         assert self._task is not None
         # The loop is closed if the worker has already ended.
         with contextlib.suppress(RuntimeError):
@@ -248,7 +242,7 @@ class Worker:
         work = self._session.work
         if work is not self._work:
             self._work, self._group = work, []
-        acknowledged = self._acknowledgements.expect(shard, step)
+        acknowledged = self._session.expect_acknowledgement(shard, step)
         batch = await self._session.run_in_thread(computation.batch, shard, step)
         steps = sum(assignment.kind == pb.Assignment.KIND_GRADIENT for assignment in work.assignments)
         yielded = Step(shard, step, theta, batch, acknowledged, self._group, steps)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Protocol
+from dataclasses import dataclass
+from itertools import chain
 
 import numpy as np
 
@@ -14,38 +15,31 @@ from paramserver.wire.layout import Array, Layout, is_finite
 from paramserver.wire.partitioning import parts_of
 from paramserver.worker.models.model import check_flat
 
-#: A piece of an encoded gradient: its offset in elements, and its bytes.
-Piece = tuple[int, Array]
+#: The part of a vector that one message carries: its offset in elements, and its values or their encoded bytes.
+Chunk = tuple[int, Array]
 
 
-class Pieces(Protocol):
-    """The pieces of a gradient for one server. If this is not a list, each piece is only valid until the next one."""
+@dataclass(frozen=True, slots=True)
+class LazyChunks:
+    """Chunks that are encoded on demand into one buffer, so that each is still in the cache when it is sent."""
 
-    def __len__(self) -> int: ...
-
-    def __iter__(self) -> Iterator[Piece]: ...
-
-
-class LazyPieces:
-    """Encodes each piece when it is needed, always in the same memory: it is still in the cache when it is sent."""
-
-    def __init__(self, chunks: list[Piece], most: int, code: Callable[[int, Array, Array], Array]) -> None:
-        """`code` encodes a chunk: (offset, values, buffer of `most` bytes) to the used part of the buffer."""
-        self._chunks = chunks
-        self._most = most
-        self._code = code
+    plain: list[Chunk]
+    #: Maps offset and values to bytes, which are valid until the next call.
+    encode: Callable[[int, Array], Array]
 
     def __len__(self) -> int:
-        return len(self._chunks)
+        return len(self.plain)
 
-    def __iter__(self) -> Iterator[Piece]:
-        room = np.empty(self._most, np.uint8)
-        for start, chunk in self._chunks:
-            yield start, self._code(start, chunk, room)
+    def __iter__(self) -> Iterator[Chunk]:
+        return ((start, self.encode(start, values)) for start, values in self.plain)
+
+
+#: The chunks of a gradient for one server.
+Chunks = list[Chunk] | LazyChunks
 
 
 class Encoder:
-    """Encodes the gradients of one job. Each server gets its part, in chunks of `chunks[server]` elements.
+    """Encodes the gradients of one job. Each server gets its part, in chunks of `sizes[server]` elements.
 
     The decoded values do not depend on the number of servers.
 
@@ -53,12 +47,12 @@ class Encoder:
     the shard.
     """
 
-    def __init__(self, job: Job, layout: Layout, chunks: Sequence[int]) -> None:
+    def __init__(self, job: Job, layout: Layout, sizes: Sequence[int]) -> None:
         self._wire = job.wire
         self._seed = job.train.seed
         self._in_rounds = job.train.mode == "sync"
         self._layout = layout
-        self._chunks = chunks
+        self._sizes = sizes
         self._codec = push_codec(job.wire)
         self._vector_codec = vector_codec(job, layout)
         parts = parts_of(layout, job)
@@ -68,117 +62,108 @@ class Encoder:
         #: By shard: its next step, and the residual for that step.
         self._residuals: dict[int, tuple[int, Array]] = {}
 
-    def encode(self, flat: Array, shard: int, step: int, in_place: bool = False) -> list[list[Piece]]:
-        """Return the pieces of a gradient for each server.
+    def encode(self, flat: Array, shard: int, step: int, in_place: bool = False) -> list[list[Chunk]]:
+        """Return the chunks of a gradient for each server.
 
         This destroys the values in `flat`. With `in_place` they become the decoded values.
 
         Raises:
             ModelError: if a value is not finite, or exceeds the range of the codec.
         """
-        what = f"shard {shard}, step {step}"
-        if not self._wire.has_residual:
-            pieces = self._code(flat, shard, step, what)
-            if in_place:
-                self._decode(pieces, flat)
-            return pieces
-        # A value that is not finite must not get into the residual. Without a residual the codec finds it.
-        check_flat(flat, self._layout, f"{what}: ")
-        return self._encode_some(flat, shard, step, what)
+        codec = self._codec
+        if codec is None:
+            return self._encode_with_residual(flat, shard, step)
 
-    def pieces(self, flat: Array, shard: int, step: int) -> list[Pieces]:
-        """Return the pieces of a gradient for each server, as `encode` does.
+        def encode(offset: int, values: Array) -> Array:
+            buffer = np.empty(codec.nbytes(values.size), np.uint8)
+            return self._encode_chunk(flat, values, buffer, Origin(self._seed, shard, step, offset))
 
-        For a single server without error feedback, each piece is encoded when it is needed, so `flat` must not change
+        plain = self._cut(flat, self._covering)
+        encoded = [
+            [(start, encode(place.start + start, values)) for start, values in chunks]
+            for place, chunks in zip(self._covering, plain, strict=True)
+        ]
+        if in_place:
+            for (_, data), (_, values) in zip(chain(*encoded), chain(*plain), strict=True):
+                codec.decode(data.data, values)
+        return encoded
+
+    def encode_lazily(self, flat: Array, shard: int, step: int) -> list[Chunks]:
+        """Return the chunks of a gradient for each server, as `encode` does.
+
+        For a single server without error feedback, each chunk is encoded when it is needed, so `flat` must not change
         until then. For several servers that would be too late: one could have its part before another's cannot be
         encoded.
 
         Raises:
-            ModelError: as `encode`, now or when a piece is encoded.
+            ModelError: as `encode`, now or when a chunk is encoded.
         """
-        codec, what = self._codec, f"shard {shard}, step {step}"
+        codec = self._codec
         if codec is None or len(self._own) > 1:
             return [*self.encode(flat, shard, step)]
+        [plain] = self._cut(flat, self._own)
+        buffer = np.empty(codec.nbytes(min(flat.size, self._sizes[0])), np.uint8)
 
-        def code(start: int, chunk: Array, room: Array) -> Array:
-            piece = room[: codec.nbytes(chunk.size)]
-            self._code_chunk(flat, chunk, piece, Origin(self._seed, shard, step, start), what)
-            return piece
+        def encode(offset: int, values: Array) -> Array:
+            used = buffer[: codec.nbytes(values.size)]
+            return self._encode_chunk(flat, values, used, Origin(self._seed, shard, step, offset))
 
-        [chunks] = self._pieces(flat, self._own)
-        return [LazyPieces(chunks, max((codec.nbytes(chunk.size) for _, chunk in chunks), default=0), code)]
+        return [LazyChunks(plain, encode)]
 
     @np.errstate(over="ignore", invalid="ignore")  # `_check` reports it.
-    def _encode_some(self, flat: Array, shard: int, step: int, what: str) -> list[list[Piece]]:
+    def _encode_with_residual(self, flat: Array, shard: int, step: int) -> list[list[Chunk]]:
         """Encode the sum of residual and gradient, and keep what is not sent as the new residual.
 
         Source: Karimireddy et al., "Error Feedback Fixes SignSGD and other Gradient Compression Schemes", 2019,
         algorithm 2.
         """
         assert self._vector_codec is not None
+        # A value that is not finite must not get into the residual.
+        check_flat(flat, self._layout, f"shard {shard}, step {step}: ")
+        origin = Origin(self._seed, shard, step, 0)
         for_step, residual = self._residuals.pop(shard, (None, 0.0))
         if for_step == step:
             flat += residual
         elif self._in_rounds:
             # All shards are at the same step, so older residuals belong to shards of other workers.
             self._residuals = {other: kept for other, kept in self._residuals.items() if kept[0] >= step}
-        self._check(flat, flat, 0, what)
+        self._check(flat, flat, origin)
         if self._wire.flushes_residual(step):
-            return self._pieces(flat, self._own)
-        origin, whole = Origin(self._seed, shard, step, 0), flat.copy()
+            return self._cut(flat, self._own)
+        whole = flat.copy()
         coded = self._vector_codec.encode(whole, origin)
         # A copy, because the user's method may overwrite its argument.
         self._vector_codec.decode(coded.copy(), flat, origin)
         self._residuals[shard] = step + 1, whole - flat
-        return self._pieces(coded, [slice(None)])
+        return self._cut(coded, [slice(None)])
 
-    def _code(self, values: Array, shard: int, step: int, what: str) -> list[list[Piece]]:
-        codec = self._codec
-        assert codec is not None
-        found = []
-        for place, chunks in zip(self._covering, self._pieces(values, self._covering), strict=True):
-            coded = np.empty(sum(codec.nbytes(chunk.size) for _, chunk in chunks), np.uint8)
-            pieces, begin = [], 0
-            for start, chunk in chunks:
-                piece = coded[begin : begin + codec.nbytes(chunk.size)]
-                begin += piece.size
-                self._code_chunk(values, chunk, piece, Origin(self._seed, shard, step, place.start + start), what)
-                pieces.append((start, piece))
-            found.append(pieces)
-        return found
-
-    def _code_chunk(self, values: Array, chunk: Array, piece: Array, origin: Origin, what: str) -> None:
-        codec = self._codec
-        assert codec is not None
-        if codec.encode(chunk, piece, origin):
-            return
-        check_flat(values, self._layout, f"{what}: ")
-        decoded = np.empty_like(chunk)
-        codec.decode(piece.data, decoded)
-        self._check(chunk, decoded, origin.offset, what)
-
-    def _decode(self, found: list[list[Piece]], out: Array) -> None:
+    def _encode_chunk(self, flat: Array, values: Array, out: Array, origin: Origin) -> Array:
+        """Encode some values of `flat` into `out`, and return it."""
         assert self._codec is not None
-        for pieces, chunks in zip(found, self._pieces(out, self._covering), strict=True):
-            for (_, piece), (_, chunk) in zip(pieces, chunks, strict=True):
-                self._codec.decode(piece.data, chunk)
+        if not self._codec.encode(values, out, origin):
+            check_flat(flat, self._layout, f"shard {origin.shard}, step {origin.step}: ")
+            decoded = np.empty_like(values)
+            self._codec.decode(out.data, decoded)
+            self._check(values, decoded, origin)
+        return out
 
-    def _pieces(self, vector: Array, places: list[slice]) -> list[list[Piece]]:
-        """Cut these ranges of a vector in chunks. Offsets count from the start of each range."""
+    def _cut(self, vector: Array, places: list[slice]) -> list[list[Chunk]]:
+        """Cut these ranges of a vector into chunks. Offsets count from the start of each range."""
         owns = [vector[place] for place in places]
         return [
             [(start, own[start : start + size]) for start in range(0, own.size, size)]
-            for own, size in zip(owns, self._chunks, strict=True)
+            for own, size in zip(owns, self._sizes, strict=True)
         ]
 
-    def _check(self, values: Array, decoded: Array, start: int, what: str) -> None:
-        """Check that the decoded values are finite; `start` is the index of the first one."""
+    def _check(self, values: Array, decoded: Array, origin: Origin) -> None:
+        """Check that the decoded values are finite."""
         if is_finite(decoded):
             return
         index = int(np.argmax(~np.isfinite(decoded)))
-        name, element = self._layout.locate(start + index)
+        name, element = self._layout.locate(origin.offset + index)
         kind = ModelError if np.isfinite(values[index]) else NotFinite
         raise kind(
-            f"{what}: the gradient's sum over the batch is {values[index]:g} at element {element} of {name!r}, which"
-            f" exceeds the range of wire.push = {self._wire.push!r}; use 'full' or a smaller batch"
+            f"shard {origin.shard}, step {origin.step}: the gradient's sum over the batch is {values[index]:g} at "
+            f"element {element} of {name!r}, which exceeds the range of wire.push = {self._wire.push!r}; use 'full' or "
+            "a smaller batch"
         )

@@ -8,25 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any
 
 import numpy as np
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.codecs import Codec
 from paramserver.wire.errors import PeerGone, ProtocolError
-from paramserver.wire.job import Job
-from paramserver.wire.layout import Array, Layout, read_values
-from paramserver.wire.partitioning import parts_of
-from paramserver.wire.tables import Table
+from paramserver.wire.layout import Array, read_values
 from paramserver.wire.transport import shared_memory as sharing
 from paramserver.wire.transport.framing import Message, frame
 from paramserver.wire.transport.shared_memory import Segment
-from paramserver.worker.exchange.compression import Pieces
+from paramserver.worker.exchange.compression import Chunk, Chunks
 from paramserver.worker.exchange.stream import Stream
-from paramserver.worker.exchange.table_rows import RowExchange, WorkGivenUp
+from paramserver.worker.exchange.table_rows import WorkGivenUp, gather_all
 
 log = logging.getLogger(__name__)
 
@@ -70,12 +66,11 @@ class OtherServer:
         self._memory = self._theta = self._held = self._prefetched = None
         self._job_id, self._has_layout = job_id, False
 
-    async def fetch(self, wanted: pb.PullWork, part: Layout, out: Array, codec: Codec | None, in_step: bool) -> bool:
+    async def fetch(self, version: int, out: Array, codec: Codec | None, in_step: bool) -> bool:
         """Fetch this server's part of θ to `out`, and return whether all values are finite.
 
         Args:
-            wanted: names the version; the server may send a later one.
-            part: the layout of the part.
+            version: the server sends this version or a later one.
             out: the part of the local parameters.
             codec: decodes the values; None if they are sent as they are.
             in_step: False if the policy has changed since the last push, so that a version it asked for is of no use.
@@ -84,12 +79,11 @@ class OtherServer:
             WorkGivenUp: if the job has ended.
         """
         finite = True
-        pull = pb.PullWork()
-        pull.CopyFrom(wanted)
+        pull = pb.PullWork(version=version)
         prefetched, self._prefetched = self._prefetched, None
         receives_in_place = codec is None and self._memory is None
         self.stream.destination = self._destination = partial(bytes_of_chunk, out) if receives_in_place else None
-        if in_step and prefetched == wanted.version:
+        if in_step and prefetched == version:
             pull.number = self._number
         else:
             if prefetched is not None:
@@ -112,14 +106,14 @@ class OtherServer:
                     if work.last:
                         self.stream.destination = None
                         if self._memory is not None:
-                            self._copy(self._memory, part, out)
+                            self._copy(self._memory, out)
                         else:
-                            self._held = work.version if work.version >= wanted.version else None
+                            self._held = work.version if work.version >= version else None
                         return finite
                 case "ended" if message.ended.job_id == self._job_id:
                     raise WorkGivenUp(asks_again=False)
                 case _:
-                    await self.take_other(message, payload)
+                    await self.take_unrequested(message, payload)
         raise PeerGone(f"{self.stream.address} ended the stream")
 
     def _is_outdated(self, work: pb.Work, wanted: pb.PullWork) -> bool:
@@ -130,7 +124,7 @@ class OtherServer:
             return work.number != wanted.number
         return work.version < max(wanted.version, self._held or 0)
 
-    async def take_other(self, message: pb.TrainResponse, _payload: memoryview) -> None:
+    async def take_unrequested(self, message: pb.TrainResponse, _payload: memoryview) -> None:
         """Act on a message that answers no request."""
         match message.WhichOneof("kind"):
             case "layout":
@@ -138,34 +132,28 @@ class OtherServer:
                 self._memory = described.theta if described.HasField("theta") else None
                 self._theta, self._has_layout = None, True
             case "refusal":
-                refusal = message.refusal
-                log.warning(
-                    "%s refused shard %d, step %d: %s",
-                    self.stream.address,
-                    refusal.shard,
-                    refusal.step,
-                    refusal.reason,
-                )
+                address, refusal = self.stream.address, message.refusal
+                log.warning("%s refused shard %d, step %d: %s", address, refusal.shard, refusal.step, refusal.reason)
             case "rows" | "ended":
                 # They belong to work that was given up.
                 pass
             case other:
                 raise ProtocolError(f"{self.stream.address} sent {other or 'an empty message'} without a request")
 
-    def _copy(self, memory: pb.SharedMemory, part: Layout, out: Array) -> None:
+    def _copy(self, memory: pb.SharedMemory, out: Array) -> None:
         """Copy the server's part of θ from its memory to `out`."""
-        if not part.size:
+        if not out.size:
             return
         if self._theta is None:
-            self._theta = Segment.open(memory.pid, memory.descriptor, part.size, part.dtype)
+            self._theta = Segment.open(memory.pid, memory.descriptor, out.size, out.dtype)
         self._theta.copy_whole(out)
 
-    async def push(self, push: pb.Push, pieces: Pieces, rows: int, asks: bool) -> None:
+    async def push(self, push: pb.Push, chunks: Chunks, rows: int, asks: bool) -> None:
         """Send this server's part of a gradient.
 
         Args:
             push: the coordinator's push, which is not changed.
-            pieces: this server's part; none in shared memory.
+            chunks: this server's part; none in shared memory.
             rows: how many rows of tables on this server belong to it.
             asks: ask the server to send the next version as soon as it exists; `fetch` then waits for it.
         """
@@ -175,15 +163,15 @@ class OtherServer:
             await self.stream.send(message)
             return
 
-        def framed(start: int, piece: Array, is_last: bool) -> Message:
+        def framed(start: int, chunk: Array, is_last: bool) -> Message:
             message.push.offset = start
             if asks and is_last:
                 self._number += 1
                 message.push.number, self._prefetched = self._number, push.version + 1
                 self.stream.destination = self._destination
-            return frame(message, piece)
+            return frame(message, chunk)
 
-        await send_pieces(self.stream, pieces, framed)
+        await send_chunks(self.stream, chunks, framed)
 
 
 class OtherServers:
@@ -191,13 +179,14 @@ class OtherServers:
 
     def __init__(self, streams: Sequence[Stream] = ()) -> None:
         self._others = [OtherServer(stream) for stream in streams]
-        #: Their parts of θ, set by `set_layout`.
-        self._parts: list[Layout] = []
         #: Done when one of the streams has ended.
         self._lost: asyncio.Future[None] | None = None
 
     def __len__(self) -> int:
         return len(self._others)
+
+    def __iter__(self) -> Iterator[OtherServer]:
+        return iter(self._others)
 
     def address_to(self, join: pb.Join, partition: int = 0) -> pb.Join:
         """Return the first message for a partition: it tells which one the worker expects."""
@@ -215,10 +204,7 @@ class OtherServers:
             grpc.RpcError: if a server refuses the worker; the first one's error if several do.
             ProtocolError: if a server answers anything else.
         """
-        joins = (other.join(self.address_to(join, n)) for n, other in enumerate(self._others, start=1))
-        for outcome in await asyncio.gather(*joins, return_exceptions=True):
-            if outcome is not None:
-                raise outcome
+        await gather_all(other.join(self.address_to(join, n)) for n, other in enumerate(self._others, start=1))
         if self._others:
             self._lost = asyncio.get_running_loop().create_future()
             for other in self._others:
@@ -252,99 +238,17 @@ class OtherServers:
             if other.welcome.cluster != welcome.cluster:
                 raise PeerGone(f"{other.stream.address} is not connected to the coordinator at {address}")
 
-    def proofs(self) -> list[bytes]:
-        """Return the content of each server's probe, see `prove`.
 
-        Raises:
-            ProtocolError: if this process cannot read the memory of all.
-        """
-        return [prove(other.welcome, other.stream.address) for other in self._others]
-
-    async def share(self, proofs: Sequence[bytes]) -> None:
-        """Offer shared memory to all of them."""
-        for other, proof in zip(self._others, proofs, strict=True):
-            await other.stream.share(proof)
-
-    async def connect(self) -> None:
-        """Move messages to data channels where possible."""
-        offers = ((other.stream, other.welcome) for other in self._others if other.welcome.port)
-        await asyncio.gather(*(stream.connect(welcome.port, welcome.token) for stream, welcome in offers))
-
-    def start_job(self, job_id: str) -> None:
-        """Forget the last job."""
-        for other in self._others:
-            other.start_job(job_id)
-
-    def exchanges(self, tables: Mapping[str, Table], dtype: np.dtype[Any], chunk_bytes: int) -> list[RowExchange]:
-        """Return the exchanges for the table rows of each server."""
-        return [RowExchange(other.stream, tables, dtype, chunk_bytes, other.take_other) for other in self._others]
-
-    def set_layout(self, whole: Layout, job: Job) -> Layout:
-        """Divide θ among the servers, and return the coordinator's part."""
-        first, *self._parts = parts_of(whole, job)
-        return first
-
-    def coordinator_part(self, flat: Array) -> Array:
-        """Return the coordinator's part of a vector."""
-        return flat[: self._parts[0].start] if self._parts else flat
-
-    async def fetch(self, work: pb.Work, flat: Array, codec: Codec | None) -> bool:
-        """Fetch the other parts of θ, at the version of the work or a later one; return whether all values are
-        finite."""
-        if not any(a.kind == pb.Assignment.KIND_GRADIENT for a in work.assignments):
-            return True
-        wanted = pb.PullWork(version=work.version)
-        fetches = (other.fetch(wanted, part, out, codec, work.in_step) for other, part, out in self._with_parts(flat))
-        return all(await asyncio.gather(*fetches))
-
-    async def announce(self, slot: pb.Slot) -> None:
-        """Tell all of them in which memory the gradients of a shard will be."""
-        for other in self._others:
-            await other.stream.send(pb.TrainRequest(slot=slot))
-
-    async def push(self, push: pb.Push, pieces: Sequence[Pieces], rows: Sequence[int], asks: bool) -> None:
-        """Send each server its part of a gradient; the arguments are those of `OtherServer.push`, for each server."""
-        counts = rows or [0] * len(self._others)
-        parts = zip(self._others, pieces, counts, strict=True)
-        await asyncio.gather(*(other.push(push, part, count, asks) for other, part, count in parts))
-
-    @property
-    def streams(self) -> list[Stream]:
-        """The streams to them."""
-        return [other.stream for other in self._others]
-
-    def in_chunks(self, flat: Array, chunk_bytes: Callable[[Stream], int]) -> list[list[tuple[int, Array]]]:
-        """Return each server's part of a vector in chunks, given the maximum length of a chunk on each stream."""
-        return [in_chunks(values, chunk_bytes(other.stream)) for other, _, values in self._with_parts(flat)]
-
-    async def initialise(self, initial: pb.Initial, flat: Array, rows: Sequence[int], chunk_bytes: int) -> None:
-        """Send each server its part of the initial vector.
-
-        `initial` is the coordinator's first message, and `rows` the number of rows that follow for each server.
-        """
-        for (other, _, values), count in zip(self._with_parts(flat), rows, strict=True):
-            for start, chunk in in_chunks(values, chunk_bytes):
-                message = pb.Initial(shard=initial.shard, epoch=initial.epoch, offset=start)
-                if start == 0:
-                    message.CopyFrom(initial)
-                    message.rows = count
-                await other.stream.send(pb.TrainRequest(initial=message), chunk)
-
-    def _with_parts(self, flat: Array) -> Iterator[tuple[OtherServer, Layout, Array]]:
-        for other, part in zip(self._others, self._parts, strict=True):
-            yield other, part, part.part_of(flat)
-
-
-async def send_pieces(stream: Stream, pieces: Pieces, framed: Callable[[int, Array, bool], Message]) -> None:
-    """Send the pieces of a gradient; `framed` makes a message of (offset, piece, whether it is the last).
+async def send_chunks(stream: Stream, chunks: Chunks, framed: Callable[[int, Array, bool], Message]) -> None:
+    """Send the chunks of a gradient; `framed` makes a message of (offset, chunk, whether it is the last).
 
     Raises:
         grpc.RpcError: if the stream has ended or broken.
-        ModelError: if a piece cannot be encoded.
+        ModelError: if a chunk cannot be encoded.
     """
-    numbered = enumerate(pieces, start=1)
-    messages = (framed(start, piece, number == len(pieces)) for number, (start, piece) in numbered)
-    if isinstance(pieces, list):
+    numbered = enumerate(chunks, start=1)
+    messages = (framed(start, chunk, number == len(chunks)) for number, (start, chunk) in numbered)
+    if isinstance(chunks, list):
         await stream.send_all(list(messages))
         return
     for message in messages:
@@ -396,7 +300,7 @@ def bytes_of_chunk(out: Array, offset: int, nbytes: int) -> memoryview | None:
     return out.view(np.uint8).data[start : start + nbytes] if fits else None
 
 
-def in_chunks(flat: Array, chunk_bytes: int) -> list[tuple[int, Array]]:
+def in_chunks(flat: Array, chunk_bytes: int) -> list[Chunk]:
     """Return the chunks of a vector, at least one, each with its offset."""
     size = chunk_bytes // flat.itemsize
     return [(start, flat[start : start + size]) for start in range(0, max(1, flat.size), size)]

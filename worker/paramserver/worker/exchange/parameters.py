@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import numpy as np
 
 from paramserver.v1 import paramserver_pb2 as pb
@@ -10,6 +12,7 @@ from paramserver.wire.codecs.codec import GRID
 from paramserver.wire.errors import ProtocolError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout
+from paramserver.wire.partitioning import parts_of
 from paramserver.wire.transport.shared_memory import Segment
 from paramserver.worker.exchange.other_servers import OtherServers, bytes_of_chunk, read_chunk
 
@@ -21,9 +24,10 @@ class LocalParameters:
         ProtocolError: if the server names memory that cannot be mapped.
     """
 
-    def __init__(self, described: pb.Layout, job: Job, others: OtherServers) -> None:
+    def __init__(self, described: pb.Layout, job: Job) -> None:
         self.layout = layout = Layout.from_proto(described.tensors, job.train.dtype)
-        part = others.set_layout(layout, job)
+        #: The part of θ that each server holds, the coordinator first.
+        self.parts = parts_of(layout, job)
         self._codec = pull_codec(job.wire)
         #: Which parameter exceeds the range of the codec; empty if none does.
         self.fault = ""
@@ -31,17 +35,17 @@ class LocalParameters:
         self._shared: Segment | None = None
         if described.HasField("theta"):
             memory = described.theta
-            self._shared = Segment.open(memory.pid, memory.descriptor, part.size, layout.dtype)
+            self._shared = Segment.open(memory.pid, memory.descriptor, self.parts[0].size, layout.dtype)
         self.shares_memory = self._shared is not None
         self.nbytes = layout.size * layout.dtype.itemsize
-        needs_no_copy = not described.moves and self._codec is None and not others
+        needs_no_copy = not described.moves and self._codec is None and len(self.parts) == 1
         if self._shared is not None and needs_no_copy:
             flat, self._shared = self._shared.values, None
         else:
             flat = np.empty(layout.size, layout.dtype)
         self._flat: Array = flat
         #: The part of `_flat` that the server, or the coordinator of several, holds.
-        self._part = others.coordinator_part(flat)
+        self._part = self.parts[0].part_of(flat)
         readonly = flat.view()
         readonly.flags.writeable = False
         self.views = layout.views(readonly)
@@ -75,8 +79,14 @@ class LocalParameters:
         return version
 
     async def fetch(self, work: pb.Work, others: OtherServers) -> None:
-        """Fetch the parts of the other servers, at the version of the work."""
-        finite = await others.fetch(work, self._flat, self._codec)
+        """Fetch the parts of the other servers, at the version of the work or a later one."""
+        if not any(assignment.kind == pb.Assignment.KIND_GRADIENT for assignment in work.assignments):
+            return
+        fetches = (
+            other.fetch(work.version, part.part_of(self._flat), self._codec, work.in_step)
+            for other, part in zip(others, self.parts[1:], strict=True)
+        )
+        finite = all(await asyncio.gather(*fetches))
         if self._shared is not None and self._codec is not None:
             self._round(self._codec, self._flat[self._part.size :])
         elif not finite:

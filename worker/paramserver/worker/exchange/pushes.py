@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
@@ -15,8 +16,8 @@ from paramserver.wire.layout import Array, Layout, pack
 from paramserver.wire.transport.framing import Message, frame
 from paramserver.wire.transport.shared_memory import Segment
 from paramserver.worker.compute import Gradient
-from paramserver.worker.exchange.compression import Encoder, Pieces
-from paramserver.worker.exchange.other_servers import OtherServers, in_chunks, send_pieces
+from paramserver.worker.exchange.compression import Chunks, Encoder
+from paramserver.worker.exchange.other_servers import OtherServers, in_chunks, send_chunks
 from paramserver.worker.exchange.parameters import LocalParameters
 from paramserver.worker.exchange.stream import Stream
 from paramserver.worker.exchange.table_rows import RowExchanges, Wanted
@@ -74,15 +75,15 @@ class SendBuffers:
         return buffer, pb.Slot(shard=shard, memory=pb.SharedMemory(pid=os.getpid(), descriptor=segment.descriptor))
 
 
-class Contribution(NamedTuple):
+class PackedGradient(NamedTuple):
     """A gradient that is ready to be sent."""
 
-    #: Its name, sample count and loss.
+    #: Its shard, step, sample count and loss.
     push: pb.Push
     #: The sum over its samples, as one vector.
     values: Array
     #: How many rows of tables belong to it, on each server besides the coordinator.
-    other_rows: Sequence[int] = ()
+    other_rows: Sequence[int]
 
 
 class Pushes:
@@ -111,31 +112,31 @@ class Pushes:
         self._stream, self._others = stream, others
         self._parameters, self._layout = parameters, parameters.layout
         self._rows = rows
-        self._chunk_bytes, self._data_channel_chunk_bytes = chunk_bytes, layout.chunk_bytes
+        self._chunk_bytes = chunk_bytes
+        streams = [stream, *(other.stream for other in others)]
+        #: Maximum number of tensor bytes in a message to each server.
+        self._limits = [(each.uses_data_channel and layout.chunk_bytes) or chunk_bytes for each in streams]
         self._buffers = SendBuffers(parameters.layout, parameters.shares_memory)
         #: None if gradients are sent as they are.
         self._encoder: Encoder | None = None
         if job.wire.push != "full":
-            sizes = [chunk_elements(job, self._chunk_size(each)) for each in (stream, *others.streams)]
-            self._encoder = Encoder(job, parameters.layout, sizes)
-        fits = self._encoder is None and parameters.nbytes <= self._chunk_size(stream)
-        #: A gradient is one message to one server.
-        self._is_one_message = not others and (fits or parameters.shares_memory)
-
-    def _chunk_size(self, stream: Stream) -> int:
-        return (stream.uses_data_channel and self._data_channel_chunk_bytes) or self._chunk_bytes
+            self._encoder = Encoder(job, parameters.layout, [chunk_elements(job, limit) for limit in self._limits])
+        fits = self._encoder is None and parameters.nbytes <= self._limits[0]
+        #: Whether the first server gets a gradient in one message, without encoding or cutting.
+        self._is_one_message = parameters.shares_memory or (fits and not others)
 
     async def buffer(self, shard: int, row: int = 0) -> Buffer:
         """Return the buffer for a shard's next gradient. Gradients that are sent together need different rows."""
         buffer, slot = self._buffers.get(shard, row)
         if slot is not None:
-            await self._others.announce(slot)
+            for other in self._others:
+                await other.stream.send(pb.TrainRequest(slot=slot))
             await self._stream.send(pb.TrainRequest(slot=slot))
         return buffer
 
     async def prepare(
         self, assignment: pb.Assignment, version: int, gradient: Gradient, buffer: Buffer, wanted: Mapping[str, Wanted]
-    ) -> Contribution:
+    ) -> PackedGradient:
         """Write a gradient to its buffer, and send the gradients of its table rows, which have to arrive first.
 
         Raises:
@@ -158,46 +159,43 @@ class Pushes:
             # Shared memory saves no bytes, but the values must be those that a message would deliver.
             self._encoder.encode(buffer.flat, push.shard, push.step, in_place=True)
         if self._rows is None:
-            return Contribution(push, buffer.flat)
+            return PackedGradient(push, buffer.flat, [0] * len(self._others))
         sums = {name: w.gather(gradient.arrays[name], gradient.samples) for name, w in wanted.items()}
         check_finite(sums, where)
-        push.rows, *other_rows = await self._rows.push(assignment, wanted, sums)
-        return Contribution(push, buffer.flat, other_rows)
+        push.rows, *other_rows = await self._rows.push(assignment, {name: w.keys for name, w in wanted.items()}, sums)
+        return PackedGradient(push, buffer.flat, other_rows)
 
-    async def send(self, contribution: Contribution, pull: bool, in_step: bool) -> None:
-        """Send a gradient. With `pull`, also ask for the next work; `in_step` is that of the present work."""
-        message = pb.TrainRequest(push=contribution.push)
-        push, flat = message.push, contribution.values
+    async def send(self, gradient: PackedGradient, pull: bool, in_step: bool) -> None:
+        """Send a gradient. With `pull`, also ask for the next work; `in_step` is that of the current work."""
+        message = pb.TrainRequest(push=gradient.push)
+        push, flat = message.push, gradient.values
         if pull:
             self._stream.destination = self._parameters.destination
+        chunks, *other_chunks = self._chunks(flat, push)
+        if other_chunks:
+            parts = zip(self._others, other_chunks, gradient.other_rows, strict=True)
+            await asyncio.gather(*(other.push(push, part, rows, asks=pull and in_step) for other, part, rows in parts))
         if self._is_one_message:
             push.pull = pull
             await self._stream.send(message, None if push.shared else flat)
             return
-        pieces, *others = self._pieces(flat, push)
-        if others:
-            await self._others.push(push, others, contribution.other_rows, asks=pull and in_step)
-        if push.shared:
-            push.pull = pull
-            await self._stream.send(message)
-            return
 
-        def framed(start: int, piece: Array, is_last: bool) -> Message:
+        def framed(start: int, chunk: Array, is_last: bool) -> Message:
             push.offset, push.pull = start, pull and is_last
-            return frame(message, piece)
+            return frame(message, chunk)
 
-        await send_pieces(self._stream, pieces, framed)
+        await send_chunks(self._stream, chunks, framed)
 
-    def _pieces(self, flat: Array, push: pb.Push) -> list[Pieces]:
-        """Return the pieces of a gradient for every server; none if it is in shared memory."""
-        if push.shared:
-            return [[]] * (1 + len(self._others))
+    def _chunks(self, flat: Array, push: pb.Push) -> list[Chunks]:
+        """Return the chunks of a gradient for every server; none if it is one message."""
+        if self._is_one_message:
+            return [[]] * len(self._limits)
         if self._encoder is not None:
-            # A server without a part of a small θ gets an empty piece, since it counts the gradient too.
+            # A server without a part of a small θ gets an empty chunk, since it counts the gradient too.
             nothing = [(0, np.empty(0, np.uint8))]
-            return [pieces or nothing for pieces in self._encoder.pieces(flat, push.shard, push.step)]
-        first = in_chunks(self._others.coordinator_part(flat), self._chunk_size(self._stream))
-        return [first, *self._others.in_chunks(flat, self._chunk_size)] if self._others else [first]
+            return [chunks or nothing for chunks in self._encoder.encode_lazily(flat, push.shard, push.step)]
+        parts = zip(self._parameters.parts, self._limits, strict=True)
+        return [in_chunks(part.part_of(flat), limit) for part, limit in parts]
 
     def fit_one_message(self, assignments: Sequence[pb.Assignment]) -> bool:
         """Return whether the gradients of these assignments can be sent with `send_together`."""
@@ -215,14 +213,14 @@ class Pushes:
         if not self._parameters.shares_memory:
             self._buffers.rows(count)
 
-    async def send_together(self, contributions: Sequence[Contribution]) -> None:
+    async def send_together(self, gradients: Sequence[PackedGradient]) -> None:
         """Send the gradients of rows 0, 1, … in one message, and ask for the next work."""
-        message = pb.TrainRequest(pushes=pb.Pushes(pushes=[contribution.push for contribution in contributions]))
+        message = pb.TrainRequest(pushes=pb.Pushes(pushes=[gradient.push for gradient in gradients]))
         message.pushes.pushes[-1].pull = True
-        payload = None if self._parameters.shares_memory else self._buffers.rows(len(contributions))
+        payload = None if self._parameters.shares_memory else self._buffers.rows(len(gradients))
         if payload is not None and self._encoder is not None:
-            encoded = [self._encoder.encode(c.values, c.push.shard, c.push.step)[0] for c in contributions]
-            payload = np.concatenate([piece for pieces in encoded for _, piece in pieces])
+            encoded = [self._encoder.encode(g.values, g.push.shard, g.push.step)[0] for g in gradients]
+            payload = np.concatenate([chunk for chunks in encoded for _, chunk in chunks])
         await self._stream.send(message, payload)
 
     def check_last(self, shard: int, step: int) -> None:

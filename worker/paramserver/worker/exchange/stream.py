@@ -9,7 +9,6 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from types import TracebackType
 from typing import Any, Self
 
 import grpc
@@ -95,9 +94,7 @@ class Stream:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_exception: object) -> None:
         if self._data_channel is not None:
             self._data_channel.close()
         for reading in (self._ending, self._reading):
@@ -183,16 +180,12 @@ class Stream:
 
     async def _arrives_on_data_channel(self, done: asyncio.Future[Any]) -> bool:
         assert self._ending is not None
-
-        def wake(_done: asyncio.Future[Any]) -> None:
-            self._wake()
-
-        done.add_done_callback(wake)
+        done.add_done_callback(self._wake)
         try:
             while not (self._arrived or self._ending.done() or self._fault or done.done()):
                 await self._wait()
         finally:
-            done.remove_done_callback(wake)
+            done.remove_done_callback(self._wake)
         return bool(self._arrived or self._ending.done() or self._fault)
 
     def put_back(self, received: tuple[pb.TrainResponse, memoryview] | None) -> None:
@@ -252,13 +245,11 @@ class Stream:
 
     def _allocate(self, beginning: memoryview, size: int) -> InPlaceMessage | None:
         """Return the memory for parameters in a large message, if `destination` knows it."""
-        found = None if self.destination is None else find_payload(beginning, size)
-        if found is None:
+        if self.destination is None or (found := find_payload(beginning, size)) is None:
             return None
         start, stop = found
         header = bytes(beginning[:start])
         message, _ = decode_server_message(header)
-        assert self.destination is not None
         payload = self.destination(message.work.offset, size - stop) if message.HasField("work") else None
         return None if payload is None else InPlaceMessage(header, payload)
 
@@ -266,7 +257,7 @@ class Stream:
         self._arrived.append(data)
         self._wake()
 
-    def _wake(self) -> None:
+    def _wake(self, _cause: object = None) -> None:
         if self._waiting is not None and not self._waiting.done():
             self._waiting.set_result(None)
 
@@ -308,7 +299,7 @@ class Stream:
         await self._waiting
 
     async def _spin(self) -> None:
-        """Poll briefly for a message, unless that was without success a short while ago."""
+        """Poll briefly for a message, unless polling has failed recently."""
         # Other tasks run even if every message is there at once.
         await asyncio.sleep(0)
         began = now = time.monotonic()

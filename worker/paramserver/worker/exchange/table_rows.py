@@ -9,6 +9,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar
 
 import numpy as np
@@ -31,7 +32,7 @@ Aside = Callable[[pb.TrainResponse, memoryview], Awaitable[None]]
 
 
 class WorkGivenUp(Exception):
-    """The assigned work is of no use any more: the lease has ended, or the job has (then `asks_again` is False)."""
+    """The assigned work is obsolete: the lease has ended, or the job has (then `asks_again` is False)."""
 
     def __init__(self, asks_again: bool) -> None:
         super().__init__()
@@ -88,36 +89,30 @@ class RowExchanges:
     def __init__(self, exchanges: Sequence[RowExchange]) -> None:
         self._exchanges = exchanges
 
-    async def pull(self, assignment: pb.Assignment, wanted: Mapping[str, Wanted]) -> dict[str, Array]:
-        """Return the rows of the wanted keys, see `RowExchange.pull`."""
-        first, *others = self._exchanges
-        if not others:
-            return await first.pull(assignment, wanted)
-        dealt = self._deal(wanted)
-        asked = (e.pull(assignment, own) for e, (own, _) in zip(self._exchanges, dealt, strict=True))
-        parts = await _all(asked)
-        rows: dict[str, Array] = {}
-        for name, w in wanted.items():
-            whole = rows[name] = np.empty((w.keys.size, parts[0][name].shape[1]), parts[0][name].dtype)
-            for part, (_, places) in zip(parts, dealt, strict=True):
-                whole[places[name]] = part[name]
+    async def pull(self, assignment: pb.Assignment, keys: Mapping[str, Keys]) -> dict[str, Array]:
+        """Return the rows of these keys, see `RowExchange.pull`."""
+        if len(self._exchanges) == 1:
+            return await self._exchanges[0].pull(assignment, keys)
+        owned = self._owned(keys)
+        parts = await gather_all(each.pull(assignment, _select(keys, indices)) for each, indices in owned.items())
+        rows = {name: np.empty((keys[name].size, part.shape[1]), part.dtype) for name, part in parts[0].items()}
+        for part, indices in zip(parts, owned.values(), strict=True):
+            for name, whole in rows.items():
+                whole[indices[name]] = part[name]
         return rows
 
-    async def push(
-        self, assignment: pb.Assignment, wanted: Mapping[str, Wanted], sums: Mapping[str, Array]
-    ) -> list[int]:
+    async def push(self, assignment: pb.Assignment, keys: Mapping[str, Keys], sums: Mapping[str, Array]) -> list[int]:
         """Send the gradients of rows, which belong to the next pushes, and return their number for each server."""
-        first, *others = self._exchanges
-        if not others:
-            return [await first.push(assignment, wanted, sums)]
-        sent = []
-        for exchange, (own, places) in zip(self._exchanges, self._deal(wanted), strict=True):
-            theirs = {name: values[places[name]] for name, values in sums.items()}
-            sent.append(exchange.push(assignment, own, theirs))
-        return await _all(sent)
+        if len(self._exchanges) == 1:
+            return [await self._exchanges[0].push(assignment, keys, sums)]
+        return await gather_all(
+            each.push(assignment, _select(keys, indices), _select(sums, indices))
+            for each, indices in self._owned(keys).items()
+        )
 
     async def initialise(self, assignment: pb.Assignment, rows: Iterable[TableRows], chunk_bytes: int) -> None:
         """Send each server its share of the rows that the tables begin with."""
+        shard, epoch = assignment.shard, assignment.epoch
         for number, (keys, values) in enumerate(rows):
             sent = [0] * len(self._exchanges)
             # There may be millions of rows, so only those of one message are copied at a time.
@@ -125,29 +120,24 @@ class RowExchanges:
                 owners = partition_of(keys[start:stop], len(self._exchanges))
                 for server in np.unique(owners).tolist():
                     places = start + np.flatnonzero(owners == server)
-                    message = pb.Initial(
-                        shard=assignment.shard,
-                        epoch=assignment.epoch,
-                        table=number,
-                        count=places.size,
-                        offset=sent[server],
-                    )
+                    message = pb.Initial(shard=shard, epoch=epoch, table=number, count=places.size, offset=sent[server])
                     await self._exchanges[server].initialise(message, keys[places], values[places])
                     sent[server] += places.size
 
-    def _deal(self, wanted: Mapping[str, Wanted]) -> list[tuple[dict[str, Wanted], dict[str, Array]]]:
-        """Return the wanted keys of every server, and their indices among all wanted keys."""
-        dealt: list[tuple[dict[str, Wanted], dict[str, Array]]] = [({}, {}) for _ in self._exchanges]
-        for name, w in wanted.items():
-            owners = partition_of(w.keys, len(self._exchanges))
-            for server, (own, places) in enumerate(dealt):
-                places[name] = np.flatnonzero(owners == server)
-                keys = w.keys[places[name]]
-                own[name] = Wanted(keys.shape, keys, None)
-        return dealt
+    def _owned(self, keys: Mapping[str, Keys]) -> dict[RowExchange, dict[str, Array]]:
+        """Return the indices of the keys that each server owns, by table."""
+        owners = {name: partition_of(each, len(self._exchanges)) for name, each in keys.items()}
+        return {
+            exchange: {name: np.flatnonzero(each == server) for name, each in owners.items()}
+            for server, exchange in enumerate(self._exchanges)
+        }
 
 
-async def _all(asked: Iterable[Awaitable[T]]) -> list[T]:
+def _select(arrays: Mapping[str, Array], indices: Mapping[str, Array]) -> dict[str, Array]:
+    return {name: values[indices[name]] for name, values in arrays.items()}
+
+
+async def gather_all(asked: Iterable[Awaitable[T]]) -> list[T]:
     """Wait for all, so that no stream is being read any more, and then raise the first error."""
     found = await asyncio.gather(*asked, return_exceptions=True)
     for outcome in found:
@@ -169,52 +159,36 @@ class RowExchange:
         self._aside = aside
         self._number = 0
 
-    async def pull(self, assignment: pb.Assignment, wanted: Mapping[str, Wanted]) -> dict[str, Array]:
-        """Return the rows of the wanted keys, by table, shape (n, dim).
+    async def pull(self, assignment: pb.Assignment, keys: Mapping[str, Keys]) -> dict[str, Array]:
+        """Return the rows of these keys, by table, shape (n, dim).
 
         Raises:
-            WorkGivenUp: if the step is of no use any more.
+            WorkGivenUp: if the step is obsolete.
             ProtocolError: if the server breaks the protocol.
         """
-        rows = {name: np.empty((wanted[name].keys.size, t.dim), self._dtype) for name, t in self._tables.items()}
+        rows = {name: np.empty((keys[name].size, t.dim), self._dtype) for name, t in self._tables.items()}
         asked: deque[tuple[int, Array]] = deque()
+        request = partial(pb.PullRows, shard=assignment.shard, epoch=assignment.epoch, step=assignment.step)
         for position, (name, table) in enumerate(self._tables.items()):
-            for start, stop in self._cut(wanted[name].keys.size, max(8, self._row_bytes(table))):
+            for start, stop in _cut(keys[name].size, self._chunk_bytes // max(8, table.dim * self._dtype.itemsize)):
                 if len(asked) == MAX_ASKED:
                     await self._receive(assignment, asked)
                 self._number += 1
-                message = pb.PullRows(
-                    shard=assignment.shard,
-                    epoch=assignment.epoch,
-                    step=assignment.step,
-                    table=position,
-                    number=self._number,
-                )
-                await self._stream.send(pb.TrainRequest(pull_rows=message), wanted[name].keys[start:stop])
+                message = request(table=position, number=self._number)
+                await self._stream.send(pb.TrainRequest(pull_rows=message), keys[name][start:stop])
                 asked.append((self._number, rows[name][start:stop]))
         while asked:
             await self._receive(assignment, asked)
         return rows
 
-    async def push(self, assignment: pb.Assignment, wanted: Mapping[str, Wanted], sums: Mapping[str, Array]) -> int:
+    async def push(self, assignment: pb.Assignment, keys: Mapping[str, Keys], sums: Mapping[str, Array]) -> int:
         """Send the gradients of rows, which belong to the next push, and return their number."""
-        count = 0
+        header = partial(pb.PushRows, shard=assignment.shard, epoch=assignment.epoch, step=assignment.step)
         for position, (name, table) in enumerate(self._tables.items()):
-            keys, values = wanted[name].keys, sums[name]
-            for start, stop in self._cut(keys.size, 8 + self._row_bytes(table)):
-                message = pb.PushRows(
-                    shard=assignment.shard,
-                    epoch=assignment.epoch,
-                    step=assignment.step,
-                    table=position,
-                    count=stop - start,
-                    offset=start,
-                )
-                await self._stream.send(
-                    pb.TrainRequest(push_rows=message), _with_keys(keys[start:stop], values[start:stop])
-                )
-                count += stop - start
-        return count
+            for start, stop in _cut(keys[name].size, self._chunk_bytes // (8 + table.dim * self._dtype.itemsize)):
+                message = pb.TrainRequest(push_rows=header(table=position, count=stop - start, offset=start))
+                await self._stream.send(message, _with_keys(keys[name][start:stop], sums[name][start:stop]))
+        return sum(each.size for each in keys.values())
 
     async def initialise(self, message: pb.Initial, keys: Keys, rows: Array) -> None:
         """Send rows that a table begins with."""
@@ -237,10 +211,8 @@ class RowExchange:
             await self._aside(message, payload)
             if kind in ("job", "ended"):
                 raise WorkGivenUp(asks_again=False)
-            if kind == "refusal" and (message.refusal.shard, message.refusal.step) == (
-                assignment.shard,
-                assignment.step,
-            ):
+            refusal = message.refusal
+            if kind == "refusal" and (refusal.shard, refusal.step) == (assignment.shard, assignment.step):
                 # The server refuses the other pulls of this step too, before it sends new work.
                 raise WorkGivenUp(asks_again=True)
         if message.rows.number > number or payload.nbytes != place.nbytes:
@@ -249,12 +221,6 @@ class RowExchange:
                 f" expected {place.nbytes} bytes for pull {number}"
             )
         place[:] = np.frombuffer(payload, self._dtype).reshape(place.shape)
-
-    def _row_bytes(self, table: Table) -> int:
-        return table.dim * self._dtype.itemsize
-
-    def _cut(self, count: int, row_bytes: int) -> Iterator[tuple[int, int]]:
-        return _cut(count, self._chunk_bytes // row_bytes)
 
 
 def count_rows(rows: Iterable[TableRows], servers: int) -> list[int]:
