@@ -28,7 +28,7 @@ ALLOWED = {
 ROOMS = ("cluster", "rpc", "job", "storage", "parameters", "engine")
 
 #: Modules of the server that decide and do nothing else, besides those of the room `engine`.
-CORE = ("cluster.arrivals", "cluster.commands", "cluster.follower_engine")
+CORE = ("cluster.arrivals", "cluster.follower_engine")
 
 
 def sources(part: str) -> list[Path]:

@@ -105,10 +105,11 @@ class Server:
         """Wait for what is being written: files must not move while they are copied."""
         if isinstance(self.jobs, Follower):
             await asyncio.get_running_loop().run_in_executor(self.jobs._thread, lambda: None)
-            if self.jobs._wal is not None:
-                await self.jobs._wal.written()
+            if self.jobs.run is not None and self.jobs.run.wal is not None:
+                await self.jobs.run.wal.until_written()
             return
-        await self.jobs.caught_up()
+        if self.jobs.run is not None and self.jobs.run.wal is not None:
+            await self.jobs.run.wal.until_durable()
         await self.jobs.until_idle()
         if self.jobs._checkpointer is not None:
             await self.jobs._checkpointer.noted()

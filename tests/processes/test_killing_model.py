@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from paramserver.server.engine.deaths import MAX_DEATHS
+from paramserver.server.engine.no_progress import MAX_DEATHS
 from processes.cluster import Cluster, until
 from processes.test_training_processes import data, job
 

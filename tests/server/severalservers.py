@@ -208,6 +208,11 @@ class Servers:
         found: Coordinator = self._jobs[0]
         return found
 
+    async def until_durable(self) -> None:
+        run = self.coordinator.run
+        if run is not None and run.wal is not None:
+            await run.wal.until_durable()
+
     def start(self, number: int) -> None:
         directory = None if self._folder is None else StateDirectory(self._folder / str(number))
         self._directories[number] = directory

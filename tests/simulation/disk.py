@@ -215,12 +215,6 @@ class File:
         self._position += len(data)
         return data
 
-    def readinto(self, into: memoryview) -> int:
-        data = self._disk.content.files[self._inode][self._position :][: len(into)]
-        into[: len(data)] = data
-        self._position += len(data)
-        return len(data)
-
 
 class Path(PurePosixPath):
     """A path on the simulated disk."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -69,26 +68,9 @@ class Call:
         report = await connection.client.take()
         return grpc.aio.EOF if report is None else report
 
-    async def code(self) -> grpc.StatusCode:
-        # A reader of any other end hears of it as an error.
-        return grpc.StatusCode.OK
-
-    async def details(self) -> str:
-        return ""
-
     def cancel(self) -> None:
         if not self._connecting.done():
             self._connecting.cancel()
         elif not self._connecting.cancelled() and self._connecting.exception() is None:
             connection = self._connecting.result()
             connection.close(connection.client)
-
-
-def simulated_grpc() -> Any:
-    """Return what stands for the module `grpc`."""
-    aio = SimpleNamespace(
-        EOF=grpc.aio.EOF,
-        AioRpcError=grpc.aio.AioRpcError,
-        Metadata=grpc.aio.Metadata,
-    )
-    return SimpleNamespace(aio=aio, RpcError=grpc.RpcError, StatusCode=grpc.StatusCode)

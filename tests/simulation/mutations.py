@@ -367,22 +367,22 @@ MUTATIONS = (
     Mutation(
         "accept a job without keeping it",
         "server.job.job_manager:JobManager._keep",
-        "self._directory.begin(Snapshot(job_id, job, submitted_by=user))",
+        "self._directory.begin(first)",
         "pass",
         CRASHES,
     ),
     Mutation(
         "acknowledge before the log is on the disk",
-        "server.storage.acknowledgement_gate:AcknowledgementGate.holds",
-        "if not held and needed <= durable:",
-        "if is_promise or (not held and needed <= durable):",
+        "server.storage.wal:WriteAheadLog.defer",
+        "if not held and needed <= self.durable:",
+        "if is_promise or (not held and needed <= self.durable):",
         LOGGED,
     ),
     Mutation(
         "hand out work however far the disk is behind",
-        "server.storage.acknowledgement_gate:AcknowledgementGate.holds",
-        "if not held and needed <= durable:",
-        "if not is_promise or (not held and needed <= durable):",
+        "server.storage.wal:WriteAheadLog.defer",
+        "if not held and needed <= self.durable:",
+        "if not is_promise or (not held and needed <= self.durable):",
         LOGGED,
     ),
     Mutation(
@@ -399,7 +399,7 @@ MUTATIONS = (
     Mutation(
         "keep the log of versions that all went back behind",
         "server.storage.wal_reader:records",
-        "frame.version == version + 1 and (limit is None or frame.version <= limit)",
+        "frame.version == version + 1 and frame.version <= limit",
         "frame.version == version + 1",
         LOGGED_SERVERS,
         seed=75,
@@ -442,9 +442,9 @@ MUTATIONS = (
     ),
     Mutation(
         "let a contribution be older than max_delay",
-        "server.engine.policies:_no_older_than",
-        "delay <= max_delay",
-        "True",
+        "server.engine.admission:check_numbers",
+        "0 < limit < delay",
+        "False",
         APART,
     ),
     Mutation(
@@ -515,9 +515,9 @@ MUTATIONS = (
     ),
     Mutation(
         "go back to one's own newest version",
-        "server.cluster.follower:Follower._go_back",
-        "snapshot = None if self._directory is None else self._directory.newest(version)",
-        "snapshot = self._directory.newest(1 << 62)\n    version = snapshot.version if snapshot else version",
+        "server.cluster.follower_run:FollowerRun.go_back",
+        "snapshot = None if directory is None else directory.newest(version)",
+        "snapshot = directory.newest(1 << 62)\n    version = snapshot.version if snapshot else version",
         SERVERS,
     ),
     Mutation(
@@ -552,7 +552,7 @@ MUTATIONS = (
     ),
     Mutation(
         "tell of the end while the last update is under way",
-        "server.cluster.coordinator_run:CoordinatorRun.quiet",
+        "server.cluster.coordinator_run:CoordinatorRun.until_handled",
         "await self.between(nothing)",
         "pass",
         CUT_SHORT,

@@ -33,7 +33,7 @@ from paramserver.wire.transport import shared_memory as sharing
 from paramserver.worker import process as worker_process
 from paramserver.worker import session as worker_session
 from simulation.disk import Flock, Os
-from simulation.leadership import Channel, PartitionServiceStub, simulated_grpc
+from simulation.leadership import Channel, PartitionServiceStub
 from simulation.ledger import GradientComputation
 from simulation.loop import Clock, Process
 from simulation.network import Network, Stream
@@ -148,7 +148,6 @@ def surroundings(
         for module in (coordinator, partition):
             put(module, "os", SimpleNamespace(urandom=rng.randbytes))
         put(coordinator, "random", rng)
-        put(links, "grpc", simulated_grpc())
         put(links, "open_async_channel", lambda address, _options: Channel(network, address))
         put(links, "PartitionServiceStub", PartitionServiceStub)
         put(following, "ThreadPoolExecutor", _Thread)

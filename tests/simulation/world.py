@@ -366,7 +366,7 @@ class World:
         if run is not None:
             # What was computed under one lease and is not whole everywhere; leases that ended are forgotten.
             most = 2 * len(run.engine.shards)
-            incomplete, where = (sum(map(len, each.values())) for each in (run._incomplete, run._arrivals._where))
+            incomplete, where = len(run._arrivals._here), sum(map(len, run._arrivals._where.values()))
             if max(incomplete, where, len(run._arrivals._complete)) > most:
                 raise Violation(f"{incomplete} contributions wait for other servers")
 

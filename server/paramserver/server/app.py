@@ -33,6 +33,7 @@ from paramserver.wire.partitioning import ALONE, Place
 from paramserver.wire.security import KEY_VARIABLE, own_key
 from paramserver.wire.signals import on_end
 from paramserver.wire.transport.address import check_address, fault_of, is_loopback, reached_at
+from paramserver.wire.transport.data_channel import MAX_BYTES
 from paramserver.wire.transport.grpc_channels import PINGS, add_port
 
 log = logging.getLogger(__name__)
@@ -56,7 +57,7 @@ OPTIONS = (
     # Peers ping as often, and a stream may be silent for hours. By default gRPC would take the fourth ping without data
     # for an attack and end the connection.
     ("grpc.http2.max_ping_strikes", 0),
-    ("grpc.max_receive_message_length", 16 << 20),
+    ("grpc.max_receive_message_length", MAX_BYTES),
     # A connection without a TLS handshake costs a descriptor. By default gRPC keeps it for two minutes.
     ("grpc.server_handshake_timeout_ms", 5_000),
 )
@@ -144,7 +145,10 @@ async def serve(
     on_end(stopped.set)
     leading = asyncio.create_task(jobs.lead()) if isinstance(jobs, Coordinator) else None
     calling = asyncio.create_task(_request_workers(jobs, address, advertised)) if isinstance(jobs, JobManager) else None
-    await _first(stopped, leading)
+    if leading is not None:
+        # It ends only if the coordinator fails unexpectedly.
+        leading.add_done_callback(lambda _: stopped.set())
+    await stopped.wait()
     if calling is not None:
         calling.cancel()
     log.info("stopping")
@@ -163,8 +167,7 @@ async def serve(
     if rest:
         await asyncio.wait(rest, timeout=GRACE_S)
     if address_file is not None:
-        with contextlib.suppress(FileNotFoundError):
-            address_file.unlink()
+        address_file.unlink(missing_ok=True)
 
 
 def add_services(server: grpc.aio.Server, jobs: JobManager | Follower, data_port: DataPort | None = None) -> list[str]:
@@ -207,13 +210,6 @@ def _worker_command(address: str, advertised: str) -> str:
         return command
     # Not the key itself, because it would stay in logs that others may read.
     return f"{KEY_VARIABLE}=KEY {command} (`paramserver key` prints the key here)"
-
-
-async def _first(stopped: asyncio.Event, leading: asyncio.Task[None] | None) -> None:
-    """Wait for a signal, or for an unexpected failure of the coordinator."""
-    waiting = asyncio.create_task(stopped.wait())
-    await asyncio.wait([waiting] if leading is None else [waiting, leading], return_when=asyncio.FIRST_COMPLETED)
-    waiting.cancel()
 
 
 def _bind(server: grpc.aio.Server, listen: str) -> int:

@@ -13,16 +13,20 @@ def contribution(worker: str = "w", shard: int = 0, epoch: int = 1, step: int = 
     return Contribution(worker, shard, epoch, step, version, samples=1, loss=1.0)
 
 
+def arrive(arrivals: Arrivals[Contribution], c: Contribution) -> Contribution | None:
+    return arrivals.arrived(c, values=c)
+
+
 @given(data=st.data(), partitions=st.integers(2, 5), shards=st.integers(1, 4))
 def test_a_contribution_is_given_out_once_when_the_last_server_has_it(
     data: st.DataObject, partitions: int, shards: int
 ) -> None:
-    arrivals = Arrivals(partitions)
+    arrivals = Arrivals[Contribution](partitions)
     order = [(shard, partition) for shard in range(shards) for partition in range(partitions)]
     where: dict[int, set[int]] = {shard: set() for shard in range(shards)}
     for shard, partition in data.draw(st.permutations(order)):
         c = contribution(f"w{shard}", shard)
-        found = arrivals.reported(Name.of(c), partition) if partition else arrivals.arrived(c)
+        found = arrivals.reported(Name.of(c), partition) if partition else arrive(arrivals, c)
         where[shard].add(partition)
         assert found == (c if len(where[shard]) == partitions else None)
         assert arrivals.is_waited_for(c.worker) == (0 in where[shard] and len(where[shard]) < partitions)
@@ -30,48 +34,48 @@ def test_a_contribution_is_given_out_once_when_the_last_server_has_it(
 
 
 def test_reports_of_another_lease_step_or_version_do_not_count() -> None:
-    arrivals = Arrivals(2)
+    arrivals = Arrivals[Contribution](2)
     for other in (contribution(epoch=2), contribution(step=1), contribution(version=1), contribution(shard=1)):
         assert arrivals.reported(Name.of(other), 1) is None
-    assert arrivals.arrived(contribution()) is None
+    assert arrive(arrivals, contribution()) is None
     assert arrivals.reported(Name.of(contribution()), 1) == contribution()
 
 
 def test_what_is_forgotten_has_to_come_again_everywhere() -> None:
-    arrivals = Arrivals(2)
+    arrivals = Arrivals[Contribution](2)
     c = contribution()
-    arrivals.arrived(c)
+    arrive(arrivals, c)
     arrivals.forget(shard=0, epoch=1)
     assert not arrivals.is_waited_for("w")
     assert arrivals.reported(Name.of(c), 1) is None
-    assert arrivals.arrived(c) == c
+    assert arrive(arrivals, c) == c
     # One step only, and leases up to an epoch only.
     for epoch, step in ((1, 1), (2, 2)):
-        arrivals.arrived(contribution(epoch=epoch, step=step))
+        arrive(arrivals, contribution(epoch=epoch, step=step))
     arrivals.forget(shard=0, epoch=1, step=2)
     assert arrivals.reported(Name(0, 1, 1, 0), 1) is not None
     assert arrivals.reported(Name(0, 2, 2, 0), 1) is not None
 
 
 def test_a_worker_is_released_when_another_has_computed_its_shard_further() -> None:
-    arrivals = Arrivals(2)
-    arrivals.arrived(contribution("a", epoch=1))
+    arrivals = Arrivals[Contribution](2)
+    arrive(arrivals, contribution("a", epoch=1))
     assert arrivals.take_released() == set()
     later = contribution("b", epoch=2, step=1)
-    arrivals.arrived(later)
+    arrive(arrivals, later)
     assert arrivals.reported(Name.of(later), 1) == later
     assert arrivals.take_released() == {"a", "b"}
     assert not arrivals.is_waited_for("a")
 
 
 def test_a_copy_that_comes_before_the_decision_is_not_waited_for() -> None:
-    arrivals = Arrivals(2)
+    arrivals = Arrivals[Contribution](2)
     c = contribution()
     arrivals.reported(Name.of(c), 1)
-    assert arrivals.arrived(c) == c
-    assert arrivals.arrived(c) is None
+    assert arrive(arrivals, c) == c
+    assert arrive(arrivals, c) is None
     assert not arrivals.is_waited_for("w")
     arrivals.decided(c)
     # Refused since the policy changed, and computed again.
     assert arrivals.reported(Name.of(c), 1) is None
-    assert arrivals.arrived(c) == c
+    assert arrive(arrivals, c) == c

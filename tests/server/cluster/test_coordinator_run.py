@@ -35,7 +35,7 @@ def test_the_first_theta_of_a_worker_that_died_does_not_hold_up_the_next_one_of_
         await job._carry_out_everywhere(ev.Revoke("w0", 0, 1, "it was killed"))
         job.feed(ev.Joined("w0", None, frozenset()))
         job.feed(ev.Pulled("w0"))
-        await job.quiet()
+        await job.until_handled()
         working.cancel()
         return handled
 
@@ -61,7 +61,7 @@ def test_a_job_that_makes_room_for_the_next_orders_nothing_more() -> None:
         with pytest.raises(NotReady, match="job j has made room"):
             await asked
         with pytest.raises(NotReady, match="job j has made room"):
-            await job.quiet()
+            await job.until_handled()
         working.cancel()
         assert not order.is_set()
 

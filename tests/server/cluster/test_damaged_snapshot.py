@@ -42,10 +42,10 @@ def test_a_damaged_snapshot_is_not_taken_for_an_absent_one(
             assert run is not None
             await until(lambda: run.engine.version >= 20)
             await servers.coordinator.until_idle()
-            await servers.coordinator.caught_up()
+            await servers.until_durable()
             servers.workers["a"].cancel()
             await asyncio.gather(servers.workers["a"], return_exceptions=True)
-            await servers.coordinator.caught_up()
+            await servers.until_durable()
             before = files(tmp_path)
             newest = max((tmp_path / str(damaged)).glob("*.safetensors"))
             flip(newest)

@@ -7,10 +7,10 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.server.cluster.commands import Effect, Fetch, Measure, Report, Save, SendParameters
-from paramserver.server.cluster.follower_engine import FollowerEngine
+from paramserver.server.cluster.follower_engine import Effect, Fetch, FollowerEngine, Measure, SendParameters
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Code, Contribution
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job import Job
 
 
@@ -41,17 +41,17 @@ def refused(effects: list[Effect]) -> Code:
     return refusal.code
 
 
-def test_what_is_in_is_kept_and_reported() -> None:
+def test_a_contribution_that_has_arrived_is_accepted() -> None:
     engine = make_engine()
     c = contribution()
-    assert push(engine, c) == [ev.Accept(0, 0), Report(c)]
+    assert push(engine, c) == [ev.Accept(0, 0)]
 
 
 def test_a_higher_epoch_takes_over_and_a_lower_one_is_refused() -> None:
     engine = make_engine()
     push(engine, contribution(epoch=1, worker="dead"))
     again = contribution(epoch=3, worker="heir")
-    assert push(engine, again) == [ev.Accept(0, 0), Report(again)]
+    assert push(engine, again) == [ev.Accept(0, 0)]
     assert refused(push(engine, contribution(epoch=2, worker="zombie"))) is Code.FENCED
     # A lease is on one shard.
     assert push(engine, contribution(shard=1, epoch=2)) != []
@@ -75,11 +75,11 @@ def test_an_update_waits_for_its_contributions_and_everything_behind_it_waits_to
     engine.fetch(Fetch("w", 1))
     push(engine, first)
     assert engine.command(apply) == []
-    assert engine.command(Save(None)) == []
+    assert engine.command(pb.Save()) == []
     # Of another version, thus perhaps of other values.
     assert engine.version == 0
     effects = push(engine, second)
-    assert effects == [ev.Accept(1, 0), Report(second), apply, Save(None), SendParameters("w")]
+    assert effects == [ev.Accept(1, 0), apply, pb.Save(), SendParameters("w")]
 
 
 def test_an_update_takes_no_other_computation_of_the_step() -> None:
@@ -93,7 +93,7 @@ def test_an_update_takes_no_other_computation_of_the_step() -> None:
     apply = ev.Apply(3, 1, (fresh,))
     assert engine.command(Measure(apply)) == []
     assert engine.command(apply) == []
-    assert push(engine, fresh) == [ev.Accept(0, 2), Report(fresh), Measure(apply), apply]
+    assert push(engine, fresh) == [ev.Accept(0, 2), Measure(apply), apply]
 
 
 def test_parameters_are_supplied_when_they_have_the_version() -> None:
@@ -114,7 +114,7 @@ def test_after_the_end_parameters_are_supplied_and_nothing_is_taken() -> None:
     assert engine.command(end) == [end]
     assert refused(push(engine, contribution())) is Code.FENCED
     assert engine.fetch(Fetch("a", 0)) == [SendParameters("a")]
-    assert engine.command(Save(3)) == [Save(3)]
+    assert engine.command(pb.Save(common=3)) == [pb.Save(common=3)]
 
 
 def test_a_push_for_an_unknown_shard_is_invalid() -> None:

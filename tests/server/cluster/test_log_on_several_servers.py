@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from io import BytesIO
 from pathlib import Path
 from typing import Any
 
@@ -108,7 +109,7 @@ def test_behind_rounds_an_older_snapshot_leads_nowhere_and_need_not(tmp_path: Pa
 
 @pytest.mark.parametrize("squares", [None, 1e-300, 0.1])
 def test_the_squared_norm_over_all_servers_is_part_of_a_record(squares: float | None) -> None:
-    (frame,) = frames(b"".join(encode(b"8 bytes.", record(1, squares), 0)), b"8 bytes.")
+    (frame,) = frames(BytesIO(b"".join(encode(b"8 bytes.", record(1, squares), 0))), b"8 bytes.")
     assert read_record(frame).squares == squares
 
 
@@ -143,18 +144,18 @@ def test_a_version_is_safe_when_it_is_on_all_disks(tmp_path: Path) -> None:
         log = WriteAheadLog(run, directory, others=2)
         wanted: list[bool] = []
         log.request_snapshot = lambda: wanted.append(True)
-        await log.written()
+        await log.until_written()
         store = Store(run.job, Layout([("w", (1,))], "float32"), [np.zeros(1, np.float32)], 8)
         for version in (1, 2):
             store.incoming.hold(0, [np.ones(1, np.float32)])
             log.append(Apply(version, version, (record(version).contribution,)), 0.0, store)
-        await log.written()
+        await log.until_written()
         assert log.durable == 0
         log.reported(1, 2, "")
         assert log.durable == 0
         log.reported(2, 1, "")
         assert log.durable == 1
-        waiting = asyncio.ensure_future(log.caught_up())
+        waiting = asyncio.ensure_future(log.until_durable())
         await asyncio.sleep(0)
         assert not waiting.done()
         log.reported(2, 2, "")
@@ -165,7 +166,7 @@ def test_a_version_is_safe_when_it_is_on_all_disks(tmp_path: Path) -> None:
         assert wanted
         log.append(Apply(3, 3, (record(3).contribution,)), 0.0, store)
         with pytest.raises(StateError, match="version 3 of θ is not safe: the log cannot be written: full"):
-            await log.caught_up()
+            await log.until_durable()
         await log.close()
         directory.close()
 
@@ -173,7 +174,7 @@ def test_a_version_is_safe_when_it_is_on_all_disks(tmp_path: Path) -> None:
 
 
 def kept(directory: StateDirectory) -> list[int]:
-    return [found.version for found in directory.whole()]
+    return [found.version for found in directory.reaches()]
 
 
 def test_the_snapshot_that_leads_to_the_common_version_is_kept(tmp_path: Path) -> None:

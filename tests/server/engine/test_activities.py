@@ -5,7 +5,7 @@ from __future__ import annotations
 from test_engine import START, Cluster, training
 
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.activities import Activity
+from paramserver.server.engine.activities import Activity, activities
 
 
 def test_in_a_round_every_worker_computes_or_waits_for_the_slowest() -> None:
@@ -14,7 +14,7 @@ def test_in_a_round_every_worker_computes_or_waits_for_the_slowest() -> None:
     cluster.finish("b")
     cluster.now = START + 2
     cluster.finish("c")
-    assert cluster.engine.activities() == {
+    assert activities(cluster.engine) == {
         "a": Activity("computes", START, "step 0"),
         "b": Activity("waits", START + 1, waits_for=("a",)),
         "c": Activity("waits", START + 2, waits_for=("a",)),
@@ -29,30 +29,30 @@ def test_of_many_late_workers_those_that_compute_longest_are_named_first() -> No
         cluster.finish(name)
     for _ in range(2):
         cluster.finish("w0")
-    activity = cluster.engine.activities()["w0"]
+    activity = activities(cluster.engine)["w0"]
     assert (activity.name, activity.waits_for) == ("waits", ("w8", "w7", "w6", "w5"))
 
 
 def test_an_async_worker_never_waits_and_has_finished_at_the_end() -> None:
     cluster = training("fast", "slow", shards=2, mode="async", steps=3)
     for step in range(3):
-        assert cluster.engine.activities()["fast"].work == f"step {step}"
+        assert activities(cluster.engine)["fast"].work == f"step {step}"
         cluster.finish("fast")
-    assert cluster.engine.activities() == {
+    assert activities(cluster.engine) == {
         "fast": Activity("finished", START),
         "slow": Activity("computes", START, "step 0"),
     }
     for _ in range(3):
         cluster.finish("slow")
-    assert cluster.engine.activities() == {}, "the job is over"
+    assert activities(cluster.engine) == {}, "the job is over"
 
 
 def test_a_survey_that_no_worker_can_make_is_awaited_from_nobody() -> None:
     cluster = Cluster(shards=2)
     cluster.join("a", accepts=frozenset({0}))
-    assert cluster.engine.activities()["a"].work == "the survey"
+    assert activities(cluster.engine)["a"].work == "the survey"
     cluster.finish("a")
-    assert cluster.engine.activities()["a"] == Activity("waits", START)
+    assert activities(cluster.engine)["a"] == Activity("waits", START)
 
 
 def test_a_dead_worker_is_distinguished_from_one_that_has_left() -> None:

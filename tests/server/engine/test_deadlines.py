@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paramserver.server.engine import events as ev
+from paramserver.server.engine.activities import why_they_wait
 from paramserver.server.engine.deadlines import HEARTBEATS_PER_LEASE, SHORTEST_HEARTBEAT_S, STUCK_FACTOR, Deadlines
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, Contribution, Kind
@@ -360,6 +361,4 @@ def test_a_parked_worker_says_why_it_waits() -> None:
     cluster = Cluster(*of_any("a", "b"), mode="ssp", staleness=1)
     for _ in range(2):
         cluster.turn("b", 0.1)
-    assert cluster.engine.why_they_wait() == {
-        "b": "shard 1 at step 2 waits: slowest shard 0 is at 0, staleness bound 1"
-    }
+    assert why_they_wait(cluster.engine) == {"b": "shard 1 at step 2 waits: slowest shard 0 is at 0, staleness bound 1"}

@@ -7,9 +7,9 @@ from random import Random
 import pytest
 
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.deaths import MAX_DEATHS
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, Contribution, Kind
+from paramserver.server.engine.no_progress import MAX_DEATHS
 from paramserver.wire.job import Job
 
 

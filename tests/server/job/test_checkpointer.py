@@ -27,7 +27,7 @@ class Saved(Logged):
     """A training whose snapshots are taken by its checkpointer alone."""
 
     def look(self) -> None:
-        self.checkpointer.look()
+        self.checkpointer.save_if_due()
 
 
 async def until(condition: Callable[[], bool]) -> None:

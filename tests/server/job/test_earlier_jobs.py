@@ -16,8 +16,7 @@ from paramserver.server.job.earlier_jobs import EarlierJobs, End
 from paramserver.server.job.job_manager import JobManager
 from paramserver.server.job.run import Run
 from paramserver.server.job.worker_session import Session
-from paramserver.server.storage.finished import FINISHED
-from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.server.storage.state_directory import FINISHED, StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.job import Job

@@ -73,7 +73,7 @@ def test_each_of_several_servers_checks_its_part(monkeypatch: pytest.MonkeyPatch
 
 class Logged(test_wal.Logged):
     def look(self) -> None:
-        self.checkpointer.look()
+        self.checkpointer.save_if_due()
 
 
 def test_a_restarted_server_finds_it_again(tmp_path: Path) -> None:

@@ -41,7 +41,7 @@ def waited_s(scenario: Callable[[Readers], Coroutine[Any, Any, None]]) -> float:
         await asyncio.sleep(0)
         began = loop.time()
         try:
-            await readers.gone("j")
+            await readers.until_gone("j")
             return loop.time() - began
         finally:
             under_way.cancel()

@@ -80,4 +80,4 @@ def test_a_job_that_is_submitted_again_under_its_id_begins_with_nothing(tmp_path
         assert directory.tag == first
         directory.begin(Snapshot("j", JOB))
         assert directory.tag != first
-        assert list(directory.whole()) == []
+        assert list(directory.reaches()) == []

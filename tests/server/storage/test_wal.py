@@ -10,6 +10,7 @@ import tracemalloc
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from io import BytesIO
 from pathlib import Path
 from typing import Any
 
@@ -88,7 +89,7 @@ class Logged(Training):
         super().__init__(job, on_message=lambda _: self.look())
 
     def look(self) -> None:
-        self.checkpointer.look()
+        self.checkpointer.save_if_due()
         if self.run.store is not None:
             self.states[self.run.store.version] = state_of(self.run.snapshot())
 
@@ -97,7 +98,7 @@ class Logged(Training):
         directory.save(Snapshot("job", self.run.job))
         self.run.wal = self.log = WriteAheadLog(self.run, directory)
         self.run.provenance = Provenance(self.folder, "job", self.run.submitted, 0, self.run.job.train)
-        self.checkpointer = Checkpointer(self.run, directory, self.log)
+        self.checkpointer = Checkpointer(self.run, directory)
         try:
             await super().train(*computes)
             await self.ended()
@@ -260,7 +261,7 @@ def test_a_log_cut_off_anywhere_gives_what_it_still_proves(tmp_path: Path) -> No
     versions = set()
     for length in range(0, len(whole), 5):
         file.write_bytes(whole[:length])
-        promised = max((frame.durable for frame in frames(whole[:length], name.segment_id)), default=0)
+        promised = max((frame.durable for frame in frames(BytesIO(whole[:length]), name.segment_id)), default=0)
         found = recovered(folder)
         assert found.version >= promised
         assert state_of(found) == states[found.version]
@@ -276,9 +277,7 @@ def test_what_was_never_synced_may_arrive_in_any_order(tmp_path: Path) -> None:
     assert name is not None
     last = recovered(folder).version
     whole = file.read_bytes()
-    *_, template = (
-        read_record(frame) for frame in frames(whole, name.segment_id) if frame.body and frame.body[0][:1] == b"["
-    )
+    *_, template = (read_record(frame) for frame in frames(BytesIO(whole), name.segment_id) if frame.head[:1] == b"[")
     lost, arrived = (
         b"".join(encode(name.segment_id, template._replace(version=last + n), durable=last)) for n in (1, 2)
     )
@@ -471,7 +470,7 @@ def test_work_is_handed_out_ahead_of_the_disk_up_to_the_bound(
         # Each worker had one more contribution in hand when nothing was handed out any more.
         assert safe + ahead < stopped_at <= safe + ahead + 2
         assert told.versions == list(range(1, safe + 1))
-        client = asyncio.create_task(training.log.caught_up())
+        client = asyncio.create_task(training.log.until_durable())
         for _ in range(200):
             await asyncio.sleep(0)
         assert (training.run.engine.version, training.log.durable) == (stopped_at, safe)
@@ -609,7 +608,7 @@ def test_while_the_disk_is_full_a_client_is_told_instead_of_being_kept_waiting(
             if training.run.wal is not None and training.log.error:
                 said.append(training.checkpointer.describe())
                 with pytest.raises(StateError, match=r"not safe.*No space left"):
-                    await training.log.caught_up()
+                    await training.log.until_durable()
         full = False
         await running
 
@@ -633,7 +632,7 @@ def test_a_segment_is_read_frame_by_frame(tmp_path: Path) -> None:
     tracemalloc.start()
     try:
         with file.open("rb") as opened:
-            found = [frame.version for frame in frames(opened, mark) if frame.body and len(frame.body[1]) == size]
+            found = [frame.version for frame in frames(opened, mark) if frame.head and len(frame.values) == size]
         _, most = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -6,9 +6,11 @@ This module imports no grpc, no threading, no time and no random.
 from __future__ import annotations
 
 from collections import Counter
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 from paramserver.server.engine.events import Contribution
+
+T = TypeVar("T")
 
 
 class Name(NamedTuple):
@@ -25,15 +27,15 @@ class Name(NamedTuple):
         return cls(c.shard, c.epoch, c.step, c.version)
 
 
-class Arrivals:
+class Arrivals(Generic[T]):
     """Tracks the arrival of contributions on `partitions` servers, of which this one is number 0."""
 
     def __init__(self, partitions: int) -> None:
         self._all = frozenset(range(partitions))
         #: The servers that have each contribution, by shard.
         self._where: dict[int, dict[Name, set[int]]] = {}
-        #: Contributions that have arrived here and not yet everywhere. Disjoint from `_complete`.
-        self._here: dict[Name, Contribution] = {}
+        #: Worker and values of the contributions that are here and not yet everywhere. Disjoint from `_complete`.
+        self._here: dict[Name, tuple[str, T]] = {}
         #: Number of contributions in `_here` by worker, without zeros.
         self._missing: Counter[str] = Counter()
         #: Workers whose last contribution was removed from `_here`, see `take_released`.
@@ -41,16 +43,17 @@ class Arrivals:
         #: Contributions that have arrived everywhere and are not decided on. Late duplicates of them are ignored.
         self._complete: set[Name] = set()
 
-    def arrived(self, contribution: Contribution) -> Contribution | None:
-        """Note that a contribution has arrived here; return it if it now is everywhere."""
+    def arrived(self, contribution: Contribution, values: T) -> T | None:
+        """Note that a contribution has arrived here; return its values if all servers have it now."""
         name = Name.of(contribution)
-        if name not in self._complete and name not in self._here:
-            self._here[name] = contribution
-            self._missing[contribution.worker] += 1
+        if name not in self._complete:
+            if name not in self._here:
+                self._missing[contribution.worker] += 1
+            self._here[name] = contribution.worker, values
         return self._note(name, 0)
 
-    def reported(self, name: Name, partition: int) -> Contribution | None:
-        """Note that a contribution has arrived on a follower; return it if it now is everywhere."""
+    def reported(self, name: Name, partition: int) -> T | None:
+        """Note that a contribution has arrived on a follower; return its values if all servers have it now."""
         return self._note(name, partition)
 
     def is_here(self, name: Name) -> bool:
@@ -79,14 +82,14 @@ class Arrivals:
         for name in [n for n in self._where.get(shard, ()) if n.epoch <= epoch and step in (None, n.step)]:
             self._drop(name)
 
-    def _note(self, name: Name, partition: int) -> Contribution | None:
+    def _note(self, name: Name, partition: int) -> T | None:
         if name in self._complete:
             return None
         where = self._where.setdefault(name.shard, {}).setdefault(name, set())
         where.add(partition)
         if where != self._all:
             return None
-        found = self._here[name]
+        _, found = self._here[name]
         self._complete.add(name)
         # The shard's earlier steps are not needed any more.
         for older in [n for n in self._where[name.shard] if n.step <= name.step]:
@@ -95,9 +98,9 @@ class Arrivals:
 
     def _drop(self, name: Name) -> None:
         del self._where[name.shard][name]
-        contribution = self._here.pop(name, None)
-        if contribution is not None:
-            self._missing[contribution.worker] -= 1
-            if not self._missing[contribution.worker]:
-                del self._missing[contribution.worker]
-                self._released.add(contribution.worker)
+        if name in self._here:
+            worker, _ = self._here.pop(name)
+            self._missing[worker] -= 1
+            if not self._missing[worker]:
+                del self._missing[worker]
+                self._released.add(worker)

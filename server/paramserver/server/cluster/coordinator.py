@@ -14,11 +14,11 @@ import time
 from collections.abc import Sequence
 
 from paramserver.server.cluster.coordinator_run import CoordinatorRun
-from paramserver.server.cluster.follower_client import FollowerClient
+from paramserver.server.cluster.follower_client import FollowerClient, fail
 from paramserver.server.engine import events as ev
 from paramserver.server.job.checkpointer import Checkpointer
 from paramserver.server.job.job_manager import JobManager
-from paramserver.server.job.recovery import job_at
+from paramserver.server.job.recovery import replayed
 from paramserver.server.job.run import Run
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import Reach, Saved, StateDirectory
@@ -107,6 +107,7 @@ class Coordinator(JobManager):
     """The job manager of partition 0; `peers` are the addresses of the followers in order."""
 
     run: CoordinatorRun | None
+    _checkpointer_class = CoordinatorCheckpointer
 
     def __init__(self, peers: Sequence[str], directory: StateDirectory | None = None) -> None:
         self._peers = peers
@@ -207,26 +208,30 @@ class Coordinator(JobManager):
                 raise StateError(self._describe_missing(before.job_id, reaches))
             log.warning("job %s starts again: no snapshot of it was on the disks of all servers yet", before.job_id)
         run = self._new_run(before.job_id, before.submitted)
-        if version is not None:
-            assert self._directory is not None
-            loop = asyncio.get_running_loop()
-            snapshot = await loop.run_in_executor(None, job_at, self._directory, version)
-            if snapshot is None or snapshot.version != version:
-                raise StateError(f"version {version} of job {run.job_id} can no longer be read on {self.place}")
-            run.restore(snapshot)
         # A policy switched before the first θ stays.
         beginning = Snapshot(before.job_id, before.submitted, train=before.job.train, submitted_by=before.submitted_by)
         if version is None:
             run.restore(beginning)
+        else:
+            run.restore(await asyncio.get_running_loop().run_in_executor(None, self._read, run.job_id, version))
         if self._directory is not None and before.job.server.durability != "none":
-            # Later versions are void: their numbers will be used again.
+            # Later versions are removed, because their numbers will be used again.
             self._directory.continue_from(beginning, version)
         await run.begin_on_followers(version)
         self._begin(run)
         run.confirm_end()
-        if self._wal is not None:
-            await self._wal.written()
+        if run.wal is not None:
+            await run.wal.until_written()
         log.info("job %s continues at version %d", run.job_id, run.engine.version)
+
+    def _read(self, job_id: str, version: int) -> Snapshot:
+        """Read the job at a version, from a snapshot and the write-ahead log."""
+        assert self._directory is not None
+        if (snapshot := self._directory.newest(version)) is not None:
+            snapshot, _ = replayed(self._directory, snapshot, version)
+        if snapshot is None or snapshot.version != version:
+            raise StateError(f"version {version} of job {job_id} can no longer be read on {self.place}")
+        return snapshot
 
     async def _kept(self, job_id: str) -> list[Reach]:
         """Return the versions of a job that this server can restore, the newest snapshot first."""
@@ -276,9 +281,6 @@ class Coordinator(JobManager):
         epoch = first if self.run is None else self.run.engine.epoch
         return CoordinatorRun(job_id, job, self.sessions, time.monotonic, epoch, self._clients, self._moved)
 
-    def _new_checkpointer(self, run: Run, directory: StateDirectory) -> Checkpointer:
-        return CoordinatorCheckpointer(run, directory, self._wal)
-
     def _begin(self, run: Run, recovered: Sequence[ev.Apply] = ()) -> None:
         super()._begin(run, recovered)
         assert isinstance(run, CoordinatorRun)
@@ -288,10 +290,8 @@ class Coordinator(JobManager):
         self._working.add_done_callback(self._note_end)
 
     def _note_end(self, working: asyncio.Task[None]) -> None:
-        if not working.cancelled() and (error := working.exception()) is not None and not self._trouble.done():
-            self._trouble.set_exception(error)
-            # Marks the error as retrieved: `_lead_once` may have ended.
-            self._trouble.exception()
+        if not working.cancelled() and (error := working.exception()) is not None:
+            fail(self._trouble, error)
 
     def _resume(self, directory: StateDirectory, snapshot: Snapshot) -> None:  # noqa: ARG002
         run = self._new_run(snapshot.job_id, snapshot.job)
@@ -325,7 +325,7 @@ class Coordinator(JobManager):
         run = self.run
         if run is not None and not run.is_given_up:
             # The last event may be handled only in part.
-            await run.quiet()
+            await run.until_handled()
         await super().until_idle()
         if run is not None and not run.is_given_up:
             run.check()
@@ -376,7 +376,7 @@ class Coordinator(JobManager):
 
     def arm(self) -> None:
         """Set the timer to the next deadline, which is unknown while a tick is in the queue."""
-        if self.run is None or not self.run.is_to_tick:
+        if self.run is None or not self.run.has_queued_tick:
             super().arm()
         elif self._timer is not None:
             self._timer.cancel()
@@ -391,4 +391,4 @@ class Coordinator(JobManager):
             self._phase = phase
             self._announce()
         elif self._checkpointer is not None:
-            self._checkpointer.look()
+            self._checkpointer.save_if_due()

@@ -8,17 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 
 from paramserver.server.cluster.arrivals import Arrivals, Name
-from paramserver.server.cluster.follower_client import FollowerClient
+from paramserver.server.cluster.follower_client import FollowerClient, fail
 from paramserver.server.engine import events as ev
 from paramserver.server.job.export import Captured, Copied, in_chunks, merged, received, stream
 from paramserver.server.job.intake import Received
@@ -33,8 +32,6 @@ T = TypeVar("T")
 
 #: Numbers of captures. No two jobs share one, so that a late reader never gets the θ of another job.
 _captures = itertools.count(1)
-
-log = logging.getLogger(__name__)
 
 
 class CoordinatorRun(Run):
@@ -56,12 +53,10 @@ class CoordinatorRun(Run):
         #: Actions in order. Each begins when the one before it is complete.
         self._actions: asyncio.Queue[Callable[[], Awaitable[None]]] = asyncio.Queue()
         #: Callers of `between` that wait for their turn.
-        self._waiting: set[asyncio.Future[None]] = set()
+        self._waiting: set[asyncio.Future[Any]] = set()
         #: Set once the connection to a follower is lost. A new run then replaces this one.
         self._lost: ParamserverError | None = None
-        self._arrivals = Arrivals(job.server.partitions)
-        #: Contributions that have arrived here and not yet on all followers, by shard.
-        self._incomplete: dict[int, dict[Name, Received]] = {}
+        self._arrivals = Arrivals[Received](job.server.partitions)
         #: Workers whose pull waits until their earlier pushes have arrived everywhere.
         self._pulls: set[str] = set()
         #: The first parameters have arrived: here, and on these partitions.
@@ -69,8 +64,8 @@ class CoordinatorRun(Run):
         self._initialised: set[int] = set()
         #: The engine has decided that the job is done, and the servers still check the result.
         self._is_ending = False
-        #: A tick is in the queue.
-        self.is_to_tick = False
+        #: The next deadline is unknown until this tick is handled.
+        self.has_queued_tick = False
         #: The newest version of θ that every server can restore.
         self.common: int | None = None
 
@@ -89,8 +84,7 @@ class CoordinatorRun(Run):
         """Do nothing more, and fail every caller that waits."""
         self._lost = error
         for waiting in self._waiting:
-            if not waiting.done():
-                waiting.set_exception(error)
+            fail(waiting, error)
 
     @property
     def is_given_up(self) -> bool:
@@ -105,26 +99,24 @@ class CoordinatorRun(Run):
         """
         if self._lost is not None:
             raise self._lost
-        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        results: list[T] = []
+        done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
         async def run() -> None:
             if done.done():
                 # The caller has left, or has got an error.
                 return
-            results.append(await action())
+            result = await action()
             if not done.done():
-                done.set_result(None)
+                done.set_result(result)
 
         self._waiting.add(done)
         self._actions.put_nowait(run)
         try:
-            await done
+            return await done
         finally:
             self._waiting.discard(done)
-        return results[0]
 
-    async def quiet(self) -> None:
+    async def until_handled(self) -> None:
         """Wait until every event that was fed is handled."""
 
         async def nothing() -> None:
@@ -212,15 +204,15 @@ class CoordinatorRun(Run):
                 self._actions.put_nowait(partial(self._refuse, contribution))
                 return
             case ev.Tick():
-                self.is_to_tick = True
+                self.has_queued_tick = True
         self._actions.put_nowait(partial(self._handle, event))
 
     async def _handle(self, event: ev.Event) -> None:
         if isinstance(event, ev.Tick):
-            self.is_to_tick = False
+            self.has_queued_tick = False
         self._now, was_over = self._clock(), self.engine.ended
         try:
-            follow_up = None
+            follow_up: ev.Event | None = None
             effects = self.engine.handle(event, self._now)
             self._is_ending = self.engine.phase == "done" and not was_over
             for effect in effects:
@@ -232,11 +224,7 @@ class CoordinatorRun(Run):
             # A follower's error.
             raise
         except Exception as error:
-            log.exception("the job cannot continue")
-            reason = f"the server failed at version {self.engine.version}: {type(error).__name__}: {error}"
-            follow_up = ev.Broken(reason)
-            if self.engine.ended:
-                follow_up = None if was_over else ev.Unusable(reason)
+            follow_up = self._failure(error, was_over)
         if follow_up is not None:
             await self._handle(follow_up)
         self._is_ending = False
@@ -270,20 +258,15 @@ class CoordinatorRun(Run):
                 # A duplicate of one that the engine is about to decide on.
                 continue
             if self.engine.check_contribution(contribution) is None:
-                self._incomplete.setdefault(name.shard, {})[name] = each
-                self._decide_if_complete(self._arrivals.arrived(contribution))
+                self._decide_if_complete(self._arrivals.arrived(contribution, each))
             else:
                 self._forget(name.shard, name.epoch, name.step)
                 self.feed(ev.Pushed((contribution,)))
         if pull:
             self.feed(ev.Pulled(received[0].contribution.worker))
 
-    def _decide_if_complete(self, contribution: ev.Contribution | None) -> None:
-        if contribution is not None:
-            of_shard = self._incomplete[contribution.shard]
-            complete = of_shard.pop(Name.of(contribution))
-            for name in [name for name in of_shard if name.step <= contribution.step]:
-                del of_shard[name]
+    def _decide_if_complete(self, complete: Received | None) -> None:
+        if complete is not None:
             self._actions.put_nowait(partial(self._decide, complete))
             self._release_pulls()
 
@@ -349,9 +332,6 @@ class CoordinatorRun(Run):
     def _forget(self, shard: int, epoch: int, step: int | None = None) -> None:
         """Stop waiting for a shard's contributions of leases up to `epoch`, or for one step of them."""
         self._arrivals.forget(shard, epoch, step)
-        of_shard = self._incomplete.get(shard, {})
-        for name in [name for name in of_shard if name.epoch <= epoch and step in (None, name.step)]:
-            del of_shard[name]
         self._release_pulls()
 
     async def _carry_out_everywhere(self, effect: ev.Effect) -> ev.Event | None:
@@ -361,8 +341,8 @@ class CoordinatorRun(Run):
             case ev.CombineSurveys():
                 broken = self._carry_out(effect)
                 if broken is None:
-                    prepare = pb.FollowRequest(prepare=pb.Prepare(total_steps=self.engine.total_steps))
-                    await asyncio.gather(*(client.ask("prepared", prepare) for client in self._clients))
+                    prepare = pb.Prepare(total_steps=self.engine.total_steps)
+                    await self._ask_all("prepared", pb.FollowRequest(prepare=prepare))
                 return broken
             case ev.Keep(version):
                 await self._command(pb.FollowRequest(keep=pb.Keep(version=version)))
@@ -371,8 +351,10 @@ class CoordinatorRun(Run):
                 if self.wal is not None:
                     self.wal.pause()
             case ev.End(status, reason):
-                if status == "done" and (fault := await self._why_unusable_there()):
-                    return ev.Unusable(fault, NotFinite.__name__)
+                if status == "done":
+                    for answer in await self._ask_all("checked", pb.FollowRequest(check=pb.Check())):
+                        if answer.checked.fault:
+                            return ev.Unusable(answer.checked.fault, NotFinite.__name__)
                 await self._command(pb.FollowRequest(over=pb.Over(reason=reason)))
             case ev.Revoke(worker, shard, epoch):
                 if self._initial is not None and (self._initial.shard, self._initial.epoch) == (shard, epoch):
@@ -382,11 +364,8 @@ class CoordinatorRun(Run):
                 self._forget(shard, epoch)
         return self._carry_out(effect)
 
-    async def _why_unusable_there(self) -> str:
-        """Return why a follower's part of θ cannot be the result of the job; empty if all can."""
-        check = pb.FollowRequest(check=pb.Check())
-        answers = await asyncio.gather(*(client.ask("checked", check) for client in self._clients if client.checks))
-        return next((answer.checked.fault for answer in answers if answer.checked.fault), "")
+    async def _ask_all(self, kind: str, command: pb.FollowRequest) -> list[pb.FollowResponse]:
+        return await asyncio.gather(*(client.ask(kind, command) for client in self._clients))
 
     async def _command(self, command: pb.FollowRequest) -> None:
         for client in self._clients:
@@ -430,8 +409,7 @@ class CoordinatorRun(Run):
             epoch=self.engine.epoch,
             train_json=self.job.train.to_json(),
         )
-        request = pb.FollowRequest(begin=begin)
-        reports = await asyncio.gather(*(client.ask("begun", request) for client in self._clients))
+        reports = await self._ask_all("begun", pb.FollowRequest(begin=begin))
         for client, report in zip(self._clients, reports, strict=True):
             if report.begun.error:
                 raise StateError(f"{client.name}: {report.begun.error}")

@@ -7,17 +7,15 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
-from paramserver.server.cluster.commands import Capture, Check, Measure, Save
+from paramserver.server.cluster.follower_engine import Measure
 from paramserver.server.cluster.follower_run import FollowerRun, Send, answer_over
 from paramserver.server.engine import events as ev
-from paramserver.server.job.recovery import check_replayed
 from paramserver.server.job.worker_session import Session
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
-from paramserver.server.storage.wal_reader import records, segments
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import NotReady, ParamserverError, ProtocolError, StateError, Unreachable
+from paramserver.wire.errors import ParamserverError, ProtocolError, StateError, Unreachable
 from paramserver.wire.job import Job, TrainSection
 from paramserver.wire.partitioning import Place
 from paramserver.wire.transport import shared_memory as sharing
@@ -58,7 +56,7 @@ class Follower:
             end: called when it no longer leads.
 
         Raises:
-            ProtocolError: if it takes this server for another.
+            ProtocolError: if it expects another partition here.
             StateError: if acknowledged contributions can no longer be read.
         """
         if Place(lead.partition, lead.partitions) != self.place:
@@ -123,15 +121,8 @@ class Follower:
             case "restage":
                 train = TrainSection.model_validate_json(command.restage.train_json)
                 self.run.command(ev.SwitchPolicy(train))
-            case "save":
-                common = command.save.common if command.save.HasField("common") else None
-                self.run.command(Save(common))
-            case "capture":
-                self.run.command(Capture(command.capture.number, command.capture.best))
-            case "keep":
-                self.run.command(ev.Keep(command.keep.version))
-            case "check":
-                self.run.command(Check())
+            case "save" | "capture" | "keep" | "check":
+                self.run.command(getattr(command, kind))
             case "over":
                 self.run.command(ev.End("done", command.over.reason))
             case other:
@@ -147,7 +138,7 @@ class Follower:
         run = FollowerRun(begin.job_id, job, self.sessions, self.place.partition, self._send, self._save, begin.epoch)
         loop, cluster = asyncio.get_running_loop(), self.cluster
         if begin.HasField("version"):
-            self._go_back(run, begin.version)
+            run.go_back(self._directory, begin.version)
         run.switch_policy(TrainSection.model_validate_json(begin.train_json))
         if keeps is not None:
             version = begin.version if begin.HasField("version") else None
@@ -164,25 +155,12 @@ class Follower:
         log.info("job %s begins at version %d", begin.job_id, run.engine.version)
         return 0 if run.store is None or run.store.best is None else run.store.best.version
 
-    def _go_back(self, run: FollowerRun, version: int) -> None:
-        """Restore a new run to a version, from a snapshot and the write-ahead log."""
-        snapshot = None if self._directory is None else self._directory.newest(version)
-        if self._directory is None or snapshot is None or snapshot.job_id != run.job_id:
-            raise NotReady(f"no snapshot leads to version {version} of job {run.job_id} any more")
-        run.restore(snapshot)
-        files = segments(self._directory.path, self._directory.tag)
-        for record, train in records(snapshot.version, files, version):
-            run.replay(record, train)
-            check_replayed(record, run.store, run.engine)
-        if run.engine.version != version:
-            raise NotReady(f"the log leads to version {run.engine.version} of job {run.job_id}, not to {version}")
-
     async def _start_wal(self, run: FollowerRun, directory: StateDirectory) -> None:
         """Log contributions from now on, without delay: only the coordinator knows whether a worker waits for them."""
         send, wal = self._send, WriteAheadLog(run, directory, linger_s=0.0)
         self._wal = run.wal = wal
         wal.moved = lambda: send(pb.FollowResponse(logged=pb.Logged(safe=wal.durable, error=wal.error)))
-        await wal.written()
+        await wal.until_written()
 
     def _save(self, snapshot: Snapshot, common: int | None) -> None:
         send, directory, wal = self._send, self._directory, self._wal
@@ -214,12 +192,12 @@ class Follower:
         run, sessions = self.run, self.sessions.values()
         version = 0 if run is None else run.engine.version
         received, sent = sum(s.received for s in sessions), sum(s.sent for s in sessions)
-        rows = [] if run is None else run.table_rows
+        rows = () if run is None or run.store is None or run.store.tables is None else run.store.tables.counts.values()
         beat = pb.Beat(version=version, bytes_received=received, bytes_sent=sent, table_rows=rows)
         self._send(pb.FollowResponse(beat=beat))
 
     def check(self, join: pb.Join) -> None:
-        """Refuse a worker that takes this server for another.
+        """Refuse a worker that expects another partition here.
 
         Raises:
             ProtocolError: if it does.
@@ -272,11 +250,8 @@ class Follower:
 
 
 def read_apply(apply: pb.Apply) -> ev.Apply:
-    """Return the command to update θ."""
-    contributions = tuple(map(read_counted, apply.contributions))
+    """Return the command to update θ. Only the coordinator knows workers and losses."""
+    contributions = tuple(
+        ev.Contribution("", c.shard, c.epoch, c.step, c.version, c.samples, 0.0) for c in apply.contributions
+    )
     return ev.Apply(apply.version, apply.step, contributions, apply.squares if apply.HasField("squares") else None)
-
-
-def read_counted(c: pb.Counted) -> ev.Contribution:
-    """Return the contribution that is meant. Only the coordinator knows workers and losses."""
-    return ev.Contribution("", c.shard, c.epoch, c.step, c.version, c.samples, 0.0)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
@@ -31,9 +32,6 @@ OPTIONS = (
     ("grpc.max_reconnect_backoff_ms", 500),
 )
 
-#: Kinds of messages that answer a command, in the order of the commands. Others are reports.
-_ANSWERS = ("following", "begun", "prepared", "sums", "saved", "checked", "moved")
-
 
 class FollowerClient:
     """The connection to one follower, from `open` until it breaks or is closed. `on_report` gets its reports."""
@@ -55,14 +53,12 @@ class FollowerClient:
         self._writing = asyncio.Lock()
         #: Carries messages instead of the gRPC call, if it can be opened.
         self._data_channel: DataChannel | None = None
-        #: Commands that wait for an answer, by its kind.
-        self._asked: dict[str, deque[asyncio.Future[pb.FollowResponse]]] = {kind: deque() for kind in _ANSWERS}
+        #: Commands that wait for an answer, in order, by its kind. Any other message is a report.
+        self._asked: dict[str, deque[asyncio.Future[pb.FollowResponse]]] = defaultdict(deque)
         self._reader: asyncio.Task[None] | None = None
         #: Gets the error that breaks the connection.
         self.broken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.is_following = False
-        #: See `Following`.
-        self.checks = False
         self.beat = pb.Beat()
 
     @property
@@ -89,7 +85,7 @@ class FollowerClient:
         following = (await self.ask("following", pb.FollowRequest(lead=lead))).following
         if following.port and not self.address.startswith("unix:"):
             await self._open_channel(following)
-        self.is_following, self.checks = True, following.checks
+        self.is_following = True
         return following
 
     async def _open_channel(self, following: pb.Following) -> None:
@@ -105,8 +101,7 @@ class FollowerClient:
             if answer.moved.done:
                 stack.pop_all()
                 self._data_channel = DataChannel(connection, self._take_data, lambda: None, self._break)
-                if answer.moved.pings:
-                    self._data_channel.expect_answers()
+                self._data_channel.expect_answers()
                 log.info("messages to %s use port %d", self.name, following.port)
 
     async def send(self, command: pb.FollowRequest) -> None:
@@ -171,15 +166,6 @@ class FollowerClient:
         try:
             while (report := await self._call.read()) is not grpc.aio.EOF:
                 self._take(report)
-            if await self._call.code() is not grpc.StatusCode.OK:
-                error = self._translated(
-                    grpc.aio.AioRpcError(
-                        await self._call.code(),
-                        grpc.aio.Metadata(),
-                        grpc.aio.Metadata(),
-                        details=await self._call.details(),
-                    )
-                )
         except grpc.RpcError as failure:
             error = self._translated(failure)
         except ParamserverError as failure:
@@ -213,13 +199,15 @@ class FollowerClient:
 
     def _break(self, error: ParamserverError) -> None:
         """Fail every command that waits for an answer."""
-        for answers in self._asked.values():
-            for answer in answers:
-                if not answer.done():
-                    answer.set_exception(error)
-                    # Marks the error as retrieved: the caller may have left.
-                    answer.exception()
-            answers.clear()
-        if not self.broken.done():
-            self.broken.set_exception(error)
-            self.broken.exception()
+        for future in itertools.chain(*self._asked.values()):
+            fail(future, error)
+        self._asked.clear()
+        fail(self.broken, error)
+
+
+def fail(future: asyncio.Future[Any], error: BaseException) -> None:
+    """Set the error of a future that is not done yet."""
+    if not future.done():
+        future.set_exception(error)
+        # Marks the error as retrieved: the caller may have left.
+        future.exception()

@@ -1,4 +1,4 @@
-"""The engine of a follower: holds contributions until the coordinator orders the update that they belong to.
+"""The engine of a follower: holds contributions until the coordinator commands the update that they belong to.
 
 The coordinator's engine alone gives leases, counts and decides. A follower knows a lease by the epoch that a worker
 shows, and a higher epoch fences off a lower one. It carries out commands in their order, so every server goes through
@@ -9,16 +9,44 @@ This module imports no grpc, no threading, no time and no random.
 
 from __future__ import annotations
 
-import math
 from collections import deque
-from typing import Self
+from typing import NamedTuple
 
-from paramserver.server.cluster.commands import Command, Effect, Fetch, Measure, Report, SendParameters
+from paramserver.server.cluster.arrivals import Name
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Code, Contribution
 from paramserver.server.engine.leases import ShardState
 from paramserver.server.engine.state import EngineState, ShardRecord
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job import Job
+
+
+class Measure(NamedTuple):
+    """Report this server's share of the squared norm of an update's gradient. The update follows as `Apply`."""
+
+    update: ev.Apply
+
+
+#: A command of the coordinator. Commands are carried out in order. The `.proto` file describes the last four.
+Command = ev.Apply | Measure | ev.SwitchPolicy | ev.End | pb.Keep | pb.Save | pb.Capture | pb.Check
+
+
+class Fetch(NamedTuple):
+    """A worker waits for θ of `version`."""
+
+    worker: str
+    version: int
+    #: Increases with every fetch of the worker.
+    number: int = 0
+
+
+class SendParameters(NamedTuple):
+    """Send the current θ to a worker."""
+
+    worker: str
+
+
+Effect = Command | ev.Accept | ev.Refuse | SendParameters
 
 
 class FollowerEngine:
@@ -49,22 +77,12 @@ class FollowerEngine:
             version=self.version,
             shards=tuple(ShardRecord.of(ShardState(), clock) for clock in self.clocks),
             total_steps=self.total_steps,
-            finished_steps=0,
-            samples=0,
-            loss=math.nan,
-            elapsed_s=math.nan,
-            staleness={},
-            flat_losses=0,
-            small_gradients=0,
         )
 
-    @classmethod
-    def restored(cls, job: Job, state: EngineState, epoch: int) -> Self:
-        """Return an engine that continues training from `state`; the coordinator says whether the job is over."""
-        engine = cls(job, epoch)
-        engine.phase, engine.version, engine.total_steps = "train", state.version, state.total_steps
-        engine.clocks = [shard.clock for shard in state.shards]
-        return engine
+    def restore(self, state: EngineState) -> None:
+        """Continue training from `state`; the coordinator says whether the job is over."""
+        self.phase, self.version, self.total_steps = "train", state.version, state.total_steps
+        self.clocks = [shard.clock for shard in state.shards]
 
     def prepare(self, total_steps: int) -> None:
         """Expect the first parameters."""
@@ -84,7 +102,7 @@ class FollowerEngine:
         # coordinator names the newer one.
         self._fences[c.shard] = c.epoch
         self._held[c.shard] = c
-        return [ev.Accept(c.shard, c.step), Report(c), *self._proceed()]
+        return [ev.Accept(c.shard, c.step), *self._proceed()]
 
     def fetch(self, fetch: Fetch) -> list[Effect]:
         """Answer a worker once θ has the version that it waits for."""
@@ -162,9 +180,4 @@ class FollowerEngine:
             command = command.update
         if not isinstance(command, ev.Apply):
             return True
-        return all(_name(c) == _name(self._held.get(c.shard)) for c in command.contributions)
-
-
-def _name(c: Contribution | None) -> tuple[int, int, int, int] | None:
-    """Return the name of a computation, see `arrivals.Name`."""
-    return None if c is None else (c.shard, c.epoch, c.step, c.version)
+        return all(c.shard in self._held and Name.of(c) == Name.of(self._held[c.shard]) for c in command.contributions)

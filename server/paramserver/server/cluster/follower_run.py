@@ -7,32 +7,23 @@ import logging
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 
-from paramserver.server.cluster.commands import (
-    Capture,
-    Check,
-    Command,
-    Effect,
-    Fetch,
-    Measure,
-    Report,
-    Save,
-    SendParameters,
-)
-from paramserver.server.cluster.follower_engine import FollowerEngine
+from paramserver.server.cluster.follower_engine import Command, Effect, Fetch, FollowerEngine, Measure, SendParameters
 from paramserver.server.engine import events as ev
 from paramserver.server.job import delivery
 from paramserver.server.job.export import Copied
 from paramserver.server.job.first_parameters import receive_parameters
 from paramserver.server.job.intake import Received, open_slot, receive_push, receive_rows, split_pushes
+from paramserver.server.job.recovery import check_replayed
 from paramserver.server.job.result_check import why_unusable
-from paramserver.server.job.run import hold_logged
+from paramserver.server.job.run import hold_logged, log_failure
 from paramserver.server.job.worker_session import Session
 from paramserver.server.parameters.store import Store
 from paramserver.server.storage.snapshot import Parameters, Snapshot
+from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
-from paramserver.server.storage.wal_format import Record
+from paramserver.server.storage.wal_reader import records, segments
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ProtocolError
+from paramserver.wire.errors import NotReady, ProtocolError
 from paramserver.wire.job import Job, TrainSection
 from paramserver.wire.transport.framing import encode
 
@@ -62,7 +53,6 @@ class FollowerRun:
         #: The job as submitted; `job` has the current policy.
         self.submitted = job
         self.job = job
-        self._epoch = epoch
         self.engine = FollowerEngine(job, epoch)
         #: None before the first parameters.
         self.store: Store | None = None
@@ -82,23 +72,29 @@ class FollowerRun:
         train = None if self.job is self.submitted else self.job.train
         return Snapshot(self.job_id, self.submitted, self.engine.state(), parameters, train=train)
 
-    def restore(self, snapshot: Snapshot) -> None:
-        """Continue from a snapshot of this job.
+    def go_back(self, directory: StateDirectory | None, version: int) -> None:
+        """Restore a new run to a version, from a snapshot and the write-ahead log.
 
         Raises:
-            StateError: if it is the snapshot of another server.
+            NotReady: if they do not lead to this version.
+            StateError: if they are those of another server or job.
         """
+        snapshot = None if directory is None else directory.newest(version)
+        if directory is None or snapshot is None or snapshot.job_id != self.job_id:
+            raise NotReady(f"no snapshot leads to version {version} of job {self.job_id} any more")
         if snapshot.train is not None:
-            self.job = self.submitted.model_copy(update={"train": snapshot.train})
-        if snapshot.engine is not None and snapshot.parameters is not None:
-            self.engine = FollowerEngine.restored(self.job, snapshot.engine, self._epoch)
-            total_steps, version = self.engine.total_steps, self.engine.version
-            self.store = snapshot.parameters.to_store(self.job, self._partition, total_steps, version)
-
-    @property
-    def table_rows(self) -> list[int]:
-        """Number of rows of each table on this server."""
-        return [] if self.store is None or self.store.tables is None else list(self.store.tables.counts.values())
+            self.switch_policy(snapshot.train)
+        if (state := snapshot.engine) is not None and snapshot.parameters is not None:
+            self.engine.restore(state)
+            self.store = snapshot.parameters.to_store(self.job, self._partition, state.total_steps, state.version)
+        for record, train in records(snapshot.version, segments(directory.path, directory.tag), version):
+            self.switch_policy(train)
+            hold_logged(self.store, record, len(self.engine.clocks))
+            self.engine.replay(record.contribution)
+            self.command(ev.Apply(record.version, record.step, (record.contribution,), record.squares))
+            check_replayed(record, self.store, self.engine)
+        if self.engine.version != version:
+            raise NotReady(f"the log leads to version {self.engine.version} of job {self.job_id}, not to {version}")
 
     async def captured(self, number: int) -> Copied | None:
         """Hand out the copy of θ of a capture, once for the flat vector and once for each table.
@@ -131,17 +127,6 @@ class FollowerRun:
         """Carry out a command of the coordinator when its turn has come."""
         self._carry_out(self.engine.command(command))
 
-    def replay(self, record: Record, train: TrainSection) -> None:
-        """Apply a contribution of the write-ahead log again, under the policy of that time.
-
-        Raises:
-            StateError: if it is not one of this job.
-        """
-        self.switch_policy(train)
-        hold_logged(self.store, record, len(self.engine.clocks))
-        self.engine.replay(record.contribution)
-        self.command(ev.Apply(record.version, record.step, (record.contribution,), record.squares))
-
     def switch_policy(self, train: TrainSection) -> None:
         """Switch the policy before any worker has joined."""
         if train != self.job.train:
@@ -164,12 +149,12 @@ class FollowerRun:
             case "pull":
                 pull = message.pull
                 session.rows.clear()
-                self._fetch(session, Fetch(session.name, pull.version, pull.number), _held(pull))
+                self._fetch(session, pull.version, pull.number, pull.held if pull.HasField("held") else None)
             case "push":
                 self._take_pushes(session, [(message.push, payload)])
                 if message.push.number:
                     # The push also asks for the next version.
-                    self._fetch(session, Fetch(session.name, message.push.version + 1, message.push.number), None)
+                    self._fetch(session, message.push.version + 1, message.push.number, None)
             case "pushes":
                 self._take_pushes(session, split_pushes(session.name, message.pushes.pushes, payload))
             case "pull_rows":
@@ -193,14 +178,13 @@ class FollowerRun:
                     f"worker {session.name} sent {kind or 'an empty message'}, which only the coordinator accepts"
                 )
 
-    def _fetch(self, session: Session, fetch: Fetch, held: int | None) -> None:
-        if fetch.number >= session.number:
-            session.number, session.held = fetch.number, held
-        self._carry_out(self.engine.fetch(fetch))
+    def _fetch(self, session: Session, version: int, number: int, held: int | None) -> None:
+        if number >= session.number:
+            session.number, session.held = number, held
+        self._carry_out(self.engine.fetch(Fetch(session.name, version, number)))
 
     def _take_pushes(self, session: Session, pushes: Sequence[tuple[pb.Push, memoryview]]) -> None:
         for push, payload in pushes:
-            session.received += payload.nbytes
             received = receive_push(session, push, payload, self.engine, self.store, self.job)
             if isinstance(received, Received):
                 self._carry_out(self.engine.push(received.contribution), received)
@@ -251,10 +235,9 @@ class FollowerRun:
                 self._carry_out_one(waiting[0], received)
                 waiting.popleft()
         except Exception as error:
-            log.exception("the job cannot continue")
-            reason = f"the server failed at version {self.engine.version}: {type(error).__name__}: {error}"
+            reason = log_failure(error, self.engine.version)
             self._send(pb.FollowResponse(broken=pb.Failure(reason=reason)))
-            if any(isinstance(effect, Check) for effect in waiting):
+            if any(isinstance(effect, pb.Check) for effect in waiting):
                 # The coordinator waits for this answer before it handles the report.
                 self._send(pb.FollowResponse(checked=pb.Checked(fault=reason)))
 
@@ -267,16 +250,16 @@ class FollowerRun:
                 self._switch_policy(train)
             case ev.End(_, reason):
                 log.info("job %s is over: %s", self.job_id, reason)
-            case Save(common):
-                self._save(self.snapshot(), common)
+            case pb.Save():
+                self._save(self.snapshot(), effect.common if effect.HasField("common") else None)
                 if self.wal is not None:
                     self.wal.snapshot_begun()
             case _ if store is None:
                 raise AssertionError(f"{effect} came before the parameters")
-            case ev.Accept(shard):
+            case ev.Accept(shard, step):
                 assert received is not None
                 store.hold(shard, received.blocks, received.is_lent, received.rows)
-            case Report(ev.Contribution(_worker, shard, epoch, step, version)):
+                epoch, version = received.contribution.epoch, received.contribution.version
                 self._send(pb.FollowResponse(held=pb.Held(shard=shard, epoch=epoch, step=step, version=version)))
             case Measure(update):
                 part, rows = store.measure(update.contributions)
@@ -290,11 +273,11 @@ class FollowerRun:
                 if session is not None:
                     work = pb.Work(version=store.version, last=True, number=session.number)
                     delivery.send_parameters(session, store, pb.TrainResponse(work=work))
-            case ev.Keep(version):
+            case pb.Keep(version=version):
                 store.keep_best(version)
-            case Check():
+            case pb.Check():
                 self._send(pb.FollowResponse(checked=pb.Checked(fault=why_unusable(store))))
-            case Capture(number, best):
+            case pb.Capture(number=number, best=best):
                 captured = self._capture(number)
                 if not captured.done():
                     captured.set_result(Copied.of(store, best=best))
@@ -308,10 +291,6 @@ class FollowerRun:
             self.store.switch_policy(self.job, keeps_contributions=True)
             for session in self._sessions.values():
                 session.knows_layout = False
-
-
-def _held(pull: pb.PullWork) -> int | None:
-    return pull.held if pull.HasField("held") else None
 
 
 def answer_over(session: Session, message: pb.TrainRequest) -> None:

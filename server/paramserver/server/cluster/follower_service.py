@@ -13,6 +13,7 @@ import grpc
 from paramserver.server.cluster.follower import Follower
 from paramserver.server.cluster.follower_client import PROTOCOL
 from paramserver.server.job.export import in_chunks, stream
+from paramserver.server.rpc.caller import Context
 from paramserver.server.rpc.data_port import DataPort
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
@@ -24,8 +25,6 @@ from paramserver.wire.transport.framing import Data
 BEAT_EVERY_S = 0.3
 
 SERVICE = pb.DESCRIPTOR.services_by_name["PartitionService"].full_name
-
-Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class Reports:

@@ -5,11 +5,11 @@ This module imports no grpc, no threading, no time and no random.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from heapq import nsmallest
 from typing import NamedTuple
 
-from paramserver.server.engine.leases import ShardState, WorkerState
+from paramserver.server.engine.engine import Engine
+from paramserver.server.engine.policies import slowest_shards, why_it_waits
 from paramserver.server.engine.waiting import late_shards, name_of_work
 
 #: Maximum number of workers that another one is said to wait for.
@@ -28,16 +28,12 @@ class Activity(NamedTuple):
     waits_for: tuple[str, ...] = ()
 
 
-def activities(
-    phase: str,
-    is_finishing: bool,
-    workers: Mapping[str, WorkerState],
-    shards: Sequence[ShardState],
-    clocks: Sequence[int],
-    total_steps: int,
-) -> dict[str, Activity]:
+def activities(engine: Engine) -> dict[str, Activity]:
     """Return what the workers of a running job do, by name. Workers that get no work are left out."""
-    late, _ = late_shards(phase, shards, clocks, is_finishing)
+    if engine.ended:
+        return {}
+    phase, workers, shards, clocks = engine.phase, engine.workers, engine.shards, engine.clocks
+    late, _ = late_shards(phase, shards, clocks, engine.is_finishing)
     # Everyone waits for the same shards, so they are looked up once.
     holders = {holder for shard in late if (holder := shards[shard].holder) is not None}
     slowest = tuple(nsmallest(_MOST_NAMED, sorted(holders), key=lambda name: workers[name].assigned_at))
@@ -47,10 +43,21 @@ def activities(
             continue
         if not worker.parked:
             if steps := [shards[s].assigned_step for s in worker.shards if shards[s].busy]:
-                work = name_of_work(phase, min(steps), is_finishing, worker.validates)
+                work = name_of_work(phase, min(steps), engine.is_finishing, worker.validates)
                 found[name] = Activity("computes", worker.assigned_at, work)
-        elif phase == "train" and worker.shards and all(clocks[s] >= total_steps for s in worker.shards):
+        elif phase == "train" and worker.shards and all(clocks[s] >= engine.total_steps for s in worker.shards):
             found[name] = Activity("finished", worker.parked_at)
         else:
             found[name] = Activity("waits", worker.parked_at, waits_for=slowest)
+    return found
+
+
+def why_they_wait(engine: Engine) -> dict[str, str]:
+    """Return why the policy gives workers no work, by name. Only workers that wait for this reason are included."""
+    slowest, found = slowest_shards(engine.clocks), {}
+    for name, worker in engine.workers.items():
+        if engine.phase == "train" and worker.parked and worker.shards:
+            nearest = min(worker.shards, key=lambda s: (engine.clocks[s], s))
+            if reason := why_it_waits(engine.policy, engine.clocks, nearest, slowest):
+                found[name] = reason
     return found

@@ -62,5 +62,8 @@ def check_numbers(c: Contribution, version: int, max_samples: int, policy: Polic
     if c.version > version or (policy.rounds and c.version != version):
         reason = f"computed at version {c.version}, θ is at version {version}"
         return Refuse(c.worker, c.shard, c.step, Code.INVALID, reason, "numbers")
-    allowed, reason = policy.may_count(c.shard, version - c.version)
-    return None if allowed else Refuse(c.worker, c.shard, c.step, Code.STALE, reason)
+    delay, limit = version - c.version, policy.max_delay
+    if 0 < limit < delay:
+        reason = f"the contribution of shard {c.shard} is {delay} versions old, max_delay is {limit}: compute it again"
+        return Refuse(c.worker, c.shard, c.step, Code.STALE, reason)
+    return None

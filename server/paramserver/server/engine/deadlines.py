@@ -22,8 +22,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from paramserver.server.engine.leases import Leases, WorkerState
 from paramserver.wire.job import ServerSection
 
-#: Heartbeats that fit into a lease. One may be lost and the next one late, and other workers still take over within
-#: three.
+#: Length of a lease, in heartbeats. It survives one lost heartbeat and a late one, and ends before the third.
 HEARTBEATS_PER_LEASE = 2.75
 
 #: Shortest heartbeat in seconds. On a busy machine a healthy process can wait this long for a core.
@@ -64,7 +63,7 @@ class Deadlines:
             doublings = math.ceil(math.log2(max(1.0, self.step_s / SHORTEST_HEARTBEAT_S)))
             self.heartbeat_s = min(self.longest_heartbeat_s, SHORTEST_HEARTBEAT_S * 2.0**doublings)
 
-    def take_turn(self, worker: WorkerState, now: float) -> None:
+    def measure_turn(self, worker: WorkerState, now: float) -> None:
         """Measure how long a worker took, when it pulls again, even if it counted as stuck."""
         turn_s = now - worker.assigned_at
         if worker.validates:

@@ -7,9 +7,9 @@ The vector clock does three jobs. `clocks[s]`, the next step expected of shard s
 shards drift apart (staleness), and is all that recovery needs.
 
 This module imports no grpc, no threading, no time and no random. The rules themselves are functions beside it:
-`admission` (what is accepted), `policies` (when a round closes, which shard may proceed), `assignments` (what a worker
-computes next), `deadlines` (when a worker is given up), `validation` (when θ is scored, and which θ is the best),
-`stopping` (when training ends), `absence` and `deaths` (when a job fails for lack of workers that complete its steps).
+`admission` (what is accepted), `policies` (when a round closes, which shard may proceed), `deadlines` (when a worker is
+given up), `validation` (when θ is scored, and which θ is the best), `stopping` (when training ends), `no_progress`
+(when a job fails for lack of workers that complete its steps).
 """
 
 from __future__ import annotations
@@ -19,18 +19,16 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Self
 
-from paramserver.server.engine import admission, deaths, policies
+from paramserver.server.engine import admission, policies
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.absence import why_give_up
-from paramserver.server.engine.activities import Activity, activities
-from paramserver.server.engine.assignments import next_assignments
 from paramserver.server.engine.deadlines import CHECK_EVERY_S, Deadlines
-from paramserver.server.engine.events import Code, Contribution, Effect
+from paramserver.server.engine.events import Assignment, Code, Contribution, Effect, Kind
 from paramserver.server.engine.leases import Leases, ShardState, WorkerState
+from paramserver.server.engine.no_progress import MAX_DEATHS, explain_deaths, why_give_up
 from paramserver.server.engine.state import EngineState, ShardRecord
 from paramserver.server.engine.stopping import StopRule, explain_divergence, steps_per_epoch, total_steps
 from paramserver.server.engine.validation import VALIDATING_SHARD, Validation
-from paramserver.server.engine.waiting import Wait, explain, late_shards, longest_waits, name_of_work, why_they_wait
+from paramserver.server.engine.waiting import Wait, explain, late_shards, longest_waits, name_of_work
 from paramserver.wire.errors import JobError, NotFinite
 from paramserver.wire.job import Job, TrainSection
 
@@ -49,10 +47,12 @@ class Engine:
 
     def __init__(self, job: Job, epoch: int = 0) -> None:
         self._job = job
-        self._policy = policies.make_policy(job.train)
+        self.policy = policies.make_policy(job.train)
         self._stop_rule = StopRule(job.stop)
         #: New in every phase, since steps of different phases take different times.
         self._deadlines = Deadlines(job.server)
+        #: Interval of heartbeats for a worker that joins.
+        self.longest_heartbeat_s = self._deadlines.longest_heartbeat_s
         #: survey, initialise, train, done, failed or stopped.
         self.phase = "survey"
         #: Why the job has ended, or, in phase train, why it will once the last θ is validated.
@@ -138,7 +138,7 @@ class Engine:
         return self.phase in _ENDED
 
     @property
-    def _is_finishing(self) -> bool:
+    def is_finishing(self) -> bool:
         """Whether training is over, and the job ends once the last θ is validated."""
         return self.phase == "train" and bool(self.reason)
 
@@ -204,7 +204,7 @@ class Engine:
             pulling: Iterable[str] = self.workers
             if self.leases.unbalanced:
                 self.leases.distribute(effects, now)
-            elif self._slowest == before and not self._policy.compares_all and isinstance(event, _OF_ONE_WORKER):
+            elif self._slowest == before and not self.policy.compares_all and isinstance(event, _OF_ONE_WORKER):
                 # No other worker can proceed now that could not before.
                 pulling = (worker,)
             for name in pulling:
@@ -219,7 +219,7 @@ class Engine:
         if self.phase in _ENDED:
             return ev.Refuse(worker, shard, step, Code.FENCED, f"the job is over: {self.reason}")
         return admission.check_step(
-            worker, shard, epoch, step, self.shards[shard], self.clocks[shard], shard in self._round, self._policy
+            worker, shard, epoch, step, self.shards[shard], self.clocks[shard], shard in self._round, self.policy
         )
 
     def check_contribution(self, c: Contribution) -> ev.Refuse | None:
@@ -227,18 +227,13 @@ class Engine:
         refusal = self.check(c.worker, c.shard, c.epoch, c.step)
         if refusal is not None:
             return refusal
-        if self._is_finishing:
+        if self.is_finishing:
             return ev.Refuse(c.worker, c.shard, c.step, Code.FENCED, f"training is over: {self.reason}")
         if self.phase != "train":
             reason = f"the job is in its {self.phase} phase, not training"
             return ev.Refuse(c.worker, c.shard, c.step, Code.INVALID, reason, "numbers")
         max_samples = self.shards[c.shard].rows * self._job.train.local_steps
-        return admission.check_numbers(c, self.version, max_samples, self._policy)
-
-    @property
-    def longest_heartbeat_s(self) -> float:
-        """Interval of heartbeats for a worker that joins."""
-        return self._deadlines.longest_heartbeat_s
+        return admission.check_numbers(c, self.version, max_samples, self.policy)
 
     def next_deadline(self) -> float:
         """Return when the next Tick is due (infinity: never)."""
@@ -247,27 +242,17 @@ class Engine:
         # Stuck workers and shards without a worker are found at the next check.
         deadlines = [self._deadlines.checked_at + CHECK_EVERY_S]
         deadlines += [w.last_seen + self._deadlines.silence_s(w) for w in self.workers.values() if w.alive]
-        if self.phase == "train" and not self._is_finishing and self._job.stop.max_seconds:
+        if self.phase == "train" and not self.is_finishing and self._job.stop.max_seconds:
             deadlines.append(self.train_started + self._job.stop.max_seconds)
         return min(deadlines)
-
-    def activities(self) -> dict[str, Activity]:
-        """Return what each worker does, by name. Workers that get no work are left out."""
-        if self.ended:
-            return {}
-        return activities(self.phase, self._is_finishing, self.workers, self.shards, self.clocks, self.total_steps)
-
-    def why_they_wait(self) -> dict[str, str]:
-        """Return why the policy gives workers no work, by name. Only workers that wait for this reason are included."""
-        return why_they_wait(self._policy, self.clocks, self.workers) if self.phase == "train" else {}
 
     def waits(self, now: float) -> list[Wait]:
         """Return the shards that hold the job up, at most `MAX_WAITS`, since when, and what happens next."""
         if self.ended:
             return []
-        late, what = late_shards(self.phase, self.shards, self.clocks, self._is_finishing)
-        if self.phase == "train" and self._policy.quorum and not self._is_finishing:
-            what += f" ({len(self._round)} contributions have arrived, {self._policy.quorum} close the round)"
+        late, what = late_shards(self.phase, self.shards, self.clocks, self.is_finishing)
+        if self.phase == "train" and self.policy.quorum and not self.is_finishing:
+            what += f" ({len(self._round)} contributions have arrived, {self.policy.quorum} close the round)"
         absent_s = self._job.server.absent_s
         chosen = longest_waits(self.leases, late)
         return [explain(self.leases, self._deadlines, shard, what, absent_s, now) for shard in chosen]
@@ -290,7 +275,7 @@ class Engine:
         if state is None:
             return
         if state.assigned and not state.parked:
-            self._deadlines.take_turn(state, now)
+            self._deadlines.measure_turn(state, now)
         if state.stuck:
             state.stuck = False
             self.leases.offer(worker)
@@ -338,11 +323,11 @@ class Engine:
         self.clocks[c.shard] += 1
         self.samples += c.samples
         self.staleness[self.version - c.version] += 1
-        if not self._policy.rounds:
+        if not self.policy.rounds:
             self._apply((c,), effects)
         else:
             self._round[c.shard] = c
-            if policies.closes_round(self._policy, self.clocks, c.step, len(self._round)):
+            if policies.closes_round(self.policy, self.clocks, c.step, len(self._round)):
                 self._close_round(c.step, effects)
         if min(self.clocks) > self._finished_steps:
             self._finished_steps += 1
@@ -366,12 +351,12 @@ class Engine:
         costs each shard at most one step.
         """
         self._job = self._job.model_copy(update={"train": train})
-        self._policy = policies.make_policy(train)
+        self.policy = policies.make_policy(train)
         self.staleness -= Counter(self.version - c.version for c in self._round.values())
         for c in self._round.values():
             self.clocks[c.shard] -= 1
             self.samples -= c.samples
-            reason = f"step {c.step} of shard {c.shard} is taken back: the policy is now {self._policy.name}"
+            reason = f"step {c.step} of shard {c.shard} is taken back: the policy is now {self.policy.name}"
             effects.append(ev.Refuse(c.worker, c.shard, c.step, Code.STALE, reason))
         self._round.clear()
         for shard in self.shards:
@@ -401,18 +386,18 @@ class Engine:
             self._finish(reason, effects, now)
 
     def _score(self, scored: ev.Scored, effects: list[Effect], now: float) -> None:
-        """Take in the scores of θ, unless they are late or a repetition."""
+        """Record the scores of θ, unless they are late or a repetition."""
         is_late = self.check(*scored[:4]) is not None
-        if is_late or not self.validation.expects(scored, self.version, self._is_finishing):
+        if is_late or not self.validation.expects(scored, self.version, self.is_finishing):
             return
         self.shards[scored.shard].deaths = 0
         if fault := self.validation.lacks(scored):
             self._end("failed", fault, effects, now, JobError.__name__)
             return
-        if self.validation.take(scored):
+        if self.validation.record(scored):
             effects.append(ev.Keep(scored.version))
         effects.append(ev.Validated(scored, self.validation.epochs(scored.step), now - self.train_started))
-        if self._is_finishing and self.validation.misses(self.version):
+        if self.is_finishing and self.validation.misses(self.version):
             # These were the scores of an earlier θ.
             return
         if reason := self.reason or self.validation.why_stop():
@@ -446,7 +431,7 @@ class Engine:
         unreadable = self.leases.unreadable()
         if not any(w.usable for w in self.workers.values()):
             cause = ""
-        elif len(self.shards) - len(unreadable) < (self._policy.quorum or len(self.shards)):
+        elif len(self.shards) - len(unreadable) < (self.policy.quorum or len(self.shards)):
             cause = f"every worker that can read shard {unreadable[0]} has failed; "
         else:
             return
@@ -459,7 +444,7 @@ class Engine:
     def _tick(self, effects: list[Effect], now: float) -> None:
         limit_s = self._job.stop.max_seconds
         # The same sum as in `next_deadline`: a difference could round down, and the tick would repeat at once.
-        if self.phase == "train" and not self._is_finishing and limit_s and now >= self.train_started + limit_s:
+        if self.phase == "train" and not self.is_finishing and limit_s and now >= self.train_started + limit_s:
             self._finish(f"the time limit of {limit_s:g} s is reached", effects, now)
             if self.ended:
                 return
@@ -480,21 +465,24 @@ class Engine:
 
     def _why_give_up(self, now: float) -> str:
         needed, quorum = list(range(len(self.shards))), 0
-        if self._is_finishing:
+        if self.is_finishing:
             needed = [VALIDATING_SHARD]
         elif self.phase == "train":
-            needed, quorum = [s for s in needed if self.clocks[s] < self.total_steps], self._policy.quorum
+            needed, quorum = [s for s in needed if self.clocks[s] < self.total_steps], self.policy.quorum
         return why_give_up(self.leases, self._deadlines, needed, quorum, self._job.server.absent_s, now)
 
     def _note_death(self, worker: str, reason: str, effects: list[Effect], now: float) -> None:
-        """Count a death, and end the job if the step has killed too many workers."""
-        for shard in deaths.blame(self.leases, worker):
-            state = self.workers[worker]
+        """Count a death against the shards that the worker was computing; end the job if a step has killed too many."""
+        state = self.workers.get(worker)
+        if state is None:
+            return
+        for shard in sorted(s for s in state.shards if self.shards[s].busy):
+            self.shards[shard].deaths += 1
             validates = state.validates and shard == VALIDATING_SHARD
-            what = name_of_work(self.phase, self.clocks[shard], self._is_finishing, validates)
+            what = name_of_work(self.phase, self.clocks[shard], self.is_finishing, validates)
             state.lost_at = state.lost_at or what
-            if self.shards[shard].deaths >= deaths.MAX_DEATHS and not self.ended:
-                self._end("failed", deaths.explain(what, shard, worker, reason), effects, now)
+            if self.shards[shard].deaths >= MAX_DEATHS and not self.ended:
+                self._end("failed", explain_deaths(what, shard, worker, reason), effects, now)
 
     def _finish(self, reason: str, effects: list[Effect], now: float) -> None:
         """End training. The job ends too, or, if it has validation data, once the last θ is scored."""
@@ -506,7 +494,7 @@ class Engine:
 
     def _settle(self, effects: list[Effect]) -> None:
         """At the end of training, leave the trials of an optimizer that searches."""
-        if self._job.optimizer.searches and self.version and self.phase == "train" and not self._is_finishing:
+        if self._job.optimizer.searches and self.version and self.phase == "train" and not self.is_finishing:
             self.version += 1
             effects.append(ev.Settle(self.version))
 
@@ -519,12 +507,11 @@ class Engine:
         worker = self.workers.get(name)
         if worker is None or not (worker.parked and worker.usable):
             return
-        assignments = next_assignments(
-            self.phase, worker, self.shards, self.clocks, self._may_start, self._policy.rounds
-        )
-        validation = self.validation.assignment(worker, assignments, self.shards, self.clocks, self._is_finishing)
-        worker.validates = validation is not None
-        assignments = [*([validation] if validation else []), *assignments]
+        assignments = self._next_work(worker)
+        worker.validates = self._must_validate(worker, assignments)
+        if worker.validates:
+            epoch, step = self.shards[VALIDATING_SHARD].epoch, self.clocks[VALIDATING_SHARD]
+            assignments.insert(0, Assignment(Kind.VALIDATION, VALIDATING_SHARD, epoch, step))
         if not assignments:
             return
         worker.parked, worker.assigned_at, worker.assigned = False, now, len(assignments)
@@ -537,7 +524,35 @@ class Engine:
         worker.heartbeat_s = heartbeat_s
         effects.append(ev.Grant(name, self.version, tuple(assignments), changed))
 
+    def _next_work(self, worker: WorkerState) -> list[Assignment]:
+        """Return the next work of a worker, one assignment or more; empty if it has to wait."""
+        shards = self.shards
+        if self.phase == "survey":
+            unknown = [s for s in sorted(worker.shards) if not shards[s].rows]
+            return [Assignment(Kind.SURVEY, s, shards[s].epoch, 0) for s in unknown[:1]]
+        if self.phase == "initialise":
+            return [Assignment(Kind.INITIAL, 0, shards[0].epoch, 0)] if 0 in worker.shards else []
+        ready = [(self.clocks[s], s) for s in worker.shards if self._may_start(s)]
+        if not ready:
+            return []
+        ready.sort()
+        if not self.policy.rounds:
+            # Every step gets the newest θ.
+            ready = ready[:1]
+        elif unloaded := [s for _, s in ready if not shards[s].is_loaded]:
+            # Loading can take long. Shards that are not loaded yet can still move to a worker that joins meanwhile.
+            ready = [(clock, s) for clock, s in ready if shards[s].is_loaded or s == unloaded[0]]
+        return [Assignment(Kind.GRADIENT, s, shards[s].epoch, clock) for clock, s in ready]
+
+    def _must_validate(self, worker: WorkerState, assignments: list[Assignment]) -> bool:
+        """Return whether a worker scores θ before these assignments."""
+        if self.is_finishing:
+            return VALIDATING_SHARD in worker.shards
+        # Not before the shard may proceed: in rounds, θ then is that of the step.
+        has_shard = any((a.kind, a.shard) == (Kind.GRADIENT, VALIDATING_SHARD) for a in assignments)
+        return has_shard and self.validation.is_due(self.clocks[VALIDATING_SHARD])
+
     def _may_start(self, shard: int) -> bool:
         """Return whether a shard may compute its next step now."""
-        is_left = not self._is_finishing and self.clocks[shard] < self.total_steps
-        return is_left and self._policy.may_start(shard, self.clocks, self._slowest)
+        is_left = not self.is_finishing and self.clocks[shard] < self.total_steps
+        return is_left and self.policy.may_start(shard, self.clocks, self._slowest)

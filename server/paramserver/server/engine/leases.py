@@ -89,7 +89,7 @@ class WorkerState:
     faults: int = 0
     #: What it was computing when its process died or its connection broke; empty if that has not happened.
     lost_at: str = ""
-    #: Its process died or its connection broke, so it has not taken its leave.
+    #: Its process died or its connection broke, so it has not sent `Leave`.
     died: bool = False
     #: When it left; 0 while it is connected.
     left_at: float = 0.0

@@ -12,28 +12,18 @@ from paramserver.wire.job import TrainSection
 from paramserver.wire.methods import is_own, lets_start, new
 
 
-class Decision(NamedTuple):
-    """Whether something is allowed, and if not, why, with the numbers."""
-
-    allowed: bool
-    reason: str = ""
-
-
-ALLOWED = Decision(True)
-
-
 class Policy(NamedTuple):
     """A consistency policy over the vector clock, in which `clocks[s]` is the next step expected of shard `s`."""
 
     name: str
     #: `may_start(shard, clocks, slowest)` decides whether a shard gets θ for its next step; `slowest` is `min(clocks)`.
     may_start: Callable[[int, Sequence[int], int], bool]
-    #: `may_count(shard, delay)` decides on a contribution that was computed `delay` versions ago.
-    may_count: Callable[[int, int], Decision]
     #: Whether the contributions of all shards to one step are applied together.
     rounds: bool
     #: Contributions that close a round; later ones are superseded. 0: one of every shard.
     quorum: int = 0
+    #: A contribution that is more versions old than this is refused; 0 is no bound.
+    max_delay: int = 0
     #: Why a shard waits, in words; empty if only a round or nothing holds it up.
     bound: str = ""
     #: Whether `may_start` looks at more clocks than those of its shard and of the slowest one.
@@ -52,23 +42,25 @@ def make_policy(train: TrainSection) -> Policy:
     Parameter Server", 2013, section 2). Warning: a worker that stays slow slows all others down to its speed.
 
     async: every contribution is applied when it arrives (Dean et al., "Large Scale Distributed Deep Networks", 2012,
-    section 4.1), unless it is older than `max_delay`. Warning: old gradients need smaller learning rates. A bound below
+    section 4.1), unless it is older than `max_delay` (Maranjyan, Tyurin & Richtárik, "Ringmaster ASGD", 2025,
+    algorithm 4, with a threshold of max_delay + 1). Warning: old gradients need smaller learning rates. A bound below
     a shard's usual delay excludes the shard.
 
     A class of the user decides when a shard may start, see `methods.Consistency`. The rest is as in async.
     """
-    may_count = _no_older_than(train.max_delay)
     if is_own(train.mode):
         bound = f"mode = {train.mode!r} does not let it start"
-        return Policy(train.mode, _by_own(train), may_count, rounds=False, bound=bound, compares_all=True)
+        return Policy(
+            train.mode, _by_own(train), rounds=False, max_delay=train.max_delay, bound=bound, compares_all=True
+        )
     match train.mode:
         case "sync":
-            return Policy("sync", _within(0), _any_delay, rounds=True, quorum=train.quorum)
+            return Policy("sync", _within(0), rounds=True, quorum=train.quorum)
         case "ssp":
             bound = f"staleness bound {train.staleness}"
-            return Policy("ssp", _within(train.staleness), may_count, rounds=False, bound=bound)
+            return Policy("ssp", _within(train.staleness), rounds=False, max_delay=train.max_delay, bound=bound)
         case "async":
-            return Policy("async", _always, may_count, rounds=False)
+            return Policy("async", lambda _shard, _clocks, _slowest: True, rounds=False, max_delay=train.max_delay)
 
 
 def closes_round(policy: Policy, clocks: Sequence[int], step: int, contributions: int) -> bool:
@@ -97,10 +89,6 @@ def _within(lead: int) -> Callable[[int, Sequence[int], int], bool]:
     return lambda shard, clocks, slowest: clocks[shard] - slowest <= lead
 
 
-def _always(_shard: int, _clocks: Sequence[int], _slowest: int) -> bool:
-    return True
-
-
 def _by_own(train: TrainSection) -> Callable[[int, Sequence[int], int], bool]:
     """Return the rule of a class of the user."""
     policy = new(train.mode)
@@ -110,29 +98,6 @@ def _by_own(train: TrainSection) -> Callable[[int, Sequence[int], int], bool]:
         return clocks[shard] == slowest or lets_start(policy, shard, clocks, train)
 
     return may_start
-
-
-def _any_delay(_shard: int, _delay: int) -> Decision:
-    return ALLOWED
-
-
-def _no_older_than(max_delay: int) -> Callable[[int, int], Decision]:
-    """Return a rule that refuses contributions older than `max_delay` versions; 0 is no bound.
-
-    Source: Maranjyan, Tyurin & Richtárik, "Ringmaster ASGD", 2025, algorithm 4 (with a threshold of max_delay + 1).
-    """
-    if not max_delay:
-        return _any_delay
-
-    def may_count(shard: int, delay: int) -> Decision:
-        if delay <= max_delay:
-            return ALLOWED
-        return Decision(
-            False,
-            f"the contribution of shard {shard} is {delay} versions old, max_delay is {max_delay}: compute it again",
-        )
-
-    return may_count
 
 
 def _shards(shards: Sequence[int]) -> str:

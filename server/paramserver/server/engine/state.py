@@ -5,6 +5,7 @@ Workers and leases are not part of it. Workers join again, and a restarted serve
 
 from __future__ import annotations
 
+import math
 from typing import Literal, Self
 
 from pydantic import BaseModel, ConfigDict
@@ -39,14 +40,7 @@ class ShardRecord(BaseModel):
 
     def restored(self, now: float) -> ShardState:
         """Return the shard without a holder."""
-        return ShardState(
-            rows=self.rows,
-            pinned_to=self.pinned_to,
-            loss=self.loss,
-            samples=self.samples,
-            missed=self.missed,
-            since=now,
-        )
+        return ShardState(**self.model_dump(exclude={"clock"}), since=now)
 
 
 class EngineState(BaseModel):
@@ -63,13 +57,14 @@ class EngineState(BaseModel):
     version: int
     shards: tuple[ShardRecord, ...]
     total_steps: int
-    finished_steps: int
-    samples: int
-    loss: float
+    #: Followers leave this field and the next ones at their defaults.
+    finished_steps: int = 0
+    samples: int = 0
+    loss: float = math.nan
     #: Seconds of training, without the time between a crash and the restart; NaN if it never began.
-    elapsed_s: float
-    staleness: dict[int, int]
+    elapsed_s: float = math.nan
+    staleness: dict[int, int] = {}
     #: See `stopping.StopRule`.
-    flat_losses: int
-    small_gradients: int
+    flat_losses: int = 0
+    small_gradients: int = 0
     validation: ValidationState = ValidationState()

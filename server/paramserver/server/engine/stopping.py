@@ -59,11 +59,10 @@ def total_steps(job: Job, rows: Sequence[int]) -> int:
         return MOST_STEPS
     epochs = DEFAULT_EPOCHS if job.train.epochs is None else job.train.epochs
     steps = math.ceil(epochs * _batches_per_epoch(job, rows) / job.train.local_steps)
-    # Few epochs over little data are too few steps to learn anything.
-    return min(
-        MAX_STEPS,
-        steps if job.train.epochs is not None else max(steps, math.ceil(DEFAULT_STEPS / job.train.local_steps)),
-    )
+    if job.train.epochs is None:
+        # Few epochs over little data are too few steps to learn anything.
+        steps = max(steps, math.ceil(DEFAULT_STEPS / job.train.local_steps))
+    return min(MAX_STEPS, steps)
 
 
 def steps_per_epoch(job: Job, rows: Sequence[int]) -> float:

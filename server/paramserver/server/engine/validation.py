@@ -9,12 +9,10 @@ This module imports no grpc, no threading, no time and no random.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 
 from pydantic import BaseModel, ConfigDict
 
-from paramserver.server.engine.events import Assignment, Kind, Scored
-from paramserver.server.engine.leases import ShardState, WorkerState
+from paramserver.server.engine.events import Scored
 from paramserver.wire.job import Job
 from paramserver.wire.watched import Watched
 
@@ -54,28 +52,6 @@ class Validation:
         """Return whether θ is to be scored before `step`: an interval has ended since the last validation."""
         return self._is_wanted and self._intervals(step) > self._intervals(self.state.step)
 
-    def assignment(
-        self,
-        worker: WorkerState,
-        assignments: Sequence[Assignment],
-        shards: Sequence[ShardState],
-        clocks: Sequence[int],
-        is_finishing: bool,
-    ) -> Assignment | None:
-        """Return the validation that a worker computes before its next assignments, if it is the one to do it.
-
-        `is_finishing`: all steps are done, and only the last θ is still to be scored.
-        """
-        step = clocks[VALIDATING_SHARD]
-        if is_finishing:
-            is_wanted = VALIDATING_SHARD in worker.shards
-        else:
-            # Not before the shard may proceed: in rounds, θ then is that of the step.
-            has_shard = any((a.kind, a.shard) == (Kind.GRADIENT, VALIDATING_SHARD) for a in assignments)
-            is_wanted = has_shard and self.is_due(step)
-        epoch = shards[VALIDATING_SHARD].epoch
-        return Assignment(Kind.VALIDATION, VALIDATING_SHARD, epoch, step) if is_wanted else None
-
     def expects(self, scored: Scored, version: int, is_finishing: bool) -> bool:
         """Return whether scores count; `version` is the present one. Repeated scores do not."""
         is_expected = is_finishing or self.is_due(scored.step)
@@ -96,8 +72,8 @@ class Validation:
         names = ", ".join(["loss", *dict(scored.metrics)])
         return f"stop.watch = {self._watched.name!r}, but the validation has no such score. Allowed: {names}"
 
-    def take(self, scored: Scored) -> bool:
-        """Take in scores; return whether they are the best so far."""
+    def record(self, scored: Scored) -> bool:
+        """Record scores; return whether they are the best so far."""
         step, version, before = scored.step, scored.version, self.state
         value = self._watched.value(scored.loss, dict(scored.metrics))
         if value is not None and value < before.best_loss:
@@ -113,7 +89,7 @@ class Validation:
         return False
 
     def forget_best(self) -> None:
-        """Take the next validation for the best: θ of the present one is lost."""
+        """Forget the best validation, because its θ is lost. The next one becomes the best."""
         self.state = ValidationState(step=self.state.step, version=self.state.version)
 
     def why_stop(self) -> str:

@@ -5,19 +5,19 @@ This module imports no grpc, no threading, no time and no random.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from heapq import nsmallest
 
 from paramserver.server.engine.deadlines import Deadlines
-from paramserver.server.engine.leases import Leases, ShardState, WorkerState
-from paramserver.server.engine.policies import Policy, slowest_shards, why_it_waits
+from paramserver.server.engine.leases import Leases, ShardState
+from paramserver.server.engine.policies import slowest_shards
 from paramserver.server.engine.validation import VALIDATING_SHARD
 
 #: Maximum number of waits that are explained.
 MAX_WAITS = 8
 
-#: What happens later than this is not worth a clause.
+#: A reason mentions what happens next only if it happens within this many seconds.
 _SOON_S = 30.0
 
 _MOST_NAMED = 4
@@ -44,12 +44,11 @@ def late_shards(
     phase: str, shards: Sequence[ShardState], clocks: Sequence[int], is_finishing: bool
 ) -> tuple[list[int], str]:
     """Return the shards that keep the job from proceeding, and what is missing of them."""
-    slowest = min(clocks)
-    what = name_of_work(phase, slowest, is_finishing)
+    what = name_of_work(phase, min(clocks), is_finishing)
     if is_finishing:
         return [VALIDATING_SHARD], what
     if phase == "train":
-        return [s for s, clock in enumerate(clocks) if clock == slowest], what
+        return slowest_shards(clocks), what
     if phase == "survey":
         return [s for s, state in enumerate(shards) if not state.rows], what
     return [0], what
@@ -62,17 +61,6 @@ def name_of_work(phase: str, step: int, is_finishing: bool, validates: bool = Fa
     if phase == "train":
         return f"the validation before step {step}" if validates else f"step {step}"
     return "the survey" if phase == "survey" else "the first θ"
-
-
-def why_they_wait(policy: Policy, clocks: Sequence[int], workers: Mapping[str, WorkerState]) -> dict[str, str]:
-    """Return why the policy gives workers no work, by name. Only workers that wait for this reason are included."""
-    slowest, found = slowest_shards(clocks), {}
-    for name, worker in workers.items():
-        if worker.parked and worker.shards:
-            nearest = min(worker.shards, key=lambda s: (clocks[s], s))
-            if reason := why_it_waits(policy, clocks, nearest, slowest):
-                found[name] = reason
-    return found
 
 
 def longest_waits(leases: Leases, late: Sequence[int]) -> list[int]:

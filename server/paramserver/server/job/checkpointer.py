@@ -11,7 +11,6 @@ from paramserver.server.job.run import Run
 from paramserver.server.storage.provenance import Notes
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import Saved, StateDirectory
-from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.wire.errors import NotReady, StateError
 
 log = logging.getLogger(__name__)
@@ -29,14 +28,14 @@ class Checkpointer:
     A snapshot that fails (a full disk, no memory for the copy) does not end training. The log file and the status
     report it, and another is tried after `snapshot_every_s`, even if the job has ended.
 
-    Belongs to the event loop. The write-ahead log `wal` starts a segment with every snapshot, and may request one.
+    Belongs to the event loop. The run's write-ahead log starts a segment with every snapshot, and may request one.
     """
 
-    def __init__(self, run: Run, directory: StateDirectory, wal: WriteAheadLog | None = None) -> None:
+    def __init__(self, run: Run, directory: StateDirectory) -> None:
         self._run = run
-        self._wal = wal
-        if wal is not None:
-            wal.request_snapshot = self._want
+        self._wal = run.wal
+        if self._wal is not None:
+            self._wal.request_snapshot = self._want
         self._wanted: asyncio.TimerHandle | None = None
         #: The log has requested a snapshot while another, which may be too old, was being written.
         self._wants_another = False
@@ -54,14 +53,14 @@ class Checkpointer:
         #: The version on disk before the first snapshot of this object.
         self._first = directory.newest_version
         #: Why the last snapshot failed, and since when they fail; empty if it did not.
-        self._error = ""
+        self.error = ""
         self._failing_since = 0.0
         self._timer = self._arm()
         if run.provenance is not None:
             run.provenance.full = self._write_notes
             self._write_notes()
 
-    def look(self) -> None:
+    def save_if_due(self) -> None:
         """Take a snapshot if the job has reached a milestone or has a new policy."""
         phase, job = self._run.engine.phase, self._run.job
         if job is not self._job and self._run.provenance is not None:
@@ -93,32 +92,14 @@ class Checkpointer:
         await asyncio.wrap_future(self._thread.submit(lambda: None))
 
     async def until_idle(self) -> None:
-        """Wait until no snapshot is being written. The last one may have failed, see `until_saved`."""
+        """Wait until no snapshot is being written. The last one may have failed, see `error`."""
         while self._pending is not None:
             await asyncio.wait([self._pending])
 
-    async def until_saved(self) -> None:
-        """Wait until every snapshot that was begun is on disk.
-
-        Raises:
-            StateError: if the last one could not be written, so that a restart returns to an earlier state.
-        """
-        await self.until_idle()
-        if self._error:
-            raise StateError(self._error)
-
-    async def drop(self) -> None:
-        """End without saving what is new, after the snapshot that is being written."""
-        self._timer.cancel()
-        if self._wal is not None:
-            self._wal.request_snapshot = lambda: None
-        await self.until_idle()
-        await self._end()
-
     async def close(self) -> None:
         """Save what is new and end."""
-        await self.pause()
-        await self._end()
+        await self._pause()
+        await self.drop()
 
     async def make_room(self) -> None:
         """Save what is new, and take no more snapshots until `resume`, so that another job can begin.
@@ -126,24 +107,24 @@ class Checkpointer:
         Raises:
             StateError: if it cannot be saved: the result of the job would be lost.
         """
-        await self.pause()
+        await self._pause()
         if self._due():
             raise StateError(
-                f"the end of job {self._run.job_id} is not on disk, so the server takes no other job: {self._error}"
+                f"the end of job {self._run.job_id} is not on disk, so the server takes no other job: {self.error}"
             )
 
-    async def pause(self) -> None:
+    async def _pause(self) -> None:
         """Save what is new, and take no more snapshots until `resume`."""
         await self.until_idle()
         if self._due():
             self._take()
             await self.until_idle()
-        if self._error:
-            log.error("the last state of job %s is not saved: %s", self._run.job_id, self._error)
+        if self.error:
+            log.error("the last state of job %s is not saved: %s", self._run.job_id, self.error)
         self._cancel_timers()
 
     def resume(self) -> None:
-        """Continue after `pause`."""
+        """Continue after `make_room`."""
         self._timer = self._arm()
         if self._wal is not None and self._wal.error:
             self._want()
@@ -154,7 +135,12 @@ class Checkpointer:
             self._wanted.cancel()
             self._wanted = None
 
-    async def _end(self) -> None:
+    async def drop(self) -> None:
+        """End without saving what is new, after the snapshot that is being written."""
+        self._timer.cancel()
+        if self._wal is not None:
+            self._wal.request_snapshot = lambda: None
+        await self.until_idle()
         self._cancel_timers()
         self._thread.shutdown()
         if self._run.provenance is not None:
@@ -166,11 +152,11 @@ class Checkpointer:
         """Describe what is durable."""
         if self._wal is not None and self._wal.error and not self._run.engine.ended:
             return f"{self._wal.error}; training waits"
-        if self._error:
+        if self.error:
             since_s = time.monotonic() - self._failing_since
             newest = self._first if self._last is None else self._last[0].version
             return (
-                f"snapshots have failed for {since_s:.0f} s: {self._error}; the newest is of version {newest}; "
+                f"snapshots have failed for {since_s:.0f} s: {self.error}; the newest is of version {newest}; "
                 f"the next is tried within {self._run.job.server.snapshot_every_s:g} s"
             )
         logged = "" if self._wal is None else f"log of every contribution up to version {self._wal.durable}, "
@@ -249,23 +235,23 @@ class Checkpointer:
         error = done.exception()
         if error is not None:
             reason = _reason(error)
-            is_news = reason != self._error
-            self._failing_since = self._failing_since if self._error else time.monotonic()
-            self._error = reason
+            is_news = reason != self.error
+            self._failing_since = self._failing_since if self.error else time.monotonic()
+            self.error = reason
             # The version is still due, even if the job has ended.
             self._taken = (-1, "")
             self._timer.cancel()
             self._timer = self._arm()
             if self._wal is not None:
-                self._wal.snapshot_failed(self._error)
+                self._wal.snapshot_failed(self.error)
             # The status shows for how long snapshots have failed. A line for every attempt would fill the log.
             if is_news:
                 log.error("%s%s", reason, self._describe_effect())
         else:
             # A line for each snapshot would hide the other lines.
-            level = logging.INFO if self._error else logging.DEBUG
+            level = logging.INFO if self.error else logging.DEBUG
             log.log(level, "saved version %d in %.3f s", done.result().version, time.monotonic() - taken_at)
-            self._error, self._last = "", (done.result(), taken_at)
+            self.error, self._last = "", (done.result(), taken_at)
             if self._wal is not None:
                 self._wal.snapshot_saved(done.result().version)
         if self._wants_another:

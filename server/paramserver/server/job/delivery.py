@@ -9,21 +9,8 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import TensorError
 from paramserver.wire.transport.framing import encode
 
-_REFUSAL_CODES = {
-    ev.Code.FENCED: pb.Refusal.CODE_FENCED,
-    ev.Code.DUPLICATE: pb.Refusal.CODE_DUPLICATE,
-    ev.Code.GAP: pb.Refusal.CODE_GAP,
-    ev.Code.INVALID: pb.Refusal.CODE_INVALID,
-    ev.Code.SUPERSEDED: pb.Refusal.CODE_SUPERSEDED,
-    ev.Code.STALE: pb.Refusal.CODE_STALE,
-}
-
-_KINDS = {
-    ev.Kind.GRADIENT: pb.Assignment.KIND_GRADIENT,
-    ev.Kind.SURVEY: pb.Assignment.KIND_SURVEY,
-    ev.Kind.INITIAL: pb.Assignment.KIND_INITIAL,
-    ev.Kind.VALIDATION: pb.Assignment.KIND_VALIDATION,
-}
+_REFUSAL_CODES = {code: getattr(pb.Refusal, f"CODE_{code.name}") for code in ev.Code}
+_KINDS = {kind: getattr(pb.Assignment, f"KIND_{kind.name}") for kind in ev.Kind}
 
 
 def send_refusal(session: Session, refusal: ev.Refuse) -> None:

@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 from paramserver.server.engine import events as ev
 from paramserver.server.job.run import Run
-from paramserver.server.storage.finished import read_ends, read_finished
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.partitioning import Place
@@ -37,15 +36,17 @@ class EarlierJobs:
     """Belongs to the event loop. With a state directory, it also knows the jobs of earlier server processes."""
 
     def __init__(self, directory: StateDirectory | None, place: Place) -> None:
-        self._path = None if directory is None else directory.path
+        self._directory = directory
         self._place = place
         #: By job id, in order.
         self.ends: dict[str, End] = {}
         self._results: dict[str, asyncio.Task[Run]] = {}
-        if self._path is not None:
-            for job_id, (phase, reason) in read_ends(self._path).items():
-                is_failed = phase == "train"
-                self.ends[job_id] = End("failed", "the reason was not saved") if is_failed else End(phase, reason)
+        for _, found in () if directory is None else directory.finished():
+            if engine := found["engine"]:
+                # No snapshot is taken when a job fails, so its last one says that it is training.
+                is_failed = engine["phase"] == "train"
+                end = End("failed", "the reason was not saved") if is_failed else End(engine["phase"], engine["reason"])
+                self.ends[found["job_id"]] = end
 
     def add(self, run: Run) -> None:
         """Remember how a job has ended."""
@@ -80,8 +81,8 @@ class EarlierJobs:
                 "server keeps its part of them in the folder `finished` of its state directory"
             )
         snapshot = None
-        if self._path is not None:
-            snapshot = await asyncio.get_running_loop().run_in_executor(None, read_finished, self._path, job_id)
+        if self._directory is not None:
+            snapshot = await asyncio.get_running_loop().run_in_executor(None, self._directory.read_finished, job_id)
         if snapshot is None:
             raise JobFailed(f"job {job_id} {end}, and the server no longer has its parameters")
         run = Run(job_id, snapshot.job, {}, time.monotonic, 0)

@@ -73,8 +73,6 @@ def _begin(initial: pb.Initial, job: Job, partition: int, total_steps: int) -> I
     whole = Layout.from_proto(initial.tensors, job.train.dtype)
     layout = parts_of(whole, job)[partition]
     described = tables_from_proto(initial.tables, (tensor.name for tensor in whole.tensors))
-    if described and job.server.durability == "log":
-        raise JobError("server.durability = 'log' does not log the rows of tables; use 'snapshot'")
     tables = TableStore(job, described, total_steps, partition) if described else None
     return InitialInProgress(layout, tables, initial.rows)
 

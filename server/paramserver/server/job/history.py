@@ -10,7 +10,7 @@ from __future__ import annotations
 import bisect
 from array import array
 from collections.abc import Iterable, Mapping
-from typing import Self
+from typing import Any, Self
 
 import numpy as np
 
@@ -26,16 +26,17 @@ POINTS_PER_REPLY = 10_000
 MAX_POINTS = 100_000
 MAX_VALIDATIONS = 10_000
 
+#: The type of each column, see the module `array`.
+_TYPECODES = {"step": "Q", "version": "Q", "loss": "d", "samples": "Q", "seconds": "d"}
+
 
 class History:
     """One point for every step that all shards have completed, and the validations."""
 
     def __init__(self) -> None:
-        self._steps = array("Q")
-        self._versions = array("Q")
-        self._samples = array("Q")
-        self._losses = array("d")
-        self._seconds = array("d")
+        #: By the name of their field in `pb.Point`.
+        self._columns: dict[str, array[Any]] = {name: array(code) for name, code in _TYPECODES.items()}
+        self._steps = self._columns["step"]
         #: In the order of their versions.
         self.validations: list[pb.Validation] = []
 
@@ -48,23 +49,14 @@ class History:
         """
         history = cls()
         history.validations = list(validations)
-        for name, column in history._columns().items():
+        for name, column in history._columns.items():
             column.frombytes(columns[name].astype(column.typecode).tobytes())
         return history
 
     def columns(self, until: int | None = None) -> dict[str, Array]:
         """Return a copy of every column, up to the step `until`: uint64 or float64, one element per point."""
         count = len(self._steps) if until is None else bisect.bisect_right(self._steps, until)
-        return {name: np.array(column[:count], dtype=column.typecode) for name, column in self._columns().items()}
-
-    def _columns(self) -> dict[str, array[int] | array[float]]:
-        return {
-            "step": self._steps,
-            "version": self._versions,
-            "samples": self._samples,
-            "loss": self._losses,
-            "seconds": self._seconds,
-        }
+        return {name: np.array(column[:count], dtype=column.typecode) for name, column in self._columns.items()}
 
     def record(self, progress: Progress) -> None:
         """Add a point. Steps must increase."""
@@ -72,14 +64,14 @@ class History:
             old = MAX_POINTS // 2
             kept = [*spread(np.array(self._steps[:old]), old // 2), *range(old, len(self._steps))]
             for name, values in self.columns().items():
-                column = self._columns()[name]
+                column = self._columns[name]
                 del column[:]
                 column.frombytes(values[kept].tobytes())
-        self._steps.append(progress.step)
-        self._versions.append(progress.version)
-        self._samples.append(progress.samples)
-        self._losses.append(progress.loss)
-        self._seconds.append(progress.elapsed_s)
+        self._columns["step"].append(progress.step)
+        self._columns["version"].append(progress.version)
+        self._columns["loss"].append(progress.loss)
+        self._columns["samples"].append(progress.samples)
+        self._columns["seconds"].append(progress.elapsed_s)
 
     def validated(self, effect: Validated, best_version: int) -> None:
         """Add a validation. That of `best_version` is always kept."""
@@ -115,15 +107,10 @@ class History:
     def after(self, step: int) -> list[pb.Point]:
         """Return the points of the steps after `step`, at most `POINTS_PER_REPLY`."""
         start = bisect.bisect_right(self._steps, step)
+        points = zip(*(column[start : start + POINTS_PER_REPLY] for column in self._columns.values()), strict=True)
         return [
-            pb.Point(
-                step=self._steps[i],
-                version=self._versions[i],
-                samples=self._samples[i],
-                loss=self._losses[i],
-                seconds=self._seconds[i],
-            )
-            for i in range(start, min(start + POINTS_PER_REPLY, len(self._steps)))
+            pb.Point(step=step, version=version, loss=loss, samples=samples, seconds=seconds)
+            for step, version, loss, samples, seconds in points
         ]
 
 

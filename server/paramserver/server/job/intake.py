@@ -67,6 +67,7 @@ def receive_push(
         The contribution once it is complete; before that, or if something is wrong, the event for the engine; None if
         the chunk is ignored.
     """
+    session.received += payload.nbytes
     c = ev.Contribution(session.name, push.shard, push.epoch, push.step, push.version, push.samples, push.loss)
     name = (c.shard, c.epoch, c.step)
     if push.offset == 0:

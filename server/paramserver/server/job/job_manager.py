@@ -45,6 +45,8 @@ class JobManager:
     With a state directory, the job found there continues at once.
     """
 
+    _checkpointer_class = Checkpointer
+
     def __init__(self, directory: StateDirectory | None = None, place: Place = ALONE) -> None:
         self.place = place
         #: Random name of the connection of several servers, see `Welcome`.
@@ -58,8 +60,6 @@ class JobManager:
         self._submitting = asyncio.Lock()
         #: None if nothing of the job is kept.
         self._checkpointer: Checkpointer | None = None
-        #: None if contributions are not logged.
-        self._wal: WriteAheadLog | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._is_end_logged = False
         #: Random bytes in shared memory. A worker that sends them back can map it.
@@ -93,7 +93,7 @@ class JobManager:
                 return
             if self.run is not None and self.run.engine.ended:
                 await self.until_idle()
-                await self.readers.gone(self.run.job_id)
+                await self.readers.until_gone(self.run.job_id)
             # If a follower was lost meanwhile, the last job continues.
             if self.run is not None and not self.run.engine.ended:
                 engine = self.run.engine
@@ -131,15 +131,18 @@ class JobManager:
                 gc.collect()
                 release_free_memory()
 
-    async def find(self, job_id: str) -> Run | None:
+    async def find(self, job_id: str) -> Run:
         """Return a job as `about` does, or an earlier one with its last parameters.
 
         Raises:
             JobFailed: if the server does not have that job, or no longer has its parameters.
+            NotReady: if no job was submitted.
         """
         if job_id in self.earlier.ends and (self.run is None or self.run.job_id != job_id):
             return await self.earlier.result(job_id)
-        return self.about(job_id)
+        if (run := self.about(job_id)) is None:
+            raise NotReady("no job was submitted")
+        return run
 
     def about(self, job_id: str) -> Run | None:
         """Return the job with this id, or the current one for an empty id; None if there is none.
@@ -202,7 +205,7 @@ class JobManager:
             raise NotReady("no job is running")
         run = self.run
         run.set_policy(changes)
-        await run.quiet()
+        await run.until_handled()
         self._announce()
         return run
 
@@ -224,7 +227,7 @@ class JobManager:
         """Return what holds the job up: the disk if the write-ahead log waits for it, otherwise workers."""
         if self.run is None:
             return []
-        disk = None if self._wal is None or self.run.engine.ended else self._wal.wait
+        disk = None if self.run.wal is None or self.run.engine.ended else self.run.wal.wait
         return self.run.engine.waits(time.monotonic()) if disk is None else [disk]
 
     async def save(self) -> Saved:
@@ -240,15 +243,6 @@ class JobManager:
             raise StateError(f"durability is {self.durability}")
         return await self._checkpointer.save()
 
-    async def caught_up(self) -> None:
-        """Wait until everything that is counted now is durable, if the job has a write-ahead log.
-
-        Raises:
-            StateError: if the log cannot be written.
-        """
-        if self._wal is not None:
-            await self._wal.caught_up()
-
     async def origin(self, version: int) -> tuple[ev.Apply, str]:
         """Return the contributions that made a version, and the hash of its θ; empty if it was not recorded.
 
@@ -261,7 +255,8 @@ class JobManager:
         provenance = self.run.provenance
         if self._checkpointer is None or self._directory is None or provenance is None:
             raise RequestError("the server does not record which contributions make the versions of this job")
-        await self.caught_up()
+        if self.run.wal is not None:
+            await self.run.wal.until_durable()
         await self._checkpointer.noted()
         try:
             return await asyncio.get_running_loop().run_in_executor(None, origin_of, self._directory.path, version)
@@ -282,15 +277,11 @@ class JobManager:
             NotSaved: if it could not be written. The change is in force all the same.
         """
         await self.until_idle()
-        if self._checkpointer is None:
-            return
-        try:
-            await self._checkpointer.until_saved()
-        except StateError as error:
+        if self._checkpointer is not None and (error := self._checkpointer.error):
             raise NotSaved(
                 f"{change}, but this is not on disk, so a restart of the server would undo it: {error}; once the disk "
                 "can be written, `paramserver checkpoint` saves it"
-            ) from None
+            )
 
     async def close(self) -> None:
         """Save what is new before the process ends."""
@@ -307,23 +298,20 @@ class JobManager:
         self.run = run
         self._is_end_logged = run.engine.ended
         durability, directory = run.job.server.durability, self._directory
-        self._checkpointer = run.wal = self._wal = None
+        self._checkpointer = None
         if durability != "none" and directory is not None:
             remove_segments(directory.path, but_of=directory.tag)
             if durability == "log":
-                run.wal = self._wal = WriteAheadLog(run, directory, self.place.partitions - 1)
+                run.wal = WriteAheadLog(run, directory, self.place.partitions - 1)
             # Only a single server can hash θ.
             if self.place.partitions == 1:
                 version = run.engine.version
                 run.provenance = Provenance(directory.path, run.job_id, run.submitted, version, run.job.train)
                 for update in recovered:
                     run.provenance.applied(update)
-            self._checkpointer = self._new_checkpointer(run, directory)
+            self._checkpointer = self._checkpointer_class(run, directory)
         if self._checkpointer is None:
             log.warning("durability is %s", self.durability)
-
-    def _new_checkpointer(self, run: Run, directory: StateDirectory) -> Checkpointer:
-        return Checkpointer(run, directory, self._wal)
 
     def _resume(self, directory: StateDirectory, snapshot: Snapshot) -> None:
         load_methods(snapshot.job)
@@ -349,7 +337,7 @@ class JobManager:
         elif user != run.submitted_by and user not in reason:
             reason = f"{reason} ({user})"
         run.feed(ev.StopRequested(reason))
-        await run.quiet()
+        await run.until_handled()
         self._announce()
         return run.engine.version
 
@@ -474,6 +462,6 @@ class JobManager:
             level = logging.ERROR if run.engine.phase == "failed" else logging.INFO
             log.log(level, "job %s is %s: %s", run.job_id, run.engine.phase, run.engine.reason)
         if self._checkpointer is not None:
-            self._checkpointer.look()
+            self._checkpointer.save_if_due()
         self.changed.set()
         self.changed = asyncio.Event()

@@ -50,7 +50,7 @@ class Readers:
                 self._ended.append(_now())
                 raise
 
-    async def gone(self, job_id: str) -> None:
+    async def until_gone(self, job_id: str) -> None:
         """Wait until no client needs the job. Clients that have stopped reading do not count.
 
         Raises:

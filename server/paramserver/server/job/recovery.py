@@ -13,19 +13,8 @@ from paramserver.server.storage.wal import LoggedEngine
 from paramserver.server.storage.wal_format import Record
 from paramserver.server.storage.wal_reader import records, segments
 from paramserver.wire.errors import StateError
-from paramserver.wire.job import TrainSection
 
 log = logging.getLogger(__name__)
-
-
-def job_at(directory: StateDirectory, version: int) -> Snapshot | None:
-    """Return the job of a single server or of the coordinator at a version; None if no snapshot leads there.
-
-    Raises:
-        StateError: if the log cannot be read.
-    """
-    snapshot = directory.newest(version)
-    return None if snapshot is None else replayed(directory, snapshot, version)[0]
 
 
 def replayed(
@@ -38,44 +27,24 @@ def replayed(
     Raises:
         StateError: if the log cannot be read.
     """
-    replay = _Replay(snapshot)
+    if snapshot.engine is None:
+        return snapshot, []
+    # The clock of the replay is the time of training.
+    now = snapshot.engine.elapsed_s
+    run = Run(snapshot.job_id, snapshot.job, {}, lambda: now, 0)
+    updates: list[ev.Apply] = []
     for record, train in records(snapshot.version, segments(directory.path, directory.tag), until):
-        replay.take(record, train)
-    if replay.updates:
-        log.info("replayed %d contributions of the log, up to version %d", len(replay.updates), replay.version)
-    return replay.result(), replay.updates
-
-
-class _Replay:
-    """A run without workers, made when the log has a contribution for it."""
-
-    def __init__(self, snapshot: Snapshot) -> None:
-        self._snapshot = snapshot
-        self._run: Run | None = None
-        self._now = 0.0
-        self.version = snapshot.version
-        self.updates: list[ev.Apply] = []
-
-    def take(self, record: Record, train: TrainSection) -> None:
-        """Apply the next contribution under the policy of its segment."""
-        run = self._run
-        if run is None:
-            state = self._snapshot.engine
-            if state is None:
-                return
-            # The clock of the replay is the time of training.
-            self._now = state.elapsed_s
-            run = self._run = Run(self._snapshot.job_id, self._snapshot.job, {}, lambda: self._now, 0)
-            run.restore(self._snapshot)
-        self._now = record.elapsed_s
+        if not updates:
+            # This copies θ, which is not needed if the log is empty.
+            run.restore(snapshot)
+        now = record.elapsed_s
         run.replay(record, train)
         check_replayed(record, run.store, run.engine)
-        self.version = record.version
-        self.updates.append(ev.Apply(record.version, record.step, (record.contribution,)))
-
-    def result(self) -> Snapshot:
-        """Return the state after the last contribution."""
-        return self._snapshot if self._run is None else self._run.snapshot()
+        updates.append(ev.Apply(record.version, record.step, (record.contribution,)))
+    if not updates:
+        return snapshot, []
+    log.info("replayed %d contributions of the log, up to version %d", len(updates), run.engine.version)
+    return run.snapshot(), updates
 
 
 def check_replayed(record: Record, store: Store | None, engine: LoggedEngine) -> None:

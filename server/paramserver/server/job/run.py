@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 
 import numpy as np
 
@@ -82,23 +83,18 @@ class Run:
         """Copy what a restart needs. To be called between two events, when engine and store agree."""
         state, store = self.engine.state(self._clock()), self.store
         train = None if self.job is self.submitted else self.job.train
+        bare = Snapshot(
+            self.job_id, self.submitted, state, train=train, submitted_by=self.submitted_by, secret=self.secret
+        )
         if state is None or store is None:
-            return Snapshot(
-                self.job_id, self.submitted, state, train=train, submitted_by=self.submitted_by, secret=self.secret
-            )
-        history = self.history.columns(state.finished_steps)
-        return Snapshot(
-            job_id=self.job_id,
-            job=self.submitted,
-            engine=state,
+            return bare
+        return replace(
+            bare,
             parameters=Parameters.of(store),
             census=self.census,
             moments=self.moments,
-            history=history,
+            history=self.history.columns(state.finished_steps),
             validations=tuple(self.history.validations),
-            train=train,
-            submitted_by=self.submitted_by,
-            secret=self.secret,
         )
 
     def restore(self, snapshot: Snapshot) -> None:
@@ -144,7 +140,7 @@ class Run:
         """Whether there are parameters."""
         return self.store is not None
 
-    async def quiet(self) -> None:
+    async def until_handled(self) -> None:
         """Wait until every event that was fed is handled."""
 
     async def capture(self, best: bool = False) -> Captured:
@@ -174,15 +170,13 @@ class Run:
             if follow_up is not None:
                 self.feed(follow_up)
         except Exception as error:
-            log.exception("the job cannot continue")
-            reason = f"the server failed at version {self.engine.version}: {type(error).__name__}: {error}"
-            if isinstance(error, ModelError):
-                # From a method of the user.
-                reason = str(error)
-            is_done = self.engine.phase == "done" and not was_over
-            event = (ev.Unusable if is_done else ev.Broken)(reason, failure_kind(error))
-            for effect in self.engine.handle(event, self._clock()):
+            for effect in self.engine.handle(self._failure(error, was_over), self._clock()):
                 self._carry_out(effect)
+
+    def _failure(self, error: Exception, was_over: bool) -> ev.Event:
+        """Return the event that fails the job after an error; `was_over`: the job had ended before the last event."""
+        is_done = self.engine.phase == "done" and not was_over
+        return (ev.Unusable if is_done else ev.Broken)(log_failure(error, self.engine.version), failure_kind(error))
 
     def replay(self, record: Record, train: TrainSection) -> None:
         """Count a contribution of the write-ahead log again, under the policy of that time.
@@ -217,7 +211,7 @@ class Run:
     def welcome(self, session: Session) -> None:
         """Add a worker to the job, or tell it why it gets no work."""
         session.start_job()
-        session.gate = self.wal
+        session.wal = self.wal
         join = session.join
         accepts = frozenset(join.accepts) | frozenset(join.pinned) if join.accepts or join.pinned else None
         failure = self._why_unfit(join)
@@ -252,7 +246,7 @@ class Run:
     def announce_end(self, session: Session) -> None:
         """Tell a worker how the job has ended, once the final θ is durable."""
         if not session.is_refused:
-            session.gate = self.wal
+            session.wal = self.wal
             delivery.send_end(session, self.job_id, self.engine.phase, self.engine.reason, durable=True)
 
     def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
@@ -320,13 +314,12 @@ class Run:
         """Handle the contributions of one message, or a chunk of one."""
         complete = []
         for push, payload in pushes:
-            session.received += payload.nbytes
             received = receive_push(session, push, payload, self.engine, self.store, self.job)
             if isinstance(received, Received):
                 complete.append(received)
             elif received is not None:
                 self.feed(received)
-        # All pushes of a message pull, or none.
+        # Only the last push of a message may ask for work.
         if push.pull:
             session.held = push.version
         if complete:
@@ -359,7 +352,7 @@ class Run:
         if received.tables is not None:
             # A worker that declares tables supports them, even if it has not listed the feature.
             session.join.features.append(TABLES)
-            # Only now it is known that workers need the feature.
+            # The server learns only here that workers need the feature.
             for other in list(self._sessions.values()):
                 if not other.is_refused and (reason := self._why_unfit(other.join)):
                     self._turn_away(other, reason)
@@ -488,6 +481,15 @@ class Run:
 def new_secret(job: Job) -> bytes:
     """Return `Run.secret` for a job that starts now."""
     return b"" if job.privacy is None else secrets.token_bytes(32)
+
+
+def log_failure(error: Exception, version: int) -> str:
+    """Log an error that ends the job, and return the reason for clients."""
+    log.error("the job cannot continue", exc_info=error)
+    if isinstance(error, ModelError):
+        # From a method of the user.
+        return str(error)
+    return f"the server failed at version {version}: {type(error).__name__}: {error}"
 
 
 def hold_logged(store: Store | None, record: Record, shards: int) -> None:

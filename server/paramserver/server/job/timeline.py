@@ -1,4 +1,4 @@
-"""Who computed which step when: what the server sees of each worker, from the work it sends to the gradient it gets."""
+"""Records which worker computed which step, from the assignment until the gradient arrives."""
 
 from __future__ import annotations
 

@@ -122,7 +122,7 @@ class Session:
     #: Held while gRPC writes a message, during which a stream cannot be ended.
     writing: asyncio.Lock = field(default_factory=asyncio.Lock)
     #: Holds messages back until what they promise is durable; None if every message may be sent at once.
-    gate: WriteAheadLog | None = None
+    wal: WriteAheadLog | None = None
     #: Ends the stream even if its worker does not read.
     cut: Callable[[], object] = lambda: None
 
@@ -151,23 +151,18 @@ class Session:
             return False
         return sum(len(answer[-1]) > SMALL for answer in self._outbox) >= MAX_PARAMETERS_WAITING
 
-    @property
-    def is_deaf(self) -> bool:
-        """Whether more answers wait than a worker that reads ever leaves."""
-        return len(self._outbox) >= MAX_WAITING and self._backlog > MAX_BACKLOG_BYTES
-
     def send(self, *messages: Message, durable: bool = False) -> None:
-        """Queue an answer of encoded messages, or leave it to the gate; never waits."""
-        if self.gate is None or not self.gate.holds(self, messages, durable):
+        """Queue an answer of encoded messages, unless the log defers it; never waits."""
+        if self.wal is None or not self.wal.defer(self.deliver, messages, durable):
             self.deliver(messages)
 
     def deliver(self, messages: Sequence[Message]) -> None:
-        """Queue an answer that the gate has released."""
+        """Queue an answer that no longer waits for the disk."""
         if not self._outbox:
             self._backlog = 0
         else:
             self._backlog += sum(map(len, messages)) + _ANSWER_BYTES
-            if self.is_deaf:
+            if len(self._outbox) >= MAX_WAITING and self._backlog > MAX_BACKLOG_BYTES:
                 self.give_up()
         if not self.closed:
             self._outbox.append(messages)

@@ -7,15 +7,13 @@ import logging
 from collections.abc import AsyncIterator, Awaitable
 from typing import Any
 
-import grpc
-
 from paramserver.server.job.job_manager import JobManager
 from paramserver.server.job.run import Run
-from paramserver.server.rpc.caller import LONGEST_USER, caller
+from paramserver.server.rpc.caller import LONGEST_USER, AbortOnError, Context, caller
 from paramserver.server.rpc.status import SharedStatus, add_data, describe
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
-from paramserver.wire.errors import NotReady, ParamserverError, RequestError, status_code
+from paramserver.wire.errors import NotReady, RequestError
 from paramserver.wire.job import Job
 from paramserver.wire.tables import tables_to_proto
 
@@ -23,8 +21,6 @@ from paramserver.wire.tables import tables_to_proto
 WATCH_EVERY_S = 0.2
 
 SERVICE = pb.DESCRIPTOR.services_by_name["ControlService"].full_name
-
-Context = grpc.aio.ServicerContext[Any, Any]
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +34,7 @@ class ControlService(rpc.ControlServiceServicer):
 
     async def Submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
         """Start a job."""
-        try:
+        async with AbortOnError(context):
             if not 1 <= len(request.job_id) <= 256:
                 raise RequestError(f"a job_id has 1 to 256 characters, this one {len(request.job_id)}")
             before, job = self._jobs.run, Job.from_json(request.job_json)
@@ -46,8 +42,6 @@ class ControlService(rpc.ControlServiceServicer):
             # Not if the client has only repeated its request.
             if self._jobs.run is not before:
                 log.info("job %s (%s) was submitted by %s", request.job_id, job.task.use, caller(context, request.user))
-        except ParamserverError as error:
-            await context.abort(status_code(error), str(error))
         return pb.SubmitResponse(job_id=request.job_id)
 
     async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:  # noqa: ARG002
@@ -56,10 +50,8 @@ class ControlService(rpc.ControlServiceServicer):
 
     async def Watch(self, request: pb.WatchRequest, context: Context) -> AsyncIterator[pb.WatchResponse]:
         """Stream the status and the new points until the job has ended."""
-        try:
+        async with AbortOnError(context):
             run = await self._jobs.find(request.job_id)
-            if run is None:
-                raise NotReady("no job was submitted")
             step, validated = request.after_step, request.after_validation
             #: What the client knows about the data.
             census: pb.Census | None = None
@@ -95,8 +87,6 @@ class ControlService(rpc.ControlServiceServicer):
                         return
                     if not ended:
                         await _ends_within(WATCH_EVERY_S, changed.wait())
-        except ParamserverError as error:
-            await context.abort(status_code(error), str(error))
 
     def _continued(self, run: Run) -> Run:
         """Return the current run of a job. After a follower was lost, a new one continues it."""
@@ -105,10 +95,10 @@ class ControlService(rpc.ControlServiceServicer):
 
     async def Pull(self, request: pb.PullRequest, context: Context) -> AsyncIterator[pb.PullResponse]:
         """Stream θ of one version."""
-        try:
+        async with AbortOnError(context):
             run = await self._jobs.find(request.job_id)
-            if run is None or run.store is None or not run.is_initialised:
-                raise NotReady("no job was submitted" if run is None else "the parameters are not initialised yet")
+            if run.store is None or not run.is_initialised:
+                raise NotReady("the parameters are not initialised yet")
             if not run.store.is_whole:
                 raise NotReady(f"an update failed halfway: {run.engine.reason}")
             layout = run.store.layout.whole
@@ -119,7 +109,7 @@ class ControlService(rpc.ControlServiceServicer):
                 if run.store.tables is not None:
                     described.tables.extend(tables_to_proto(run.store.tables.tables))
                 if run.wal is not None:
-                    await run.wal.caught_up()
+                    await run.wal.until_durable()
                 async for piece in captured.theta:
                     yield pb.PullResponse(
                         job_id=run.job_id,
@@ -136,27 +126,22 @@ class ControlService(rpc.ControlServiceServicer):
                         chunk, payload = rows.to_proto(number)
                         yield pb.PullResponse(rows=chunk, payload=payload)
                         sent()
-        except ParamserverError as error:
-            await context.abort(status_code(error), str(error))
 
     async def SetPolicy(self, request: pb.SetPolicyRequest, context: Context) -> pb.SetPolicyResponse:
         """Change the policy of the running job."""
         changes = {field.name: value for field, value in request.ListFields() if field.name not in ("job_id", "user")}
-        try:
+        async with AbortOnError(context):
             self._jobs.about(request.job_id)
             run = await self._jobs.set_policy(changes)
             values = ", ".join(f"{name} = {value}" for name, value in changes.items())
             log.info("job %s: %s was set by %s", run.job_id, values, caller(context, request.user))
             # The answer must stay true after a restart.
             await self._jobs.until_saved("the mode has changed")
-        except ParamserverError as error:
-            await context.abort(status_code(error), str(error))
-            raise
         return pb.SetPolicyResponse(version=run.engine.version, job_json=run.job.to_json())
 
     async def Stop(self, request: pb.StopRequest, context: Context) -> pb.StopResponse:
         """End the running job."""
-        try:
+        async with AbortOnError(context):
             self._jobs.about(request.job_id)
             run = self._jobs.run
             version = await self._jobs.stop(request.reason, request.user[:LONGEST_USER])
@@ -164,29 +149,20 @@ class ControlService(rpc.ControlServiceServicer):
                 log.info("job %s was stopped by %s", run.job_id, caller(context, request.user))
             # The answer must stay true after a restart.
             await self._jobs.until_saved(f"the job is stopped at version {version}")
-        except ParamserverError as error:
-            await context.abort(status_code(error), str(error))
-            raise
         return pb.StopResponse(version=version)
 
     async def Snapshot(self, request: pb.SnapshotRequest, context: Context) -> pb.SnapshotResponse:
         """Take a snapshot now."""
-        try:
+        async with AbortOnError(context):
             self._jobs.about(request.job_id)
             saved = await self._jobs.save()
-        except ParamserverError as error:
-            await context.abort(status_code(error), str(error))
-            raise
         return pb.SnapshotResponse(version=saved.version, theta_sha256=saved.theta_sha256, file=str(saved.file))
 
     async def Provenance(self, request: pb.ProvenanceRequest, context: Context) -> pb.ProvenanceResponse:
         """Return the contributions that made a version."""
-        try:
+        async with AbortOnError(context):
             self._jobs.about(request.job_id)
             update, theta_hash = await self._jobs.origin(request.version)
-        except ParamserverError as error:
-            await context.abort(status_code(error), str(error))
-            raise
         return pb.ProvenanceResponse(
             contributions=[
                 pb.AppliedContribution(
@@ -204,13 +180,8 @@ class ControlService(rpc.ControlServiceServicer):
 
     async def Timeline(self, request: pb.TimelineRequest, context: Context) -> pb.TimelineResponse:
         """Return which worker computed which step, and when."""
-        try:
+        async with AbortOnError(context):
             run = await self._jobs.find(request.job_id)
-            if run is None:
-                raise NotReady("no job was submitted")
-        except ParamserverError as error:
-            await context.abort(status_code(error), str(error))
-            raise
         numbers: dict[str, int] = {}
         spans = []
         for span in run.timeline.since(run.engine.train_started):

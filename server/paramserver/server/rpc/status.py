@@ -6,7 +6,7 @@ import dataclasses
 import math
 import time
 
-from paramserver.server.engine.activities import Activity
+from paramserver.server.engine.activities import Activity, activities, why_they_wait
 from paramserver.server.engine.leases import WorkerState
 from paramserver.server.job.job_manager import JobManager
 from paramserver.server.job.run import Run
@@ -97,14 +97,14 @@ def describe(jobs: JobManager, run: Run | None = None, with_data: bool = True) -
 
 def _workers(run: Run, jobs: JobManager, now: float) -> list[pb.WorkerStatus]:
     engine = run.engine
-    furthest, waits, activities = max(engine.clocks), engine.why_they_wait(), engine.activities()
+    furthest, waits, doing = max(engine.clocks), why_they_wait(engine), activities(engine)
     nothing = Activity("", since=now)
     found = []
     for name, worker in engine.workers.items():
         session = jobs.sessions.get(name)
         if session is None:
             continue
-        activity = activities.get(name, nothing)
+        activity = doing.get(name, nothing)
         found.append(
             pb.WorkerStatus(
                 name=name,

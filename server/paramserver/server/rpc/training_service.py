@@ -12,7 +12,7 @@ import grpc
 
 from paramserver.server.job.worker_session import Session
 from paramserver.server.parameters.store import CHUNK_BYTES
-from paramserver.server.rpc.caller import caller
+from paramserver.server.rpc.caller import Context, caller
 from paramserver.server.rpc.data_port import DataPort
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError, Unreachable, status_code
@@ -30,8 +30,6 @@ LEFT = "it left: "
 
 #: Seconds for a worker that has left to read the message that is being written.
 WRITE_S = 1.0
-
-Context = grpc.aio.ServicerContext[Any, Any]
 
 log = logging.getLogger(__name__)
 

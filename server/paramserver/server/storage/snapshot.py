@@ -215,15 +215,20 @@ def parse(data: memoryview) -> Snapshot:
         raise StateError(f"a snapshot that this program cannot read: {error}") from error
 
 
-def read_job(file: Path) -> Job | None:
-    """Return the job of a snapshot without reading its arrays; None if the file is damaged."""
+def read_metadata(file: Path) -> dict[str, Any]:
+    """Return the job, its id and the engine's state in a snapshot, as JSON, without reading or checking its arrays.
+
+    Raises:
+        StateError: if the file is damaged.
+    """
     try:
         with file.open("rb") as opened:
             (length,) = struct.unpack("<Q", opened.read(8))
             header = json.loads(opened.read(min(length, file.stat().st_size)))
-        return Job.from_dict(json.loads(header["__metadata__"]["snapshot"])["job"])
-    except (OSError, ValueError, KeyError, TypeError, struct.error, JobError):
-        return None
+        record = json.loads(header["__metadata__"]["snapshot"])
+        return {key: record[key] for key in ("job_id", "job", "engine")}
+    except (OSError, ValueError, KeyError, TypeError, struct.error) as error:
+        raise StateError(f"{file} cannot be read: {error}") from None
 
 
 def _from_record(record: dict[str, Any], header: dict[str, Any], data: memoryview) -> Snapshot:
@@ -255,9 +260,7 @@ def _from_record(record: dict[str, Any], header: dict[str, Any], data: memoryvie
                 for name, described in record["tables"].items()
             }
 
-        # Older programs kept no best θ.
-        best_version = record.get("best", 0)
-        best = Best(best_version, flat("best"), tables("best.table")) if best_version else None
+        best = Best(record["best"], flat("best"), tables("best.table")) if record["best"] else None
         parameters = Parameters(layout, flat("theta"), _under("optimizer/", arrays), tables("table"), best)
     return Snapshot(
         job_id=record["job_id"],
@@ -268,10 +271,9 @@ def _from_record(record: dict[str, Any], header: dict[str, Any], data: memoryvie
         census=census,
         moments=moments,
         history=_under("history/", arrays),
-        validations=[ParseDict(each, pb.Validation()) for each in record.get("validations", ())],
+        validations=[ParseDict(each, pb.Validation()) for each in record["validations"]],
         train=None if record["train"] is None else TrainSection.model_validate(record["train"]),
-        # Older programs did not record it.
-        submitted_by=record.get("submitted_by", ""),
+        submitted_by=record["submitted_by"],
     )
 
 

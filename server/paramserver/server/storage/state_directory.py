@@ -25,16 +25,15 @@ import logging
 import os
 import re
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from paramserver.server.storage.finished import FINISHED
 from paramserver.server.storage.fresh_start import check_fresh_start
-from paramserver.server.storage.snapshot import FORMAT, Snapshot, parse, read_job
+from paramserver.server.storage.snapshot import FORMAT, Snapshot, parse, read_metadata
 from paramserver.server.storage.wal_reader import reach, remove_segments, segments
-from paramserver.wire.errors import StateError
+from paramserver.wire.errors import JobError, StateError
 from paramserver.wire.job import Job
 from paramserver.wire.new_files import PRIVATE, create
 
@@ -49,9 +48,10 @@ EPOCHS_PER_START = 1 << 32
 #: How many earlier jobs leave their last parameters in `finished/`.
 KEPT_JOBS = 5
 
+FINISHED = "finished"
 _MARK = "server.json"
 _PARTIAL = "snapshot.partial"
-_NAME = re.compile(r"(?P<serial>\d{10})-(?P<tag>[0-9a-f]{8})-(?P<sha256>[0-9a-f]{64})\.safetensors")
+_NAME = re.compile(r"\d{10}-[0-9a-f]{8}-[0-9a-f]{64}\.safetensors")
 
 
 class Saved(NamedTuple):
@@ -86,11 +86,9 @@ class StateDirectory:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        try:
+        with self._as_state_error():
             _make(path)
             self._lock = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-        except OSError as error:
-            raise StateError(f"state directory {path}: {error.strerror}") from None
         # Held while a file is written: by a thread for snapshots, by the event loop when a job is submitted.
         self._writing = threading.Lock()
         #: Undamaged snapshots, oldest first.
@@ -108,18 +106,12 @@ class StateDirectory:
         self._damaged: dict[Path, str] = {}
         self._newest: Snapshot | None = None
         try:
-            self._starts = self._open()
-        except OSError as error:
-            os.close(self._lock)
-            raise StateError(f"state directory {path}: {error.strerror}") from None
+            with self._as_state_error():
+                #: The lease epochs of this process are above this number; those of earlier ones are not.
+                self.first_epoch = self._open() * EPOCHS_PER_START
         except StateError:
             os.close(self._lock)
             raise
-
-    @property
-    def first_epoch(self) -> int:
-        """The lease epochs of this process are above this number; those of earlier ones are not."""
-        return (self._starts - 1) * EPOCHS_PER_START
 
     def close(self) -> None:
         """Release the directory for another server."""
@@ -184,12 +176,7 @@ class StateDirectory:
             StateError: if one may reappear after a crash.
         """
         self._archive()
-        with self._writing:
-            self._good = []
-            with self._named():
-                for file in self._snapshots():
-                    file.unlink()
-                os.fsync(self._lock)
+        self._remove(lambda _file: True)
 
     def _archive(self) -> None:
         """Keep the last parameters of the job that makes room for another one."""
@@ -211,21 +198,31 @@ class StateDirectory:
             else:
                 log.info("the last parameters of job %s are kept in %s", self._job_id, folder / newest.name)
 
+    def finished(self) -> Iterator[tuple[Path, dict[str, Any]]]:
+        """Yield the last snapshot of each earlier job, the oldest first, with the result of `read_metadata`."""
+        folder = self.path / FINISHED
+        for file in _snapshots(folder) if folder.is_dir() else ():
+            try:
+                yield file, read_metadata(file)
+            except StateError as error:
+                log.warning("%s", error)
+
+    def read_finished(self, job_id: str) -> Snapshot | None:
+        """Return the last snapshot of an earlier job; None if there is none, or it is damaged.
+
+        Raises:
+            StateError: if a newer program has written it.
+        """
+        for snapshot, fault in (_read(file) for file, found in self.finished() if found["job_id"] == job_id):
+            if snapshot is not None:
+                return snapshot
+            log.error("%s", fault)
+        return None
+
     def take_newest(self) -> Snapshot | None:
         """Return the newest undamaged snapshot found on opening, once; None if there is none."""
         newest, self._newest = self._newest, None
         return newest
-
-    def whole(self) -> Iterator[Snapshot]:
-        """Yield the undamaged snapshots of the last job that hold parameters, the newest first."""
-        with self._writing:
-            for file in reversed(self._good):
-                snapshot, fault = _read(file)
-                if snapshot is None:
-                    log.error("%s", fault)
-                elif snapshot.engine is not None:
-                    self._versions[file] = snapshot.version
-                    yield snapshot
 
     def reaches(self) -> list[Reach]:
         """Return the versions that can be restored, the newest snapshot first.
@@ -235,7 +232,7 @@ class StateDirectory:
         Raises:
             StateError: if an acknowledged contribution cannot be read, or every snapshot with parameters is damaged.
         """
-        with self._named():
+        with self._as_state_error():
             files = sorted((file.name, file.stat().st_size) for file in self.path.iterdir())
         if files != self._seen:
             found: list[Reach] = []
@@ -280,21 +277,20 @@ class StateDirectory:
             StateError: if one may reappear after a crash.
         """
         if version is not None:
-            self._forget_after(version)
+            self._remove(lambda file: self._versions.get(file, version) > version)
             return
         self._begin(beginning)
-        with self._named():
+        with self._as_state_error():
             remove_segments(self.path)
             self.sync()
 
-    def _forget_after(self, version: int) -> None:
-        with self._writing:
-            later = [file for file in self._good if self._versions.get(file, version) > version]
-            self._good = [file for file in self._good if file not in later]
-            with self._named():
-                for file in later:
-                    file.unlink()
-                os.fsync(self._lock)
+    def _remove(self, is_obsolete: Callable[[Path], bool]) -> None:
+        """Remove snapshots durably."""
+        with self._writing, self._as_state_error():
+            self._good = [file for file in self._good if not is_obsolete(file)]
+            for file in filter(is_obsolete, _snapshots(self.path)):
+                file.unlink()
+            self.sync()
 
     @property
     def oldest_version(self) -> int | None:
@@ -317,7 +313,7 @@ class StateDirectory:
 
     def _load(self) -> Snapshot | None:
         """Read the newest undamaged snapshot, and log damaged ones."""
-        files = self._snapshots()
+        files = _snapshots(self.path)
         if not files:
             return None
         # Snapshots of an earlier job are there if the server died before it removed them.
@@ -349,6 +345,7 @@ class StateDirectory:
         )
 
     def _open(self) -> int:
+        """Lock and read the directory, and record this start; return the number of earlier starts."""
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -356,30 +353,24 @@ class StateDirectory:
         mark = self.path / _MARK
         # A server that died during its first start leaves a partial file.
         found = {entry.name for entry in self.path.iterdir()} - {f"{_MARK}.partial"}
-        if not mark.exists():
-            if found:
-                raise StateError(
-                    f"state directory {self.path}: holds {min(found)!r} and no {_MARK}, so it is not a state "
-                    "directory; name one that is empty or does not exist"
-                )
-            starts = 0
-        else:
-            starts = _read_mark(mark)
-        self._serial = max((int(file.name[:10]) for file in self._snapshots()), default=0)
+        if found and _MARK not in found:
+            raise StateError(
+                f"state directory {self.path}: holds {min(found)!r} and no {_MARK}, so it is not a state "
+                "directory; name one that is empty or does not exist"
+            )
+        starts = _read_mark(mark) if found else 0
+        self._serial = max((int(file.name[:10]) for file in _snapshots(self.path)), default=0)
         self._newest = self._load()
         text = _mark_text(starts + 1)
         partial = self.path / f"{_MARK}.partial"
         self._write(partial, [memoryview(text.encode())])
         partial.rename(mark)
         os.fsync(self._lock)
-        return starts + 1
-
-    def _snapshots(self) -> list[Path]:
-        return sorted(file for file in self.path.iterdir() if _NAME.fullmatch(file.name))
+        return starts
 
     @contextmanager
-    def _named(self) -> Iterator[None]:
-        """Say which directory an error of the disk concerns."""
+    def _as_state_error(self) -> Iterator[None]:
+        """Turn an error of the disk into one that names the directory."""
         try:
             yield
         except OSError as error:
@@ -388,7 +379,7 @@ class StateDirectory:
     def _remove_others(self) -> None:
         # Files that stay do no harm: the next save tries again, and a restart takes the newest.
         with suppress(OSError):
-            for file in self._snapshots():
+            for file in _snapshots(self.path):
                 if file not in self._good:
                     with suppress(OSError):
                         file.unlink()
@@ -423,17 +414,11 @@ def _make(path: Path) -> None:
 def _read(file: Path) -> tuple[Snapshot | None, str]:
     """Return the snapshot, or None and what is wrong with the file."""
     try:
-        data = bytearray(file.stat().st_size)
-        with file.open("rb", buffering=0) as opened:
-            view, end = memoryview(data), 0
-            while count := opened.readinto(view[end:]):
-                end += count
-        view.release()
-        del data[end:]
+        data = file.read_bytes()
     except OSError as error:
         return None, f"snapshot {file}: {error.strerror}"
     found = hashlib.sha256(data).hexdigest()
-    promised = _match(file)["sha256"]
+    promised = file.name.split("-")[2].removesuffix(".safetensors")
     if found != promised:
         return None, f"snapshot {file} is damaged: {len(data)} bytes with SHA-256 {found}, its name says {promised}"
     try:
@@ -443,14 +428,13 @@ def _read(file: Path) -> tuple[Snapshot | None, str]:
         raise StateError(f"snapshot {file}: {error}") from None
 
 
-def _match(file: Path) -> re.Match[str]:
-    match = _NAME.fullmatch(file.name)
-    assert match is not None
-    return match
+def _snapshots(folder: Path) -> list[Path]:
+    """Return the snapshot files of a folder, oldest first."""
+    return sorted(file for file in folder.iterdir() if _NAME.fullmatch(file.name))
 
 
 def _tag_of(file: Path) -> str:
-    return _match(file)["tag"]
+    return file.name.split("-")[1]
 
 
 def _new_tag(job_id: str, serial: int) -> str:
@@ -479,8 +463,11 @@ def _read_mark(mark: Path) -> int:
 
 def has_other_job(path: Path, job: Job) -> bool:
     """Return whether a state directory has a snapshot of another job, which a server would continue."""
-    files = (file for file in path.iterdir() if _NAME.fullmatch(file.name)) if path.is_dir() else ()
-    return any(found not in (None, job) for found in map(read_job, files))
+    for file in _snapshots(path) if path.is_dir() else ():
+        with suppress(StateError, JobError):
+            if Job.from_dict(read_metadata(file)["job"]) != job:
+                return True
+    return False
 
 
 def read_snapshots(path: Path) -> list[Snapshot]:
@@ -489,5 +476,4 @@ def read_snapshots(path: Path) -> list[Snapshot]:
     Raises:
         StateError: if one was written by a newer program.
     """
-    files = sorted(file for file in path.iterdir() if _NAME.fullmatch(file.name))
-    return [snapshot for snapshot, _ in map(_read, files) if snapshot is not None]
+    return [snapshot for snapshot, _ in map(_read, _snapshots(path)) if snapshot is not None]

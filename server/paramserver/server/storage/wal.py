@@ -1,7 +1,9 @@
 """The write-ahead log of a job in async or ssp mode: contributions are on disk before they are acknowledged.
 
-Contributions that arrive while a group is being synced make the next group, so one sync serves many. When a message may
-be sent is decided in `acknowledgement_gate`.
+Contributions that arrive while a group is being synced make the next group, so one sync serves many.
+
+Acknowledgements and the end of the job wait for the disk, see `defer`. Work is given out earlier, because a gradient
+computed at a θ that a crash takes back is refused later. Only a disk that is far behind stops it.
 
 The log starts from a snapshot. Every snapshot begins a new segment, and segments older than the oldest snapshot are
 removed. If the log cannot be written, nothing is acknowledged and no work is given out. The server then tries
@@ -17,15 +19,15 @@ import asyncio
 import logging
 import math
 import os
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Protocol
 
 from paramserver.server.engine.events import Apply
 from paramserver.server.engine.waiting import Wait
 from paramserver.server.parameters.store import Store
-from paramserver.server.storage.acknowledgement_gate import AcknowledgementGate, Recipient
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_format import SEGMENT_ID_BYTES, Record, encode
 from paramserver.server.storage.wal_writer import Entry, Frames, NewSegment, SnapshotSaved, WalWriter
@@ -40,9 +42,9 @@ log = logging.getLogger(__name__)
 SEGMENT_BYTES = 256 << 20
 SEGMENT_SNAPSHOTS = 8
 
-#: No work is given out while more versions than this are not durable yet.
+#: Workers wait if the disk is this many versions behind.
 AHEAD_VERSIONS = 1024
-#: The same for bytes of contributions.
+#: Workers wait if the disk is this many bytes behind.
 AHEAD_BYTES = 64 << 20
 
 #: While no message waits, a group is written this long after its first contribution. A sync costs as much processor
@@ -50,6 +52,9 @@ AHEAD_BYTES = 64 << 20
 LINGER_S = 0.005
 #: A group of this size is written at once.
 LINGER_BYTES = 1 << 20
+
+#: Sends messages to a worker.
+Deliver = Callable[[Sequence[Message]], None]
 
 
 class LoggedEngine(Protocol):
@@ -86,7 +91,9 @@ class WriteAheadLog:
         self.moved: Callable[[], None] = lambda: None
         self._writer = WalWriter(directory, run.engine.version)
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="log")
-        self._gate = AcknowledgementGate()
+        #: Deferred messages in order, each with the version that it waits for. Work may overtake promises.
+        self._work: deque[tuple[int, Deliver, Sequence[Message]]] = deque()
+        self._promises: deque[tuple[int, Deliver, Sequence[Message]]] = deque()
         self._pending: list[Entry] = []
         #: Will write the pending entries; None if there are none, or while the group before is being written.
         self._timer: asyncio.Handle | None = None
@@ -126,7 +133,7 @@ class WriteAheadLog:
     @property
     def shown(self) -> float:
         """Clients may see the history up to this version."""
-        # Rounds are never logged: after a crash they are computed again with the same bits.
+        # Rounds are never logged: after a crash they are computed again.
         return math.inf if self.durable >= self._promised else self.durable
 
     @property
@@ -146,7 +153,7 @@ class WriteAheadLog:
 
     @property
     def _in_rounds(self) -> bool:
-        """Whether contributions need no log, because they are computed again with the same bits."""
+        """Whether contributions need no log, because their rounds are computed again after a crash."""
         return self._run.job.train.mode == "sync"
 
     @property
@@ -175,29 +182,29 @@ class WriteAheadLog:
         if before <= limit < self._bytes:
             self.request_snapshot()
 
-    def holds(self, recipient: Recipient, messages: tuple[Message, ...], durable: bool) -> bool:
+    def defer(self, deliver: Deliver, messages: Sequence[Message], is_promise: bool) -> bool:
         """Take messages to deliver them later; False if they may be sent now.
 
-        A `durable` message must stay true after a crash. Any other waits only if the disk is far behind.
+        A promise must stay true after a crash. Any other message waits only if the disk is far behind.
         """
-        needed = self._promised - (0 if durable or self.error else self._ahead)
-        is_held = self._gate.holds(recipient, messages, durable, needed, self.durable)
-        if is_held:
-            self._schedule()
-        return is_held
+        needed = self._promised - (0 if is_promise or self.error else self._ahead)
+        held = self._promises if is_promise else self._work
+        if not held and needed <= self.durable:
+            return False
+        held.append((needed, deliver, messages))
+        self._schedule()
+        return True
 
-    async def caught_up(self) -> None:
+    async def until_durable(self) -> None:
         """Wait until everything that is counted now is durable.
 
         Raises:
             StateError: if a disk cannot be written.
         """
         version = self._promised
-        with self._urgently():
-            while self.durable < version:
-                if self.error:
-                    raise StateError(f"version {version} of θ is not safe: {self.error}")
-                await self._changed.wait()
+        await self._write_while(lambda: self.durable < version and not self.error)
+        if self.durable < version:
+            raise StateError(f"version {version} of θ is not safe: {self.error}")
 
     def reported(self, partition: int, durable: int, error: str) -> None:
         """Note what another server reports of its log."""
@@ -213,15 +220,13 @@ class WriteAheadLog:
         """Log nothing until the next snapshot, which makes everything before it durable."""
         self._active = False
 
-    async def written(self) -> None:
+    async def until_written(self) -> None:
         """Wait until everything pending is on disk.
 
         Raises:
             StateError: if it cannot be written.
         """
-        with self._urgently():
-            while self._writing or self._pending:
-                await self._changed.wait()
+        await self._write_while(lambda: self._writing or bool(self._pending))
         if self._errors[0]:
             raise StateError(self._errors[0])
 
@@ -249,7 +254,7 @@ class WriteAheadLog:
     async def close(self) -> None:
         """Write what is pending, and end. Callers that wait for more get an error."""
         with suppress(StateError):
-            await self.written()
+            await self.until_written()
         self._active, self._closed, self._errors[0] = False, True, self._errors[0] or "the log was closed"
         self._wake()
         self._thread.shutdown()
@@ -263,13 +268,13 @@ class WriteAheadLog:
             self._missing_base, self._promised = version, max(self._promised, version)
         self._add(NewSegment(version, self._run.job.train, continues, self._segment_id))
 
-    @contextmanager
-    def _urgently(self) -> Iterator[None]:
-        """Write pending entries as soon as possible while the block runs."""
+    async def _write_while(self, condition: Callable[[], bool]) -> None:
+        """Wait while a condition holds, and write pending entries without delay meanwhile."""
         self._waiting += 1
         self._schedule()
         try:
-            yield
+            while condition():
+                await self._changed.wait()
         finally:
             self._waiting -= 1
 
@@ -294,19 +299,13 @@ class WriteAheadLog:
         """Schedule the writing of pending entries, at once if a message waits for it."""
         if self._writing or not self._pending or self._is_due:
             return
-        if self._is_urgent:
+        last, is_awaited = self._pending[-1], self._waiting or self._work or self._promises
+        if is_awaited or not isinstance(last, Frames) or last.nbytes >= LINGER_BYTES:
             if self._timer is not None:
                 self._timer.cancel()
             self._timer, self._is_due = asyncio.get_running_loop().call_soon(self._write), True
         elif self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(self._linger_s, self._write)
-
-    @property
-    def _is_urgent(self) -> bool:
-        if self._waiting or self._gate:
-            return True
-        last = self._pending[-1]
-        return not isinstance(last, Frames) or last.nbytes >= LINGER_BYTES
 
     def _write(self) -> None:
         group, self._pending = self._pending, []
@@ -316,13 +315,10 @@ class WriteAheadLog:
 
     def _returned(self, done: asyncio.Future[int]) -> None:
         self._writing = False
-        error = done.exception()
-        if error is None:
+        try:
             self._on_disk[0] = done.result()
-        elif isinstance(error, OSError):
+        except OSError as error:
             self._failed(error)
-        else:
-            raise error
         self._schedule()
         self._release()
 
@@ -331,7 +327,10 @@ class WriteAheadLog:
         durable = self.durable
         if self._trouble is not None and not self.error and (durable > self._trouble[2] or durable >= self._promised):
             self._trouble = None
-        self._gate.release(durable)
+        for held in (self._work, self._promises):
+            while held and held[0][0] <= durable:
+                _, deliver, messages = held.popleft()
+                deliver(messages)
         self.moved()
         self._wake()
 

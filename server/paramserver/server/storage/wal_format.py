@@ -12,7 +12,6 @@ to the last committed version must be readable; anything later was never acknowl
 
 from __future__ import annotations
 
-import io
 import json
 import re
 import struct
@@ -88,8 +87,9 @@ class Frame(NamedTuple):
 
     version: int
     durable: int
-    #: None if it is damaged.
-    body: tuple[bytes, memoryview] | None
+    #: The JSON of the body; empty in a commit record, and if the body is damaged.
+    head: bytes
+    values: memoryview
 
 
 def opening(name: SegmentName, train: TrainSection, durable: int) -> list[bytes | memoryview]:
@@ -109,13 +109,12 @@ def commit_record(segment_id: bytes, durable: int) -> bytes:
     return b"".join(_frame(segment_id, durable, durable, b"", ()))
 
 
-def frames(segment: BinaryIO | bytes, segment_id: bytes) -> Iterator[Frame]:
+def frames(file: BinaryIO, segment_id: bytes) -> Iterator[Frame]:
     """Yield the frames of a segment, also those behind damaged bytes, one at a time.
 
     Raises:
         OSError: if the file cannot be read.
     """
-    file = io.BytesIO(segment) if isinstance(segment, bytes) else segment
     at = 0
     while True:
         file.seek(at)
@@ -128,7 +127,7 @@ def frames(segment: BinaryIO | bytes, segment_id: bytes) -> Iterator[Frame]:
         _, version, durable, head_bytes, value_bytes, body_crc = _HEADER.unpack_from(header)
         body = file.read(head_bytes + value_bytes)
         whole = len(body) == head_bytes + value_bytes and zlib.crc32(body) == body_crc
-        yield Frame(version, durable, (body[:head_bytes], memoryview(body)[head_bytes:]) if whole else None)
+        yield Frame(version, durable, body[:head_bytes] if whole else b"", memoryview(body)[head_bytes:])
         # The header is undamaged, so the next frame begins behind the body, even if the body is damaged.
         at += HEADER_BYTES + head_bytes + value_bytes
 
@@ -147,26 +146,14 @@ def _find(file: BinaryIO, segment_id: bytes, at: int) -> int:
     return at + len(window)
 
 
-def read_opening(frame: Frame) -> tuple[int, TrainSection]:
-    """Return the format and the policy from a segment's first frame.
-
-    Raises:
-        ValueError: if this program cannot read them.
-    """
-    assert frame.body is not None
-    head = json.loads(frame.body[0])
-    return head["format"], TrainSection.model_validate(head["train"])
-
-
 def read_record(frame: Frame) -> Record:
-    """Return the record that a frame holds.
+    """Return the record that an undamaged frame holds.
 
     Raises:
         ValueError: if this program cannot read it.
     """
-    assert frame.body is not None
-    step, elapsed_s, squares, *contribution = json.loads(frame.body[0])
-    return Record(frame.version, step, elapsed_s, Contribution(*contribution), (frame.body[1],), squares)
+    step, elapsed_s, squares, *contribution = json.loads(frame.head)
+    return Record(frame.version, step, elapsed_s, Contribution(*contribution), (frame.values,), squares)
 
 
 def _frame(

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import os
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from paramserver.server.storage.wal_format import FORMAT, Frame, Record, SegmentName, frames, read_opening, read_record
+from paramserver.server.storage.wal_format import FORMAT, Frame, Record, SegmentName, frames, read_record
 from paramserver.wire.errors import StateError
 from paramserver.wire.job import TrainSection
 
@@ -43,22 +45,23 @@ def records(
     Raises:
         StateError: if an acknowledged contribution cannot be read, or a newer program wrote the log.
     """
-    # A newer segment begins where its server had recovered to. Later versions in older segments are void.
-    bases = [name.base for name, _ in files[1:]]
-    limits = [min(bases[i:]) if bases[i:] else None for i in range(len(files))]
+    # A server that has gone back begins a new segment. It replaces all versions after its base in older segments.
     durable = 0
-    for (name, file), limit in zip(files, limits, strict=True):
+    for index, (name, file) in enumerate(files):
+        limit = min((newer.base for newer, _ in files[index + 1 :]), default=sys.maxsize)
         train: TrainSection | None = None
-        for frame in _frames(file, name.segment_id):
-            durable = max(durable, frame.durable if limit is None else min(frame.durable, limit))
-            if train is None:
-                train = _opened(frame, file)
-            elif frame.version == version + 1 and (limit is None or frame.version <= limit):
-                for record in _record(frame, file):
+        try:
+            for frame in _frames(file, name.segment_id):
+                durable = max(durable, min(frame.durable, limit))
+                if train is None:
+                    train = _read_policy(frame, file)
+                elif frame.head and frame.version == version + 1 and frame.version <= limit:
                     if version == until:
                         return
-                    version = record.version
-                    yield record, train
+                    version = frame.version
+                    yield read_record(frame), train
+        except (ValueError, KeyError, TypeError) as error:
+            raise StateError(f"log {file}: cannot be read by this program: {error}") from None
     if durable > version and until is None and is_newest:
         broken = "\n  ".join(str(file) for _, file in files)
         raise StateError(
@@ -86,24 +89,11 @@ def _frames(file: Path, segment_id: bytes) -> Iterator[Frame]:
         raise StateError(f"log {file}: {error.strerror}") from None
 
 
-def _opened(frame: Frame, file: Path) -> TrainSection | None:
+def _read_policy(frame: Frame, file: Path) -> TrainSection | None:
     """Return the policy of the segment; None if its first frame is damaged, so that no other can be used."""
-    if frame.body is None or not frame.body[0].startswith(b"{"):
+    if not frame.head.startswith(b"{"):
         return None
-    try:
-        written, train = read_opening(frame)
-    except (ValueError, KeyError, TypeError) as error:
-        raise StateError(f"log {file}: cannot be read by this program: {error}") from None
-    if written > FORMAT:
+    head = json.loads(frame.head)
+    if (written := head["format"]) > FORMAT:
         raise StateError(f"log {file} has format {written}, this program reads up to format {FORMAT}; use a newer one")
-    return train
-
-
-def _record(frame: Frame, file: Path) -> Iterator[Record]:
-    """Yield the record of a frame, if it has an undamaged one."""
-    if frame.body is None or not frame.body[0]:
-        return
-    try:
-        yield read_record(frame)
-    except (ValueError, TypeError) as error:
-        raise StateError(f"log {file}: cannot be read by this program: {error}") from None
+    return TrainSection.model_validate(head["train"])

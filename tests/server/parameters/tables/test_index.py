@@ -35,7 +35,7 @@ def test_it_grows_and_is_built_anew() -> None:
         index.add(column, start, min(start + 7000, column.size))
     np.testing.assert_array_equal(index.find(column, column), np.arange(column.size))
     # At most 16 bytes a key right after it has grown.
-    assert index.nbytes <= 16 * column.size
+    assert index._slots.nbytes <= 16 * column.size
     index.rebuild(column, 1000)
     found = index.find(column, column)
     np.testing.assert_array_equal(found[:1000], np.arange(1000))

@@ -32,6 +32,17 @@ class Arriving:
     #: What is wrong with them; reported in the answer to the push.
     fault: TensorError | None = None
 
+    def add(self, table: int, keys: Keys, rows: Array) -> None:
+        """Add the next rows of a table, or raise `TensorError` if they are too many or out of order."""
+        chunks = self.chunks.setdefault(table, [])
+        self.nbytes += keys.nbytes + rows.nbytes
+        if self.nbytes > MAX_BYTES:
+            raise TensorError(f"the rows of a contribution take more than {MAX_BYTES} bytes")
+        if chunks and keys[0] <= chunks[-1][0][-1]:
+            raise TensorError(f"key {keys[0]} follows {chunks[-1][0][-1]}; keys must increase strictly")
+        chunks.append((keys, rows))
+        self.count += keys.size
+
     def parts(self, count: int) -> Parts:
         """Return the complete rows; `count` is their number according to the push.
 
@@ -42,7 +53,7 @@ class Arriving:
             raise self.fault
         if self.count != count:
             raise TensorError(f"{self.count} rows of tables came, the push names {count}")
-        return {number: _joined(chunks) for number, chunks in sorted(self.chunks.items()) if chunks}
+        return {number: _joined(chunks) for number, chunks in sorted(self.chunks.items())}
 
 
 class ArrivingRows:
@@ -66,7 +77,9 @@ class ArrivingRows:
         if arriving.fault is not None:
             return
         try:
-            _add(arriving, push, payload, tables, dtype, place)
+            held = sum(keys.size for keys, _ in arriving.chunks.get(push.table, ()))
+            if rows := read_rows(push, payload, tables, held, dtype, place):
+                arriving.add(push.table, *rows)
         except TensorError as error:
             arriving.fault = error
             arriving.chunks.clear()
@@ -81,27 +94,6 @@ class ArrivingRows:
     def clear(self) -> None:
         """Discard all rows, since the worker has given up their steps."""
         self._arriving.clear()
-
-
-def _add(
-    arriving: Arriving,
-    push: pb.PushRows,
-    payload: memoryview,
-    tables: Sequence[Table],
-    dtype: np.dtype[np.generic],
-    place: Place,
-) -> None:
-    chunks = arriving.chunks.setdefault(push.table, [])
-    rows = read_rows(push, payload, tables, sum(keys.size for keys, _ in chunks), dtype, place)
-    if rows is None:
-        return
-    arriving.nbytes += payload.nbytes
-    if arriving.nbytes > MAX_BYTES:
-        raise TensorError(f"the rows of a contribution take more than {MAX_BYTES} bytes")
-    if chunks and rows[0][0] <= chunks[-1][0][-1]:
-        raise TensorError(f"key {rows[0][0]} follows {chunks[-1][0][-1]}; keys must increase strictly")
-    chunks.append(rows)
-    arriving.count += push.count
 
 
 def read_rows(

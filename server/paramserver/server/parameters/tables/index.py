@@ -41,11 +41,6 @@ class KeyIndex:
         # Secret, so that no client can choose keys that all collide.
         self._secret = np.frombuffer(os.urandom(8), np.uint64)
 
-    @property
-    def nbytes(self) -> int:
-        """Size of the index."""
-        return self._slots.nbytes
-
     def find(self, column: Array, keys: Keys) -> Places:
         """Return the place of every key, shape (n,), or −1 where it is absent."""
         slots, mask = self._slots, self._slots.size - 1

@@ -88,14 +88,9 @@ class Rows:
         forgets = bounds.max_rows > 0 or bounds.max_age > 0
         #: The version of each row's last update; None if rows are never removed.
         self._touched = Column(np.dtype(np.int64)) if forgets else None
+        self._columns = [self._keys, self._rows, *self._state, *([self._touched] if self._touched else [])]
         self._block = max(1, BLOCK_VALUES // table.dim)
         self._scratch = np.empty((optimizer.scratch_rows, self._block * table.dim), dtype)
-
-    @property
-    def nbytes(self) -> int:
-        """Size of rows, optimizer state, keys and index."""
-        columns = (self._rows, *self._state, self._keys, *([self._touched] if self._touched else []))
-        return self._index.nbytes + sum(column.values[: self.count].nbytes for column in columns)
 
     @property
     def is_finite(self) -> bool:
@@ -186,7 +181,7 @@ class Rows:
         return places
 
     def _reserve(self, rows: int) -> None:
-        for column in (self._keys, self._rows, *self._state, *([self._touched] if self._touched else [])):
+        for column in self._columns:
             column.reserve(rows)
 
     def _forget(self, version: int) -> None:
@@ -208,7 +203,7 @@ class Rows:
             kept = np.sort(kept[youngest_last[-(max_rows - max_rows // SWEEPS) :]])
         if kept.size == self.count:
             return
-        for column in (self._keys, self._rows, *self._state, self._touched):
+        for column in self._columns:
             column.keep(kept)
         self.count = int(kept.size)
         self._index.rebuild(self._keys.values, self.count)

@@ -1,6 +1,11 @@
 """Decides when a job fails because a shard makes no progress.
 
-Either the shard has no worker, or its worker hangs and no other worker can replace it.
+The shard has no worker, its worker hangs and no other worker can replace it, or its step kills every worker. A process
+that crashes or runs out of memory cannot report a failure. Restarted workers get the same step and die too, so without
+a limit the job would block the server forever.
+
+Only deaths in a row at the same step of the same shard count. If workers die at random, for example because spot
+instances end, they reach the limit only if a step takes longer than most workers live. Such a job cannot progress.
 
 This module imports no grpc, no threading, no time and no random.
 """
@@ -12,6 +17,18 @@ from collections.abc import Iterable
 from paramserver.server.engine.deadlines import Deadlines
 from paramserver.server.engine.leases import Leases
 from paramserver.server.engine.waiting import missing_worker
+
+#: Number of workers that may die in a row at one step of a shard. Workers that die at random during half of their steps
+#: reach it at one step in a thousand.
+MAX_DEATHS = 10
+
+
+def explain_deaths(what: str, shard: int, worker: str, reason: str) -> str:
+    """Explain why the job fails. `what` is what the workers were computing, and `reason` is that of the last death."""
+    return (
+        f"{MAX_DEATHS} workers in a row died at {what} of shard {shard}, the last was worker {worker}: {reason}. The "
+        "model or the data probably kills the process, for example because memory runs out or a C library crashes"
+    )
 
 
 def why_give_up(
