@@ -366,7 +366,7 @@ class World:
         if run is not None:
             # What was computed under one lease and is not whole everywhere; leases that ended are forgotten.
             most = 2 * len(run.engine.shards)
-            incomplete, where = (sum(map(len, each.values())) for each in (run._incomplete, run._arrivals._where))
+            incomplete, where = len(run._arrivals._here), sum(map(len, run._arrivals._where.values()))
             if max(incomplete, where, len(run._arrivals._complete)) > most:
                 raise Violation(f"{incomplete} contributions wait for other servers")
 
@@ -737,8 +737,9 @@ class _ObservedStore(Store):
         step: int,
         contributions: Sequence[Contribution],
         squares: float | None = None,
+        noise: Any = None,
     ) -> float | None:
-        norm = super().apply(version, step, contributions, squares)
+        norm = super().apply(version, step, contributions, squares, noise)
         jobs = self._host.jobs
         if jobs is None or jobs.run is None or jobs.run.store is not self:
             # The log is being replayed, by a run that nobody works in yet.
