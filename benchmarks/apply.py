@@ -1,6 +1,6 @@
 """Times the server's work on an update alone: `python -m benchmarks.apply [--size N] [--optimizer NAME] [--numpy]`.
 
-For work on the optimizers: it adds up the contributions of a round and applies them, without messages or processes.
+For work on the optimizers: it adds up the gradients of a round and applies them, without messages or processes.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import time
 
 import numpy as np
 
-from paramserver.server.engine.events import Contribution
+from paramserver.server.engine.events import GradientHeader
 from paramserver.server.parameters.update import BLOCK_BYTES, Updater
 from paramserver.wire import kernels
 from paramserver.wire.job import Job
@@ -19,7 +19,7 @@ from paramserver.wire.layout import Layout
 
 
 def time_updates(size: int, workers: int, updates: int, optimizer: str, momentum: float, numba: bool) -> list[float]:
-    """Return the seconds of each update of `size` float32 parameters, with one contribution from each worker."""
+    """Return the seconds of each update of `size` float32 parameters, with one gradient from each worker."""
     job = Job.from_dict(
         {
             "task": {"use": "none"},
@@ -31,11 +31,11 @@ def time_updates(size: int, workers: int, updates: int, optimizer: str, momentum
     update = Updater(job, Layout([("theta", (size,))], "float32"), block, updates, numba)
     theta, *gradients = (np.full(size, 0.5, np.float32) for _ in range(workers + 1))
     blocks = [[gradient[start : start + block] for gradient in gradients] for start in range(0, size, block)]
-    contributions = [Contribution("worker", shard, 1, 0, 0, 1, 1.0) for shard in range(workers)]
+    headers = [GradientHeader("worker", shard, 1, 0, 0, 1, 1.0) for shard in range(workers)]
     times = []
     for number in range(updates + 1):
         started = time.perf_counter()
-        update.apply(theta, [list(terms) for terms in blocks], number + 1, number, contributions)
+        update.apply(theta, [list(terms) for terms in blocks], number + 1, number, headers)
         times.append(time.perf_counter() - started)
     # The first one touches memory for the first time.
     return times[1:]
@@ -45,7 +45,7 @@ def main() -> None:
     """Measure and print the median."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.apply", description="Time updates in the server alone.")
     parser.add_argument("--size", type=int, default=25_000_000, help="number of parameters (default: %(default)s)")
-    parser.add_argument("--workers", type=int, default=2, help="contributions in an update (default: %(default)s)")
+    parser.add_argument("--workers", type=int, default=2, help="gradients in an update (default: %(default)s)")
     parser.add_argument("--updates", type=int, default=20)
     parser.add_argument("--optimizer", default="sgd")
     parser.add_argument("--momentum", type=float, default=0.0)

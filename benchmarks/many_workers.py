@@ -56,7 +56,7 @@ class Crowd:
         self._send(session, pb.TrainRequest(pull=pb.PullWork(job_id="crowd")))
 
     def begin_training(self) -> None:
-        """Let the workers survey the shards and compute the first θ."""
+        """Let the workers shard statistics the shards and compute the first θ."""
         run = self.jobs.run
         assert run is not None
         while run.engine.phase != "train":
@@ -72,17 +72,18 @@ class Crowd:
         """Let a worker do what it was assigned."""
         for work in [message.work for message in _answers(session) if message.HasField("work")]:
             for assigned in work.assignments:
-                shard, epoch, step = assigned.shard, assigned.epoch, assigned.step
+                shard, term, step = assigned.shard, assigned.term, assigned.step
                 match assigned.kind:
-                    case pb.Assignment.KIND_SURVEY:
+                    case pb.Assignment.KIND_STATISTICS:
                         self._send(
-                            session, pb.TrainRequest(survey=pb.Survey(shard=shard, epoch=epoch, rows=8, features=1))
+                            session,
+                            pb.TrainRequest(shard_stats=pb.ShardStats(shard=shard, term=term, rows=8, features=1)),
                         )
                     case pb.Assignment.KIND_INITIAL:
-                        first = pb.Initial(shard=shard, epoch=epoch, tensors=[pb.Tensor(name="w", shape=[2])])
+                        first = pb.Initial(shard=shard, term=term, tensors=[pb.Tensor(name="w", shape=[2])])
                         self._send(session, pb.TrainRequest(initial=first), GRADIENT)
                     case pb.Assignment.KIND_GRADIENT:
-                        push = pb.Push(shard=shard, epoch=epoch, step=step, version=work.version, samples=8, loss=1.0)
+                        push = pb.Push(shard=shard, term=term, step=step, version=work.version, samples=8, loss=1.0)
                         self._send(session, pb.TrainRequest(push=push), GRADIENT)
             self._send(session, pb.TrainRequest(pull=pb.PullWork(held=work.version)))
 

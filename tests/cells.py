@@ -11,8 +11,8 @@ from paramserver.data import Source
 def cells(source: Source) -> tuple[list[Any], list[Any]]:
     """Return the columns and the labels of a source: texts instead of their places, and None for empty cells."""
     x, y = source.read(0, source.rows)
-    columns = [_shown(part, source.texts.get(column)) for column, part in enumerate(x.T.tolist())]
-    return columns, _shown(y.tolist(), source.label_texts)
+    columns = [_shown(part, source.categories.get(column)) for column, part in enumerate(x.T.tolist())]
+    return columns, _shown(y.tolist(), source.label_categories)
 
 
 def _shown(values: list[Any], texts: Sequence[str] | None) -> list[Any]:

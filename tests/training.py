@@ -7,7 +7,7 @@ from collections import Counter
 
 from paramserver.client.local.in_process import Training
 from paramserver.wire.layout import Array
-from paramserver.worker.compute import Gradient, GradientComputation, contribute
+from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
 from paramserver.worker.session import Compute
 
 #: Nothing in these tests takes this long unless it hangs.
@@ -20,7 +20,7 @@ def slower(turns: int) -> Compute:
     async def compute(
         computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, _out: dict[str, Array]
     ) -> Gradient:
-        computed = contribute(computation, theta, shard, step)
+        computed = shard_gradient(computation, theta, shard, step)
         for _ in range(turns):
             await asyncio.sleep(0)
         return computed

@@ -14,7 +14,7 @@ from pkgutil import extend_path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from paramserver.client.client import AppliedContribution, Checkpoint, Client, Origin, Point, Update, Validation
+    from paramserver.client.client import AppliedGradient, Checkpoint, Client, Origin, Point, Update, Validation
     from paramserver.client.comparing.compare import compare
     from paramserver.client.comparing.comparison import Comparison
     from paramserver.client.estimators import Classifier, Regressor
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from paramserver.client.trained_model import TrainedModel, load
     from paramserver.client.training import resume
     from paramserver.server.job.timeline import Span
+    from paramserver.wire.embeddings import Table
     from paramserver.wire.errors import (
         Busy,
         DataError,
@@ -47,7 +48,6 @@ if TYPE_CHECKING:
         Unreachable,
     )
     from paramserver.wire.job import Job
-    from paramserver.wire.tables import Table
     from paramserver.worker.models.model import Model
     from paramserver.worker.shards.batches import Batch
     from paramserver.worker.worker import Step, Worker
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     __version__: str
 
 __all__ = [
-    "AppliedContribution",
+    "AppliedGradient",
     "Batch",
     "Busy",
     "Checkpoint",
@@ -114,7 +114,7 @@ __path__ = extend_path(__path__, __name__)
 _MODULES = (
     "paramserver.wire.errors",
     "paramserver.wire.job",
-    "paramserver.wire.tables",
+    "paramserver.wire.embeddings",
     "paramserver.worker.shards.batches",
     "paramserver.worker.models.model",
     "paramserver.worker.worker",

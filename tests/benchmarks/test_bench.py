@@ -13,7 +13,7 @@ from benchmarks.rounds import constant_job, main, time_rounds
 from paramserver import RequestError
 from paramserver.wire.layout import pack
 from paramserver.wire.transport import shared_memory
-from paramserver.worker.compute import GradientComputation, contribute
+from paramserver.worker.compute import GradientComputation, shard_gradient
 
 
 def test_workers_of_timed_rounds_write_their_gradient_once(tmp_path: Path) -> None:
@@ -21,7 +21,7 @@ def test_workers_of_timed_rounds_write_their_gradient_once(tmp_path: Path) -> No
     computation = GradientComputation(constant_job(5, 2, train={"steps": 2}), tmp_path)
     theta, out = computation.initial(0), {"theta": np.zeros(5, np.float32)}
     for step in range(2):
-        gradient = contribute(computation, theta, 0, step, out)
+        gradient = shard_gradient(computation, theta, 0, step, out)
         pack(gradient.arrays, out, scale=gradient.samples)
         assert out["theta"].tolist() == [VALUE] * 5
         out["theta"].flags.writeable = False

@@ -112,7 +112,7 @@ def status(job: Job) -> pb.StatusResponse:
                 work="step 7",
             ),
         ],
-        shards=[pb.ShardStatus(shard=n, clock=7 + n % 2, worker=f"w{1 - n % 2}", epoch=1, rows=250) for n in range(4)],
+        shards=[pb.ShardStatus(shard=n, clock=7 + n % 2, worker=f"w{1 - n % 2}", term=1, rows=250) for n in range(4)],
         waiting_for=[pb.Wait(shard=0, worker="w1", since_s=2.5, reason="shard 0 is awaited from w1")],
         staleness={0: 30, 2: 10},
         rejected={"FENCED": 2},

@@ -270,7 +270,7 @@ def test_evaluating_standardises_the_test_data_like_the_training_data(control: C
         lambda *_: pb.StatusResponse(
             job_id="j1",
             job_json=job.to_json(),
-            census=pb.Census(rows=rows, features=1),
+            stats=pb.DatasetStats(rows=rows, features=1),
             moments=np.array([mean, variance * rows]).tobytes(),
         )
     ]

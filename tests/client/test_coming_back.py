@@ -60,7 +60,7 @@ def test_an_outage_that_is_too_long_says_how_to_continue_and_the_run_does(
     monkeypatch.setattr("paramserver.client.training.ABSENT_S", 0.5)
     run, job = tmp_path / "run", make_job()
     # The job has not made a step yet.
-    service.script.update(Submit=[accepts], Watch=[answers("survey"), is_gone])
+    service.script.update(Submit=[accepts], Watch=[answers("statistics"), is_gone])
     with pytest.raises(
         Unreachable, match=f"when the server is back: then run the same command again, with --run {run}$"
     ):

@@ -11,7 +11,7 @@ import pytest
 from scipy.sparse import csr_array
 
 import paramserver as ps
-from paramserver.wire.tables import Table, initial_rows
+from paramserver.wire.embeddings import Table, initial_rows
 
 RNG = np.random.default_rng(0)
 X = csr_array(RNG.standard_normal((600, 30)) * (RNG.random((600, 30)) < 0.2))

@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from paramserver.client.pulled_tables import PulledTables
+from paramserver.client.pulled_embeddings import PulledTables
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.embeddings import Table
 from paramserver.wire.errors import ProtocolError
-from paramserver.wire.tables import Table
 
 DTYPE = np.dtype(np.float32)
 

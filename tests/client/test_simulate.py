@@ -34,7 +34,7 @@ def test_everybody_waits_for_the_slowest_only_in_sync() -> None:
     for mode, policy in {"sync": {}, "ssp": {"staleness": 3}, "async": {}}.items():
         result = simulate([*workers.values()], mode=mode, steps=1000, max_seconds=50, **policy)
         assert result.seconds == pytest.approx(50, abs=5)
-        steps[mode] = result.contributions["w0"]
+        steps[mode] = result.gradient_counts["w0"]
         counted = [span for span in result.timeline if not span.lost]
         assert all(span.end - span.start == pytest.approx(workers[span.worker]) for span in counted)
     assert steps["sync"] in (10, 11)
@@ -118,7 +118,7 @@ def test_real_workers_have_a_timeline_too() -> None:
     result = ps.train("linear_regression", (X, Y), workers=2, steps=20, **LINE)
     done = {(span.shard, span.step) for span in result.timeline if not span.lost}
     assert done == {(shard, step) for shard in range(4) for step in range(20)}
-    for name in result.contributions:
+    for name in result.gradient_counts:
         own = [span for span in result.timeline if span.worker == name]
         assert all(before.end <= after.start for before, after in pairwise(own))
         assert all(0 <= span.start <= span.end <= result.seconds for span in own)

@@ -63,8 +63,8 @@ def test_processes_give_the_bits_of_this_process(tmp_path: Path) -> None:
     there = ps.train(Line(), (X, Y), workers=2, epochs=5, run=tmp_path / "run")
     assert there.theta_sha256 == here.theta_sha256
     assert [point.loss for point in there.history] == [point.loss for point in here.history]
-    assert sum(there.contributions.values()) == 40
-    assert here.contributions == {}
+    assert sum(there.gradients.values()) == 40
+    assert here.gradients == {}
     # The run can be continued without this program, and keeps no copy of the data once it is done.
     assert not list((tmp_path / "run" / "data").iterdir())
     assert ps.resume(tmp_path / "run").theta_sha256 == here.theta_sha256
@@ -162,7 +162,7 @@ class Mean:
         return np.mean(error**2), {"m": 2 * error.mean(keepdims=True)}
 
 result = ps.train(Mean(), (np.ones((50, 1)), np.arange(50.0)), workers=2, epochs=100, run=False)
-print(round(float(result.theta["m"][0]), 3), sorted(result.contributions))
+print(round(float(result.theta["m"][0]), 3), sorted(result.gradient_counts))
 """
 
 
@@ -258,11 +258,11 @@ def test_long_work_goes_to_processes_unless_the_model_cannot(monkeypatch: pytest
     monkeypatch.setattr("os.sched_getaffinity", lambda _: {0, 1})
     given: dict[str, Any] = {"epochs": 2, "run": tmp_path / "run"}
     there = ps.train(Line(), (X, Y), **given)
-    assert len(there.contributions) == 2
+    assert len(there.gradients) == 2
     model = Line()
     with open(tmp_path / "log", "w") as model.log:  # type: ignore[attr-defined]
         here = ps.train(model, (X, Y), epochs=2)
-    assert here.contributions == {}
+    assert here.gradients == {}
     assert here.theta_sha256 == there.theta_sha256
     assert [point.step for point in here.history] == [point.step for point in there.history] == [1, 2, 3, 4]
 

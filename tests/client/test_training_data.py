@@ -33,7 +33,7 @@ def train(folder: Path, use: str, **data: Any) -> tuple[Job, dict[str, Any], pb.
     training = Training(job).finish(at_once, at_once)
     assert training.run.engine.phase == "done", training.run.engine.reason
     moments = b"" if training.run.moments is None else training.run.moments.to_flat().tobytes()
-    status = pb.StatusResponse(job_json=job.to_json(), census=training.run.census, moments=moments)
+    status = pb.StatusResponse(job_json=job.to_json(), stats=training.run.stats, moments=moments)
     return job, training.theta, status
 
 
@@ -107,7 +107,7 @@ def test_test_labels_that_training_never_saw_matter_to_classifiers_only(tmp_path
         open_test(job, status, tmp_path)
 
 
-def test_hashed_texts_keep_their_names(tmp_path: Path) -> None:
+def test_hashed_categories_keep_their_names(tmp_path: Path) -> None:
     cells = [(city, number % 2000, int(city == "Oslo")) for number in range(1000) for city in ("Oslo", "Graz", "")]
     folder = tmp_path / "train"
     folder.mkdir()
@@ -129,6 +129,6 @@ def test_hashed_texts_keep_their_names(tmp_path: Path) -> None:
     assert len(weights) == 3 + 1000
     assert data.summary()["keys"] == data.keys
 
-    # More texts than are listed.
+    # More categories than are listed.
     (folder / "part-2.csv").write_text("city,user,y\nBari,one more,1\n")
     assert [*learnt()[0]] == ["city=", "city=Bari", "city=Graz", "city=Oslo"]

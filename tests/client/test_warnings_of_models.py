@@ -47,7 +47,7 @@ def test_the_command_line_prints_later_warnings_once(
 ) -> None:
     with progress_on_stderr(is_live=False) as show:
         for notes in ([], ["a guess"], ["a guess", "a warning"], ["a guess", "a warning"]):
-            status.census.CopyFrom(pb.Census(rows=9, features=2, notes=notes))
+            status.stats.CopyFrom(pb.DatasetStats(rows=9, features=2, notes=notes))
             show(ps.Update(status, []))
     lines = capsys.readouterr().err.splitlines()
     assert [line for line in lines if "warning" in line] == ["warning: a guess", "warning: a warning"]

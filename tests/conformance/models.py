@@ -67,7 +67,7 @@ def yesterday() -> SavedModel:
     keys = np.arange(0, 80, 2)
     theta = {"b": chance.normal(size=1), "w.keys": keys, "v.keys": keys}
     theta |= {"w.rows": chance.random((40, 2)), "v.rows": chance.random((40, 4))}
-    return SavedModel(job, Encoding(job.data, pb.Census(features=80, classes=2, sparse=True)), theta)
+    return SavedModel(job, Encoding(job.data, pb.DatasetStats(features=80, classes=2, sparse=True)), theta)
 
 
 _named = session_objects.named("yesterday", yesterday())

@@ -56,7 +56,7 @@ class Outcome(NamedTuple):
     clock: tuple[int, ...]
     samples: int
     loss: float
-    #: Contributions by staleness: (versions, how many).
+    #: Gradients by staleness: (versions, how many).
     staleness: tuple[tuple[int, int], ...]
     #: Empty if there never was one.
     theta_sha256: str

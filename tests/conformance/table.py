@@ -36,7 +36,7 @@ class Feature(NamedTuple):
     switches: tuple[tuple[tuple[int, int], dict[str, str | int]], ...] = ()
     #: Whether the bits outlast a death.
     recovers: bool = True
-    #: Whether how late contributions are is a matter of timing.
+    #: Whether how late gradients are is a matter of timing.
     delays_vary: bool = False
 
 
@@ -46,7 +46,7 @@ def rounds(name: str, **sections: Any) -> Feature:
 
 
 def in_order(name: str, **sections: Any) -> Feature:
-    """Name a feature whose bits depend on the order of the contributions, which one worker makes always the same."""
+    """Name a feature whose bits depend on the order of the gradients, which one worker makes always the same."""
     return Feature(name, sections, workers=1)
 
 
@@ -63,7 +63,7 @@ def in_turns(name: str, *turns: int, sections: dict[str, Any] | None = None, **t
 
 
 def tally(name: str, **train: Any) -> Feature:
-    """Name a policy whose sums of integers must be those of each contribution counted once, whoever computes when."""
+    """Name a policy whose sums of integers must be those of each gradient counted once, whoever computes when."""
     train = {"reduce": "sum", "dtype": "float64", **train}
     server = {"durability": train.pop("durability", "snapshot")}
     return Feature(
@@ -161,7 +161,7 @@ FEATURES = [
     rounds("krum", train={"aggregate": "krum"}),
     rounds("multi-krum", train={"aggregate": "multi_krum", "clip_shard_norm": 0.5}),
     in_order("backup_workers-median", train={"backup_workers": 1, "aggregate": "median"}),
-    rounds("clip-contribution", train={"clip_shard_norm": 0.1}),
+    rounds("clip-gradient", train={"clip_shard_norm": 0.1}),
     rounds("refuse-norm", train={"refuse_norm": 1e6}),
     # Codecs.
     rounds("bf16", wire={"push": "bf16", "pull": "bf16"}),
@@ -257,7 +257,7 @@ FEATURES = [
 REFUSED: dict[str, str] = {
     "krum": r"train\.aggregate = 'krum' needs whole gradients",
     "multi-krum": r"train\.aggregate = 'multi_krum' needs whole gradients",
-    "clip-contribution": r"train\.clip_shard_norm = 0\.1 needs whole gradients",
+    "clip-gradient": r"train\.clip_shard_norm = 0\.1 needs whole gradients",
     "refuse-norm": r"train\.refuse_norm = 1e\+06 needs whole gradients",
     "topk": r"wire\.push = '.*TopK' needs whole gradients",
     "async-topk": r"wire\.push = '.*TopK' needs whole gradients",

@@ -43,17 +43,17 @@ def trained(tmp_path: Any) -> Any:
         training = Training(described, tmp_path).finish(at_once)
         run = training.run
         assert run.engine.phase == "done", run.engine.reason
-        assert run.census is not None
+        assert run.stats is not None
         scaling = None if run.moments is None else Standardizer.from_moments(run.moments)
-        return described, training, Encoding(described.data, run.census, scaling)
+        return described, training, Encoding(described.data, run.stats, scaling)
 
     return train
 
 
-def test_texts_and_means_are_those_of_all_shards(trained: Any, tmp_path: Any) -> None:
+def test_categories_and_means_are_those_of_all_shards(trained: Any, tmp_path: Any) -> None:
     described, _, encoding = trained(weight="weight", test="table.csv")
     assert encoding.feature_names() == ["age", "city=", "city=Bari", "city=Graz", "city=Oslo"]
-    assert list(encoding.census.names) == ["apple", "fig", "pear"]
+    assert list(encoding.stats.names) == ["apple", "fig", "pear"]
     batch = open_test(described, encoding, tmp_path)
     mean = (20 + 3 * 40 + 60 + 2 * 30 + 2 * 50) / 9
     assert batch.x[:, 0] == pytest.approx([20, mean, 40, 60, 30, 50])
@@ -74,8 +74,8 @@ def test_a_row_has_the_same_features_in_every_shard_and_as_test_data(trained: An
 
 def test_rows_with_gaps_can_be_left_out(trained: Any) -> None:
     _, _, encoding = trained(missing="drop", features=["age", "city"], shards=2)
-    assert encoding.census.rows == 4
-    assert "left out" in " ".join(encoding.census.notes)
+    assert encoding.stats.rows == 4
+    assert "left out" in " ".join(encoding.stats.notes)
 
 
 def test_a_text_that_training_never_saw_is_no_feature_but_a_class_is_refused(trained: Any, tmp_path: Any) -> None:
@@ -90,7 +90,7 @@ def test_a_text_that_training_never_saw_is_no_feature_but_a_class_is_refused(tra
 
 
 @pytest.mark.parametrize(("repeated", "note"), [(130, "the 130 most frequent have a feature"), (0, "has no effect")])
-def test_of_many_texts_those_of_several_rows_have_a_feature(
+def test_of_many_categories_those_of_several_rows_have_a_feature(
     trained: Any, tmp_path: Any, repeated: int, note: str
 ) -> None:
     names = [*range(300), *range(repeated)]
@@ -100,15 +100,17 @@ def test_of_many_texts_those_of_several_rows_have_a_feature(
     assert encoding.feature_names() == [*sorted(f"name=name {each}" for each in range(repeated)), "name: other"]
     other = [repeated] * 2
     assert open_test(described, encoding, tmp_path).x.argmax(axis=1).tolist() == [0, *other]
-    status = pb.StatusResponse(job_json=described.to_json(), census=training.run.census)
-    assert any("'name' has many different texts" in text and note in text for text in TrainingData.of(status).notes)
+    status = pb.StatusResponse(job_json=described.to_json(), stats=training.run.stats)
+    assert any(
+        "'name' has many different categories" in text and note in text for text in TrainingData.of(status).notes
+    )
 
 
 @pytest.mark.parametrize("sparse", [False, True])
 def test_dense_and_sparse_rows_are_scaled_alike(sparse: bool) -> None:
     data = DataSection(source="data", standardize=True)
     scaling = Standardizer(np.array([2.0, 3.0]), np.array([4.0, 5.0]))
-    encoding = Encoding(data, pb.Census(rows=9, features=2, sparse=sparse), scaling)
+    encoding = Encoding(data, pb.DatasetStats(rows=9, features=2, sparse=sparse), scaling)
     x = np.array([[0.0, 1.0], [7.0, 0.0]])
     expected = (x - scaling.mean * (not sparse)) / scaling.std
     for rows in (x, csr_array(x)):
@@ -120,6 +122,6 @@ def test_dense_and_sparse_rows_are_scaled_alike(sparse: bool) -> None:
 def test_an_empty_cell_of_sparse_rows_gets_the_mean(standardize: bool) -> None:
     data = DataSection(source="data", missing="mean", standardize=standardize)
     scaling = Standardizer(np.array([2.0, 3.0]), np.array([4.0, 5.0]))
-    encoding = Encoding(data, pb.Census(rows=9, features=2, sparse=True), scaling)
+    encoding = Encoding(data, pb.DatasetStats(rows=9, features=2, sparse=True), scaling)
     found = encoding.apply(csr_array(np.array([[0.0, np.nan], [7.0, 1.0]])))
     np.testing.assert_allclose(found.toarray(), np.array([[0, 3], [7, 1]]) / (scaling.std if standardize else 1))

@@ -81,7 +81,7 @@ def test_a_function_may_return_a_table(monkeypatch):
     assert cells(open_source("own_tables:load", "c")) == ([[1.5, 2], ["x", "y"]], [3, 4])
 
 
-def test_the_texts_of_all_ranges_are_numbered_together(monkeypatch):
+def test_the_categories_of_all_ranges_are_numbered_together(monkeypatch):
     table = pandas.DataFrame({"a": [*"bbcab"], "y": [*"vuuvw"]})
 
     def load(start, stop):
@@ -92,5 +92,5 @@ def test_the_texts_of_all_ranges_are_numbered_together(monkeypatch):
     source = open_source("own_tables:load")
     parts = [source.read(start, stop) for start, stop in ((3, 5), (0, 2), (2, 3))]
     x, y = (np.concatenate(part).astype(int).ravel() for part in zip(*parts, strict=True))
-    assert "".join(source.texts[0][place] for place in x) == "abbbc"
-    assert "".join(source.label_texts[place] for place in y) == "vwvuu"
+    assert "".join(source.categories[0][place] for place in x) == "abbbc"
+    assert "".join(source.label_categories[place] for place in y) == "vwvuu"

@@ -71,7 +71,7 @@ def test_a_table_is_the_same_wherever_it_comes_from(tmp_path: Path, kind: str) -
     assert columns[:3] == [[1.5, None, 3, 4], ["Graz", "Porto", None, "Graz"], [1, 0, 1, 1]]
     assert columns[3:] == [[1, 2, 3, 0.5], [3, 4, 5, 9]]
     assert labels == COLUMNS["sold"]
-    assert sorted(source.texts[1]) == ["Graz", "Porto"], "a category without rows is no text of the table"
+    assert sorted(source.categories[1]) == ["Graz", "Porto"], "a category without rows is no text of the table"
     assert list(source.dates) == [3]
     with pytest.raises(DataError, match=r"'size'.*missing = \"mean\""):
         table(label="sold").read(0, 4)

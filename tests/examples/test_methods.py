@@ -62,7 +62,7 @@ def test_a_policy_of_the_user_is_between_waiting_for_all_and_for_nobody() -> Non
         ps.simulate("linear_regression", (X, Y), workers=workers, mode=mode, **settings)
         for mode in ("ssp", BARRIER["mode"], BARRIER["mode"], "async")
     ]
-    of_all, sampled, _, of_nobody = (sum(run.contributions.values()) for run in runs)
+    of_all, sampled, _, of_nobody = (sum(run.gradient_counts.values()) for run in runs)
     assert 1.1 * of_all < sampled < 0.9 * of_nobody
     assert runs[1].theta_sha256 == runs[2].theta_sha256
 

@@ -130,7 +130,7 @@ def test_four_workers_learn_as_well_as_the_own_loop() -> None:
     theirs.eval()
     with torch.no_grad():
         right = (theirs(torch.from_numpy(IMAGES)).argmax(1).numpy() == LABELS).mean()
-    assert len(result.contributions) == 4
+    assert len(result.gradient_counts) == 4
     assert result.metrics["test_accuracy"] == pytest.approx(right, abs=0.03)
 
 

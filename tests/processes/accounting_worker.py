@@ -63,26 +63,26 @@ def stream(address: str, name: str, journal: Journal) -> None:
                 send(pull=pb.PullWork())
             elif kind == "acknowledged":
                 c = message.acknowledged
-                journal.write("acked", c.shard, c.step, pending.pop((c.shard, c.epoch, c.step)))
+                journal.write("acked", c.shard, c.step, pending.pop((c.shard, c.term, c.step)))
                 if waits and not pending:
                     waits = False
                     send(pull=pb.PullWork())
             elif kind == "work" and message.work.last:
                 for a in message.work.assignments:
-                    if a.kind == pb.Assignment.KIND_SURVEY:
-                        send(survey=pb.Survey(shard=a.shard, epoch=a.epoch, rows=10, features=1))
+                    if a.kind == pb.Assignment.KIND_STATISTICS:
+                        send(shard_stats=pb.ShardStats(shard=a.shard, term=a.term, rows=10, features=1))
                     elif a.kind == pb.Assignment.KIND_INITIAL:
                         tensors = [pb.Tensor(name="sum", shape=[size])]
-                        send(np.zeros(size).tobytes(), initial=pb.Initial(shard=0, epoch=a.epoch, tensors=tensors))
+                        send(np.zeros(size).tobytes(), initial=pb.Initial(shard=0, term=a.term, tensors=tensors))
                     else:
                         value = chance.randrange(1, 2**40)
                         gradient = np.zeros(size)
                         gradient[a.shard * STEPS + a.step] = value
                         journal.write("sent", a.shard, a.step, value)
-                        pending[a.shard, a.epoch, a.step] = value
+                        pending[a.shard, a.term, a.step] = value
                         push = pb.Push(
                             shard=a.shard,
-                            epoch=a.epoch,
+                            term=a.term,
                             step=a.step,
                             version=message.work.version,
                             samples=1,

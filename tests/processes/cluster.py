@@ -168,7 +168,7 @@ class Control:
         return self.stub.Status(pb.StatusRequest(), timeout=DEADLINE_S)
 
     def running(self) -> bool:
-        return self.status().state in ("survey", "initialise", "train")
+        return self.status().state in ("statistics", "initialise", "train")
 
     def joined(self, *names: str) -> None:
         until(lambda: set(names) <= {w.name for w in self.status().workers}, f"{names} to join")
@@ -203,7 +203,7 @@ class Control:
         def ended() -> pb.StatusResponse | None:
             with contextlib.suppress(grpc.RpcError):
                 status = self.status()
-                return None if status.state in ("survey", "initialise", "train") else status
+                return None if status.state in ("statistics", "initialise", "train") else status
             return None
 
         found: pb.StatusResponse = until(ended, "the end of the job")

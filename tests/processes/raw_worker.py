@@ -82,23 +82,23 @@ class RawWorker:
                 if message.work.last:
                     return message.work, b"".join(parts)
             else:
-                assert message.WhichOneof("kind") in ("census", "layout", "job"), message
+                assert message.WhichOneof("kind") in ("stats", "layout", "job"), message
         raise AssertionError("the stream ended")
 
-    def survey(self, shards: int) -> pb.Work:
-        """Answer what was pulled with surveys, one after the other, and return the work that follows."""
+    def shard_stats(self, shards: int) -> pb.Work:
+        """Answer what was pulled with shard statistics, one after the other, and return the work that follows."""
         for _ in range(shards):
             work, _ = self.work()
             (a,) = work.assignments
-            assert a.kind == pb.Assignment.KIND_SURVEY
-            self.send(survey=pb.Survey(shard=a.shard, epoch=a.epoch, rows=10, features=3))
+            assert a.kind == pb.Assignment.KIND_STATISTICS
+            self.send(shard_stats=pb.ShardStats(shard=a.shard, term=a.term, rows=10, features=3))
             self.pull()
         return self.work()[0]
 
     def begin(self, shards: int, theta: dict[str, Array]) -> tuple[pb.Work, bytes]:
-        """Take a float64 job through survey and initialisation to the first gradients, as the only worker."""
+        """Take a float64 job through shard statistics and initialisation to the first gradients, as the only worker."""
         self.pull()
-        work = self.survey(shards)
+        work = self.shard_stats(shards)
         (initial,) = work.assignments
         assert initial.kind == pb.Assignment.KIND_INITIAL
         tensors = [pb.Tensor(name=name, shape=value.shape) for name, value in theta.items()]
@@ -108,7 +108,7 @@ class RawWorker:
             self.send(
                 flat[start : start + count].tobytes(),
                 initial=pb.Initial(
-                    shard=initial.shard, epoch=initial.epoch, tensors=tensors if start == 0 else [], offset=start
+                    shard=initial.shard, term=initial.term, tensors=tensors if start == 0 else [], offset=start
                 ),
             )
         self.pull()
@@ -122,7 +122,7 @@ class RawWorker:
             last = start + count >= gradient.size
             fields = {
                 "shard": a.shard,
-                "epoch": a.epoch,
+                "term": a.term,
                 "step": a.step,
                 "version": work.version,
                 "samples": 10,
@@ -135,7 +135,7 @@ class RawWorker:
     def push_together(self, work: pb.Work, gradients: list[Array]) -> None:
         """Push gradients for all assignments in one message, and pull."""
         pushes = [
-            pb.Push(shard=a.shard, epoch=a.epoch, step=a.step, version=work.version, samples=10, loss=1.0)
+            pb.Push(shard=a.shard, term=a.term, step=a.step, version=work.version, samples=10, loss=1.0)
             for a in work.assignments
         ]
         pushes[-1].pull = True

@@ -1,6 +1,6 @@
-"""Exact accounting in async mode: θ is the sum of exactly the acknowledged contributions, whoever is killed when.
+"""Exact accounting in async mode: θ is the sum of exactly the acknowledged gradients, whoever is killed when.
 
-Contributions are integers in float64, so that sums are exact, and every attempt at a step has an integer of its own:
+Gradients are integers in float64, so that sums are exact, and every attempt at a step has an integer of its own:
 θ itself tells which attempt was counted, and whether it was counted once.
 """
 

@@ -92,15 +92,15 @@ def test_a_frozen_worker_is_noticed_after_three_heartbeats_that_fit_its_steps(cl
     os.kill(frozen.pid, signal.SIGCONT)
     # Another worker had the shard, and may have been through with the step.
     control.when(lambda status: status.rejected["fenced"] + status.rejected["duplicate"] >= 1)
-    # Shards move back one at a time, each under a new epoch, until both workers hold two.
+    # Shards move back one at a time, each under a new term, until both workers hold two.
     began = time.monotonic()
     control.when(lambda status: sorted(shard.worker for shard in status.shards) == ["w0", "w0", "w1", "w1"])
     assert time.monotonic() - began < 10
     # Honest workers in their ordinary course are never taken for silent.
-    epochs = {s.epoch for s in control.status().shards}
+    epochs = {s.term for s in control.status().shards}
     version = control.status().version
     control.when(lambda status: status.version > version + 40)
-    assert {s.epoch for s in control.status().shards} == epochs
+    assert {s.term for s in control.status().shards} == epochs
 
 
 def test_a_worker_that_computes_for_ever_is_replaced_and_the_bits_stay(cluster: Cluster) -> None:
@@ -207,14 +207,14 @@ def test_a_second_worker_of_the_same_name_is_refused_and_the_first_works_on(clus
     (first,) = cluster.workers(control, "twin")
     control.submit(steady(cluster))
     control.when(lambda status: status.version > 3)
-    epochs = {s.epoch for s in control.status().shards}
+    epochs = {s.term for s in control.status().shards}
     status, said = cluster.run(
         "worker", "--server", control.address, "--name", "twin", "--base", str(cluster.folder), "--connect-timeout", "1"
     )
     assert status == 2
     assert f"worker name 'twin' is taken by process {first.pid}" in said
     assert "give every worker its own name" in said
-    assert {s.epoch for s in control.status().shards} == epochs, "the first was not disturbed"
+    assert {s.term for s in control.status().shards} == epochs, "the first was not disturbed"
     # When the first is dead its name is free at once, also for a process that has been waiting for it.
     second = cluster.worker(control, "twin")
     until(lambda: "is taken" in cluster.logs().rsplit("worker.log", 1)[1], "the second to be refused")
@@ -224,7 +224,7 @@ def test_a_second_worker_of_the_same_name_is_refused_and_the_first_works_on(clus
 
 
 def test_shards_of_every_size_and_more_workers_than_shards_end_with_the_same_bits(cluster: Cluster) -> None:
-    """13 rows in 5 shards of 3 or 2, batches of 2, one epoch and a half; from none to seven workers and back."""
+    """13 rows in 5 shards of 3 or 2, batches of 2, one term and a half; from none to seven workers and back."""
     rng = np.random.default_rng(3)
     np.savez(cluster.folder / "data.npz", x=rng.standard_normal((13, 2)), y=rng.standard_normal(13))
     (cluster.folder / "steady.py").write_text(STEADY, encoding="utf-8")
@@ -238,7 +238,7 @@ def test_shards_of_every_size_and_more_workers_than_shards_end_with_the_same_bit
     tables["task"]["use"] = "steady.py:Steady"
     control.submit(tables)
     status = control.status()
-    assert (status.state, list(status.workers)) == ("survey", [])
+    assert (status.state, list(status.workers)) == ("statistics", [])
     assert "waits for a worker to join; the job fails if none does, in 36" in status.waiting_for[0].reason
     workers = cluster.workers(control, *(f"w{n}" for n in range(7)))
     control.when(lambda status: status.version >= 3)

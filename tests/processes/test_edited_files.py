@@ -62,7 +62,7 @@ def test_a_worker_with_another_version_takes_no_part(
     cluster.start("worker", *arguments, "same", "--base", str(tmp_path / "same"))
     control.joined("same")
     result = train()
-    assert (result.loss, result.contributions["other"]) == (1.0, 0)
+    assert (result.loss, result.gradient_counts["other"]) == (1.0, 0)
     assert "worker other takes no part: model.py is not the file that was submitted" in caplog.text
     assert "worker other takes no part in job" in cluster.logs()
 

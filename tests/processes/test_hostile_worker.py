@@ -142,7 +142,7 @@ def test_a_lie_is_refused_by_name_and_leaves_no_trace(
     worker, work = start(control, join)
     before = control.bits()
     a = work.assignments[0]
-    push = {"shard": a.shard, "epoch": a.epoch, "step": a.step, "version": work.version, "samples": 1, "loss": 0.5}
+    push = {"shard": a.shard, "term": a.term, "step": a.step, "version": work.version, "samples": 1, "loss": 0.5}
     worker.send(values.tobytes(), push=pb.Push(**(push | change)))
     refusal = worker.expect("refusal").refusal
     assert refusal.code == pb.Refusal.CODE_INVALID
@@ -160,7 +160,7 @@ def test_a_lie_is_refused_by_name_and_leaves_no_trace(
     honest(worker, control, work, flat(THETA))
 
 
-def test_contributions_beyond_the_norm_bound_are_refused_and_in_the_end_their_worker(
+def test_gradients_beyond_the_norm_bound_are_refused_and_in_the_end_their_worker(
     control: Control, join: Callable[[str], RawWorker]
 ) -> None:
     """The bound is on the mean over 10 examples: sums of norm 20 are within it, and of norm 20.1 are not."""
@@ -193,7 +193,7 @@ def test_contributions_beyond_the_norm_bound_are_refused_and_in_the_end_their_wo
     assert control.status().rejected == {"norm": 2}
 
 
-def test_contributions_in_one_message_count_one_by_one(control: Control, join: Callable[[str], RawWorker]) -> None:
+def test_gradients_in_one_message_count_one_by_one(control: Control, join: Callable[[str], RawWorker]) -> None:
     worker, work = start(control, join)
     worker.push_together(work, [gradient(0, 0), np.full(SIZE, math.nan)])
     refusal = worker.expect("refusal").refusal
@@ -211,17 +211,17 @@ def test_contributions_in_one_message_count_one_by_one(control: Control, join: C
     assert control.bits() == expect.tobytes()
 
 
-def test_contributions_of_unequal_length_in_one_message_end_the_stream(
+def test_gradients_of_unequal_length_in_one_message_end_the_stream(
     control: Control, join: Callable[[str], RawWorker]
 ) -> None:
     worker, work = start(control, join)
     worker.push_together(work, [gradient(0, 0), np.ones(SIZE, np.uint8)[:3]])
     code, details = worker.status_code()
     assert code is grpc.StatusCode.FAILED_PRECONDITION
-    assert "bytes for 2 contributions" in details
+    assert "bytes for 2 gradients" in details
 
 
-def test_two_contributions_of_one_shard_in_one_message_end_the_stream(
+def test_two_gradients_of_one_shard_in_one_message_end_the_stream(
     control: Control, join: Callable[[str], RawWorker]
 ) -> None:
     worker, work = start(control, join)
@@ -229,7 +229,7 @@ def test_two_contributions_of_one_shard_in_one_message_end_the_stream(
     worker.push_together(work, [gradient(0, 0), gradient(0, 0)])
     code, details = worker.status_code()
     assert code is grpc.StatusCode.FAILED_PRECONDITION
-    assert "two contributions for one shard" in details
+    assert "two gradients for one shard" in details
     assert list(control.status().clock) == [0, 0]
 
 
@@ -275,11 +275,11 @@ def test_a_worker_whose_shard_was_taken_over_is_fenced(control: Control, join: C
     heir.expect("job")
     heir.pull()
     work, _ = heir.work()
-    assert {a.epoch for a in work.assignments}.isdisjoint({a.epoch for a in old.assignments})
+    assert {a.term for a in work.assignments}.isdisjoint({a.term for a in old.assignments})
     heir.push(old, 0, gradient(0, 0) * 100)
     refusal = heir.expect("refusal").refusal
     assert refusal.code == pb.Refusal.CODE_FENCED
-    assert f"epoch {work.assignments[0].epoch} belongs to raw" in refusal.reason
+    assert f"term {work.assignments[0].term} belongs to raw" in refusal.reason
     honest(heir, control, work, flat(THETA))
 
 
@@ -291,7 +291,7 @@ def test_half_a_push_of_a_worker_that_died_does_not_count(control: Control, join
     worker.expect("job")
     work, _ = worker.begin(1, {"w": np.ones(size)})
     a = work.assignments[0]
-    push = pb.Push(shard=0, epoch=a.epoch, step=0, version=0, samples=1, loss=0.5)
+    push = pb.Push(shard=0, term=a.term, step=0, version=0, samples=1, loss=0.5)
     worker.send(np.full(worker.chunk_bytes // 8, 9.0).tobytes(), push=push)
     until(lambda: control.status().bytes_received >= worker.chunk_bytes, "the first chunk to arrive")
     worker.close()
@@ -317,7 +317,7 @@ def test_chunks_before_a_lie_are_taken_back(
     work, _ = worker.begin(2, {"w": np.ones(size)})
     a = work.assignments[0]
     count = worker.chunk_bytes // 8
-    push = {"shard": a.shard, "epoch": a.epoch, "step": 0, "version": 0, "samples": 1, "loss": 0.5}
+    push = {"shard": a.shard, "term": a.term, "step": 0, "version": 0, "samples": 1, "loss": 0.5}
     garbage = np.full(size, 1e6)
     worker.send(garbage[:count].tobytes(), push=pb.Push(**push))
     worker.send(garbage[:count].tobytes(), push=pb.Push(offset=count, **push))
@@ -349,7 +349,7 @@ def test_chunks_that_come_twice_count_once(control: Control, join: Callable[[str
     for step in (0, 1):
         values = gradient(0, step, size)
         for start_ in (0, 0, count, count, 2 * count, 2 * count):
-            fields = {"shard": 0, "epoch": work.assignments[0].epoch, "step": step, "version": step, "samples": 1}
+            fields = {"shard": 0, "term": work.assignments[0].term, "step": step, "version": step, "samples": 1}
             worker.send(values[start_ : start_ + count].tobytes(), push=pb.Push(offset=start_, loss=0.5, **fields))
         if step == 0:
             refusal = worker.expect("refusal").refusal
@@ -372,7 +372,7 @@ def test_the_numbers_of_a_push_are_those_of_its_first_chunk(control: Control, jo
     count = worker.chunk_bytes // 8
     values = gradient(0, 0, size)
     for start_, samples in ((0, 10), (count, 3), (2 * count, 1)):
-        fields = {"shard": 0, "epoch": a.epoch, "step": 0, "version": 0, "loss": 0.5, "samples": samples}
+        fields = {"shard": 0, "term": a.term, "step": 0, "version": 0, "loss": 0.5, "samples": samples}
         worker.send(values[start_ : start_ + count].tobytes(), push=pb.Push(offset=start_, **fields))
     assert worker.until("ended").ended.status == "done"
     np.testing.assert_allclose(control.theta()["w"], np.ones(size) - 0.5 * values / 10, rtol=1e-14)
@@ -421,7 +421,9 @@ def test_garbage_in_mid_job_ends_only_its_own_stream(
     honest(honest_worker, control, work, flat(THETA))
 
 
-def test_a_survey_that_was_not_asked_for_changes_nothing(control: Control, join: Callable[[str], RawWorker]) -> None:
+def test_a_shard_stats_that_was_not_asked_for_changes_nothing(
+    control: Control, join: Callable[[str], RawWorker]
+) -> None:
     worker, liar = join("honest"), join("liar")
     control.submit(job())
     liar.expect("job")
@@ -431,21 +433,21 @@ def test_a_survey_that_was_not_asked_for_changes_nothing(control: Control, join:
     (a,) = work.assignments
     # The liar says how the other's shard looks, and how one looks that does not exist.
     for shard in (a.shard, 77):
-        liar.send(survey=pb.Survey(shard=shard, epoch=a.epoch, rows=7, features=1))
+        liar.send(shard_stats=pb.ShardStats(shard=shard, term=a.term, rows=7, features=1))
         assert liar.expect("refusal").refusal.shard == shard
-    worker.send(survey=pb.Survey(shard=a.shard, epoch=a.epoch, rows=10, features=3, classes=2))
-    until(lambda: control.status().shards[a.shard].rows == 10, "the survey")
-    liar.send(survey=pb.Survey(shard=a.shard, epoch=a.epoch, rows=7, features=1))
+    worker.send(shard_stats=pb.ShardStats(shard=a.shard, term=a.term, rows=10, features=3, classes=2))
+    until(lambda: control.status().shards[a.shard].rows == 10, "the shard statistics")
+    liar.send(shard_stats=pb.ShardStats(shard=a.shard, term=a.term, rows=7, features=1))
     assert liar.expect("refusal").refusal.code == pb.Refusal.CODE_FENCED
     liar.pull()
     work, _ = liar.work()
     (b,) = work.assignments
-    liar.send(survey=pb.Survey(shard=b.shard, epoch=b.epoch, rows=10, features=3, classes=2))
-    census = until(lambda: control.status().state == "initialise" and control.status().census, "the census")
-    assert (census.rows, census.features, census.classes) == (20, 3, 2)
+    liar.send(shard_stats=pb.ShardStats(shard=b.shard, term=b.term, rows=10, features=3, classes=2))
+    stats = until(lambda: control.status().state == "initialise" and control.status().stats, "the dataset statistics")
+    assert (stats.rows, stats.features, stats.classes) == (20, 3, 2)
 
 
-def test_surveys_that_add_up_to_more_than_a_number_holds_do_not_hang_the_job(
+def test_shard_statss_that_add_up_to_more_than_a_number_holds_do_not_hang_the_job(
     control: Control, join: Callable[[str], RawWorker]
 ) -> None:
     worker = join("raw")
@@ -454,11 +456,11 @@ def test_surveys_that_add_up_to_more_than_a_number_holds_do_not_hang_the_job(
     worker.pull()
     work, _ = worker.work()
     for a in work.assignments:
-        worker.send(survey=pb.Survey(shard=a.shard, epoch=a.epoch, rows=2**64 - 1, features=3))
+        worker.send(shard_stats=pb.ShardStats(shard=a.shard, term=a.term, rows=2**64 - 1, features=3))
     refusal = worker.expect("refusal").refusal
     assert refusal.code == pb.Refusal.CODE_INVALID
     assert str(2**64 - 1) in refusal.reason
-    assert control.status().state == "survey"
+    assert control.status().state == "statistics"
 
 
 LYING_LAYOUTS: dict[str, tuple[list[pb.Tensor], int, str]] = {
@@ -486,9 +488,9 @@ def test_initial_parameters_that_lie_fail_the_worker_with_the_reason(
     control.submit(job())
     worker.expect("job")
     worker.pull()
-    work = worker.survey(2)
+    work = worker.shard_stats(2)
     values = np.ones(count) if count > 0 else np.full(-count, math.nan)
-    initial = pb.Initial(shard=0, epoch=work.assignments[0].epoch, tensors=tensors)
+    initial = pb.Initial(shard=0, term=work.assignments[0].term, tensors=tensors)
     worker.send(values.tobytes(), initial=initial)
     ended = worker.until("ended").ended
     assert ended.status == "failed"
@@ -515,7 +517,7 @@ def test_what_a_worker_still_sends_for_the_job_before_is_not_taken_for_the_next(
     assert kinds == ["ended", "job"]
     worker.pull()
     # One pull, one answer: a second would have everything computed twice from here on.
-    work = worker.survey(2)
+    work = worker.shard_stats(2)
     assert [a.kind for a in work.assignments] == [pb.Assignment.KIND_INITIAL]
 
 

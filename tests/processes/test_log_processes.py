@@ -283,9 +283,9 @@ def test_a_running_server_tells_what_made_its_versions(cluster: Cluster) -> None
     version = control.when(lambda s: s.version > 20).version
     with Client(control.address) as client:
         origin = client.origin(version)
-        (contribution,) = origin.contributions
-        assert contribution.worker in ("w0", "w1")
-        assert 0 <= contribution.computed_at < version
+        (header,) = origin.gradients
+        assert header.worker in ("w0", "w1")
+        assert 0 <= header.computed_at < version
         assert len(client.origin(15).theta_sha256) == 64
         kill(control.process)
         control = start(cluster, control.address)

@@ -243,7 +243,7 @@ def begun_by_hand(cluster: Cluster, name: str) -> tuple[Servers, ByHand, pb.Work
 
 
 def test_a_worker_that_died_between_two_pushes_has_not_contributed(cluster: Cluster) -> None:
-    """By hand: one server has a contribution and the other has not, then another worker brings it to both."""
+    """By hand: one server has a gradient and the other has not, then another worker brings it to both."""
     servers, dying, work = begun_by_hand(cluster, "dying")
     dying.push(1, work, np.array([30.0, 40.0]))
     servers.coordinator.when(lambda s: s.partitions[1].bytes_received > 0)
@@ -271,14 +271,14 @@ def test_a_push_may_ask_for_the_next_version_and_nothing_else_happens_if_there_i
     assert work.in_step
     assert worker.fetch(work, number=1).tolist() == [3.0, 4.0]
     (a,) = work.assignments
-    push = {"shard": 0, "epoch": a.epoch, "step": a.step, "samples": 10}
+    push = {"shard": 0, "term": a.term, "step": a.step, "samples": 10}
     values = np.array([30.0, 40.0]).tobytes()
     worker.other.send(values, push=pb.Push(**push, version=2**64 - 1, number=2))
     assert f"computed at version {2**64 - 1}" in worker.main.until("refusal").refusal.reason
     worker.main.pull()
     work, _ = worker.main.work()
     (a,) = work.assignments
-    push["epoch"] = a.epoch
+    push["term"] = a.term
     worker.other.send(values, push=pb.Push(**push, version=0, number=3))
     worker.push(0, work, np.array([10.0, 20.0]))
     found, values = worker.other.work()
@@ -300,13 +300,13 @@ class ByHand:
 
     def begin(self, theta: Array) -> pb.Work:
         self.main.pull()
-        (survey,) = self.main.work()[0].assignments
-        self.main.send(survey=pb.Survey(shard=0, epoch=survey.epoch, rows=10, features=3))
+        (shard_stats,) = self.main.work()[0].assignments
+        self.main.send(shard_stats=pb.ShardStats(shard=0, term=shard_stats.term, rows=10, features=3))
         self.main.pull()
         (initial,) = self.main.work()[0].assignments
         tensors = [pb.Tensor(name="w", shape=[4])]
         for worker, values in ((self.other, theta[2:]), (self.main, theta[:2])):
-            message = pb.Initial(shard=0, epoch=initial.epoch, tensors=tensors)
+            message = pb.Initial(shard=0, term=initial.term, tensors=tensors)
             worker.send(values.tobytes(), initial=message)
         self.main.pull()
         return self.main.work()[0]

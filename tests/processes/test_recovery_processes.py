@@ -138,7 +138,7 @@ def test_lease_epochs_only_rise_over_restarts(cluster: Cluster) -> None:
     control.submit(tables, "j")
     highest = 0
     for _ in range(3):
-        epochs = [s.epoch for s in control.when(lambda s: s.version and all(x.worker for x in s.shards)).shards]
+        epochs = [s.term for s in control.when(lambda s: s.version and all(x.worker for x in s.shards)).shards]
         assert min(epochs) > highest
         highest = max(epochs)
         kill(control.process)

@@ -27,9 +27,9 @@ def test_all_rows_of_every_site_count(cluster: Cluster) -> None:
     control.joined(*ROWS)
     control.train(JOB)
     last = control.status()
-    assert last.census.rows == 130
+    assert last.stats.rows == 130
     assert last.samples == 60 * 130
-    assert [*last.census.texts[0].values] == ["graz", "oslo"]
+    assert [*last.stats.categories[0].values] == ["graz", "oslo"]
     assert np.frombuffer(last.moments)[1] == pytest.approx(np.mean([*range(100), *range(30)]))
 
 

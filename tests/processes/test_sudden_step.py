@@ -48,6 +48,6 @@ def train(folder: Path) -> str:
     *_, status = control.watch()
     assert status.state == "done", status.reason
     assert not status.rejected
-    assert [(shard.worker, shard.epoch) for shard in status.shards] == [("w", 1)]
+    assert [(shard.worker, shard.term) for shard in status.shards] == [("w", 1)]
     cluster.end()
     return (folder / "thread").read_text()

@@ -23,11 +23,11 @@ from paramserver.server.job.worker_session import Session
 from paramserver.server.parameters.store import CHUNK_BYTES
 from paramserver.server.storage.state_directory import Saved, StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.embeddings import tensor_names
 from paramserver.wire.errors import ParamserverError, ProtocolError, StateError, status_code
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array
 from paramserver.wire.partitioning import Place
-from paramserver.wire.tables import tensor_names
 from paramserver.wire.transport.framing import (
     Message,
     decode_server_message,

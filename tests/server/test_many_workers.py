@@ -16,7 +16,7 @@ import pytest
 
 from benchmarks.many_workers import Crowd, uneven
 from paramserver.server.cluster.coordinator_run import CoordinatorRun
-from paramserver.server.engine.events import Contribution
+from paramserver.server.engine.events import GradientHeader
 from paramserver.server.engine.waiting import MAX_WAITS
 from paramserver.server.job.intake import Received
 from paramserver.server.rpc.status import SharedStatus, describe
@@ -93,16 +93,16 @@ def test_a_round_on_several_servers_does_not_look_at_all_pulls_for_each_report()
         )
         follower: Any = SimpleNamespace(partition=1, name="follower")
         run = CoordinatorRun("j", job, {}, lambda: 0.0, 0, [follower], lambda: None)
-        run.engine.check_contribution = lambda _: None  # type: ignore[method-assign]
+        run.engine.check_gradient = lambda _: None  # type: ignore[method-assign]
         names = [(shard, 0, 0, 0) for shard in range(workers)]
-        for shard, epoch, step, version in names:
-            c = Contribution(f"w{shard}", shard, epoch, step, version, 1, 1.0)
+        for shard, term, step, version in names:
+            c = GradientHeader(f"w{shard}", shard, term, step, version, 1, 1.0)
             run.count([Received(c, [], False, None)], pull=True)
         assert len(run._pulls) == workers
 
         def report() -> None:
-            for shard, epoch, step, version in names:
-                held = pb.Held(shard=shard, epoch=epoch, step=step, version=version)
+            for shard, term, step, version in names:
+                held = pb.Held(shard=shard, term=term, step=step, version=version)
                 run.take_report(follower, pb.FollowResponse(held=held))
 
         count = instructions(report)

@@ -1,14 +1,14 @@
-"""A model whose θ is a ledger: it says itself which contributions are in it, from which θ and from whom each came.
+"""A model whose θ is a ledger: it says itself which gradients are in it, from which θ and from whom each came.
 
-    count[shard, step]  how often the contribution is in θ: 0 or 1
+    count[shard, step]  how often the gradient is in θ: 0 or 1
     at[shard, step]     the version of θ that it was computed at, plus 1
     by[shard, step]     the number of the worker process that computed it
     chain               moved by a function of its own value, shard and step whose sums show their order in the bits
 
-Some jobs also have a table with a row for each contribution, which is 1 once the contribution is in θ.
+Some jobs also have a table with a row for each gradient, which is 1 once the gradient is in θ.
 
 The first three are whole numbers, so that they are exact in any order. Where θ is cut over several servers, each part
-is a ledger of its own: what one server has of a contribution can be held against what the others have.
+is a ledger of its own: what one server has of a gradient can be held against what the others have.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.server.parameters.tables.tablestore import TableStore
+from paramserver.server.parameters.embeddings.tablestore import TableStore
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.embeddings import Keys, Table
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout
 from paramserver.wire.partitioning import partition_of
-from paramserver.wire.tables import Keys, Table
-from paramserver.worker.shards.survey import Survey
+from paramserver.worker.shards.shard_stats import ShardStats
 
 CHAIN = 4
 
@@ -88,7 +88,7 @@ def rows(shard: int) -> int:
     return 4 + shard
 
 
-def contribution(shape: Shape, theta: Array, version: int, shard: int, step: int, by: int) -> Array:
+def header(shape: Shape, theta: Array, version: int, shard: int, step: int, by: int) -> Array:
     """Return the sum of the gradients of (shard, step) at a part of θ: what it is to lose."""
     part = np.zeros(shape.size)
     views = shape.views(part)
@@ -100,22 +100,22 @@ def contribution(shape: Shape, theta: Array, version: int, shard: int, step: int
 
 
 def key_of(shape: Shape, shard: int, step: Keys) -> Keys:
-    """Return the keys of the rows of contributions."""
+    """Return the keys of the rows of gradients."""
     return shard * shape.steps + step
 
 
 def check_rows(shape: Shape, theta: Array, tables: TableStore) -> str:
-    """Compare the rows on a server with its part of θ: both have the same contributions. Return what is wrong."""
+    """Compare the rows on a server with its part of θ: both have the same gradients. Return what is wrong."""
     keys = np.arange(shape.shards * shape.steps)
     keys = keys[partition_of(keys, shape.parts) == tables.place.partition]
     is_in_theta = shape.views(theta)["count"].ravel()[keys] != 0
     is_in_rows = tables.rows_of(0, keys)[:, 0]
     if shape.momentum:
-        # A row moves on when the next contribution reads it.
+        # A row moves on when the next gradient reads it.
         is_in_rows = is_in_rows != 0
     if np.array_equal(is_in_rows, is_in_theta):
         return ""
-    return f"rows {is_in_rows.tolist()} of the keys {keys.tolist()} belong to contributions {is_in_theta.tolist()}"
+    return f"rows {is_in_rows.tolist()} of the keys {keys.tolist()} belong to gradients {is_in_theta.tolist()}"
 
 
 def loss(shape: Shape, theta: Array, shard: int, step: int) -> float:
@@ -138,7 +138,7 @@ def reference(shape: Shape) -> tuple[list[list[Array]], list[float]]:
         theta, velocity = first, np.zeros(shape.size)
         versions = [theta]
         for step in range(shape.steps):
-            gradient, *others = [contribution(shape, theta, step, shard, step, 1) for shard in range(shape.shards)]
+            gradient, *others = [header(shape, theta, step, shard, step, 1) for shard in range(shape.shards)]
             for other in others:
                 gradient = gradient + other
             velocity = velocity * shape.momentum + gradient if shape.momentum else gradient
@@ -166,12 +166,12 @@ class GradientComputation:
         self.own: dict[int, dict[str, Array]] = {}
         self._prepared = False
 
-    def prepare(self, census: pb.Census, moments: Any) -> None:
-        assert (census.classes, moments) == (3, None)
+    def prepare(self, stats: pb.DatasetStats, moments: Any) -> None:
+        assert (stats.classes, moments) == (3, None)
         self._prepared = True
 
     def keys(self, shard: int, step: int) -> dict[str, Keys]:
-        """Return the key of a contribution, and that of the shard's last one."""
+        """Return the key of a gradient, and that of the shard's last one."""
         return {"rows": key_of(self.shape, shard, np.array([step, max(step - 1, 0)]))}
 
     def validation_keys(self) -> dict[str, Keys]:
@@ -181,8 +181,8 @@ class GradientComputation:
     def forget(self, shard: int) -> None:
         """There is nothing to be forgotten."""
 
-    def survey(self, shard: int) -> Survey:
-        return Survey(rows=rows(shard), features=2, classes=3, moments=None)
+    def shard_stats(self, shard: int) -> ShardStats:
+        return ShardStats(rows=rows(shard), features=2, classes=3, moments=None)
 
     def scores(self, theta: dict[str, Array]) -> tuple[float, dict[str, float]]:
         """Score θ on validation data, which there are none of."""
@@ -190,6 +190,6 @@ class GradientComputation:
 
     def initial(self, shard: int) -> dict[str, Array]:
         assert shard == 0
-        assert self._prepared, "the census comes before what needs it"
+        assert self._prepared, "the dataset statistics comes before what needs it"
         first: dict[str, Array] = self.shape.layout.views(np.concatenate(self.shape.first()))
         return first

@@ -107,7 +107,7 @@ APART = Focus(
 ROUNDS = Focus(
     modes=("sync", "backup_workers"), faults=("slow worker", "kill worker"), workers=(2, 3, 5), shards=(3, 4), wild=0.0
 )
-#: The machine loses its power while contributions are being logged, on a disk that lags behind.
+#: The machine loses its power while gradients are being logged, on a disk that lags behind.
 LOGGED = Focus(
     modes=("async", "ssp"),
     durabilities=("log",),
@@ -190,7 +190,7 @@ SPREAD = replace(APART, partitions=(2, 3))
 WILD_SERVERS = replace(WILD, partitions=(2, 3), modes=("sync", "ssp", "async"))
 #: Their job has a new policy every other moment.
 SERVER_SWITCHES = replace(SWITCHES, partitions=(2, 3), spread=(1.0, 4.0))
-#: So has one of rounds with more workers, of whose contributions some are mostly held.
+#: So has one of rounds with more workers, of whose gradients some are mostly held.
 ROUND_SWITCHES = replace(
     SERVER_SWITCHES, modes=("sync", "backup_workers"), faults=("switch",), troubles=(12,), workers=(3, 5)
 )
@@ -266,25 +266,25 @@ MUTATIONS = (
         WILD,
     ),
     Mutation(
-        "forget the epoch and the holder",
+        "forget the term and the holder",
         "server.engine.admission:check_step",
-        "if state.holder != worker or state.epoch != epoch:",
+        "if state.holder != worker or state.term != term:",
         "if False:",
         FENCED,
         seed=11,
     ),
     Mutation(
-        "release the barrier by the count of contributions",
+        "release the barrier by the count of gradients",
         "server.engine.policies:closes_round",
-        "0 < policy.enough <= contributions",
-        "(policy.enough or len(clocks) - 1) <= contributions",
+        "0 < policy.enough <= gradients",
+        "(policy.enough or len(clocks) - 1) <= gradients",
         ROUNDS,
     ),
     Mutation(
-        "close a round one contribution before there are enough",
+        "close a round one gradient before there are enough",
         "server.engine.policies:closes_round",
-        "policy.enough <= contributions",
-        "policy.enough <= contributions + 1",
+        "policy.enough <= gradients",
+        "policy.enough <= gradients + 1",
         ROUNDS,
     ),
     Mutation(
@@ -448,7 +448,7 @@ MUTATIONS = (
         APART,
     ),
     Mutation(
-        "let a contribution be older than max_delay",
+        "let a gradient be older than max_delay",
         "server.engine.admission:check_numbers",
         "0 < limit < delay",
         "False",
@@ -484,15 +484,15 @@ MUTATIONS = (
         seed=7,
     ),
     Mutation(
-        "forget the epoch on the other servers",
+        "forget the term on the other servers",
         "server.cluster.follower_engine:FollowerEngine.check",
-        "epoch < fence",
+        "term < fence",
         "False",
         TORN,
         seed=47,
     ),
     Mutation(
-        "keep the first of two contributions to a step",
+        "keep the first of two gradients to a step",
         "server.cluster.follower_engine:FollowerEngine.push",
         "self._held[c.shard] = c",
         "self._held.setdefault(c.shard, c)",
@@ -508,8 +508,8 @@ MUTATIONS = (
     Mutation(
         "drop what is held when the policy changes",
         "server.cluster.follower_run:FollowerRun._switch_policy",
-        "keeps_contributions=True",
-        "keeps_contributions=False",
+        "keeps_gradients=True",
+        "keeps_gradients=False",
         ROUND_SWITCHES,
         seed=48,
     ),

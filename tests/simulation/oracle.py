@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from paramserver.server.engine.events import Contribution
+from paramserver.server.engine.events import GradientHeader
 from paramserver.wire.job import Job, TrainSection
 from paramserver.wire.layout import Array
-from simulation.ledger import Shape, contribution, reference, validation_loss
+from simulation.ledger import Shape, header, reference, validation_loss
 
 
 class Violation(AssertionError):
@@ -40,7 +40,7 @@ class Origin(NamedTuple):
 
 
 class Told(NamedTuple):
-    """What a part of θ says of each contribution of an update: who computed it, and at which version of the part."""
+    """What a part of θ says of each gradient of an update: who computed it, and at which version of the part."""
 
     by: list[int]
     at: list[int]
@@ -50,7 +50,7 @@ class Told(NamedTuple):
 class Decision:
     """What one version is made of, as the first server tells that makes it; the others are held against it."""
 
-    contributions: Sequence[Contribution]
+    gradients: Sequence[GradientHeader]
     before: Origin
     told: dict[int, Told] = field(default_factory=dict)
 
@@ -117,7 +117,7 @@ class Oracle:
         self._rotten = -1
 
     def version_with(self, shard: int, step: int) -> int:
-        """Return the version that a contribution came in with which the server says is in θ."""
+        """Return the version that a gradient came in with which the server says is in θ."""
         first = self.parts[0]
         version = next((v for v, clocks in enumerate(first.clocks[: first.version + 1]) if clocks[shard] > step), 0)
         if not version:
@@ -235,14 +235,14 @@ class Oracle:
         number: int,
         lead: bytes,
         version: int,
-        contributions: Sequence[Contribution],
+        gradients: Sequence[GradientHeader],
         after: Array,
         train: TrainSection,
     ) -> None:
-        """Check an update of a part by the contributions that its server says it made it of, for who leads it."""
+        """Check an update of a part by the gradients that its server says it made it of, for who leads it."""
         part = self.parts[number]
         before, clocks = part.thetas[part.version], part.clocks[part.version]
-        named = [(c.shard, c.step) for c in contributions]
+        named = [(c.shard, c.step) for c in gradients]
         if version != part.version + 1:
             raise self._broken(f"version {version} follows {part.version}")
         for shard, step in named:
@@ -262,14 +262,14 @@ class Oracle:
         else:
             self.logged_version = version
             if len(named) != 1:
-                raise self._broken(f"{len(named)} contributions were applied together")
+                raise self._broken(f"{len(named)} gradients were applied together")
             moved = {named[0][0]}
             ahead = named[0][1] - min(clocks)
             if train.mode == "ssp" and ahead > train.staleness:
                 raise self._broken(f"shard {named[0][0]} is {ahead} steps ahead, allowed are {train.staleness}")
         after = after.copy()
         told, velocity = self._check_sum(number, version, named, before, after, train)
-        self._check_decision(number, Origin(lead, version), contributions, told)
+        self._check_decision(number, Origin(lead, version), gradients, told)
         moved_on = tuple(clock + (s in moved) for s, clock in enumerate(clocks))
         part.append(after, velocity, moved_on, Origin(lead, version))
         if self.undisturbed:
@@ -284,7 +284,7 @@ class Oracle:
         after: Array,
         train: TrainSection,
     ) -> tuple[Told, Array]:
-        """Hold a part against the sum over its own record of where each contribution came from.
+        """Hold a part against the sum over its own record of where each gradient came from.
 
         Returns that record, and the velocity after the update.
         """
@@ -309,7 +309,7 @@ class Oracle:
                 )
             found.by.append(by)
             found.at.append(at)
-            own = contribution(shape, part.thetas[at], at, shard, step, by)
+            own = header(shape, part.thetas[at], at, shard, step, by)
             gradient = own if gradient is None else gradient + own
         assert gradient is not None
         velocity = velocity_before * shape.momentum + gradient if shape.momentum else gradient
@@ -317,29 +317,29 @@ class Oracle:
             raise self._broken(f"version {version} is not version {version - 1} and the sum of {list(named)}")
         return found, velocity
 
-    def _check_decision(self, number: int, origin: Origin, contributions: Sequence[Contribution], told: Told) -> None:
+    def _check_decision(self, number: int, origin: Origin, gradients: Sequence[GradientHeader], told: Told) -> None:
         """Hold what one server made a version of against what the others did."""
         if len(self.parts) == 1:
             return
         part = self.parts[number]
         before = part.origins[part.version]
-        decision = self._decisions.setdefault(origin, Decision(contributions, before))
+        decision = self._decisions.setdefault(origin, Decision(gradients, before))
         if before != decision.before:
             raise self._broken(f"version {origin.version} follows {before} on server {number}, not {decision.before}")
-        names, theirs = ([(c.shard, c.epoch, c.step) for c in d] for d in (contributions, decision.contributions))
+        names, theirs = ([(c.shard, c.term, c.step) for c in d] for d in (gradients, decision.gradients))
         if names != theirs:
             raise self._broken(f"version {origin.version} is made of {names} on server {number}, elsewhere of {theirs}")
         decision.told[number] = told
         for other, said in decision.told.items():
             if said.by != told.by:
                 raise self._broken(
-                    f"version {origin.version} has contributions of workers {told.by} on server {number}, and of "
+                    f"version {origin.version} has gradients of workers {told.by} on server {number}, and of "
                     f"{said.by} on server {other}"
                 )
         # Those of the coordinator's version, or later ones: the others go on while a worker fetches.
         first = decision.told.get(0, told)
         if any(at < least for said in decision.told.values() for at, least in zip(said.at, first.at, strict=True)):
-            raise self._broken(f"version {origin.version} has contributions computed at parts {decision.told}")
+            raise self._broken(f"version {origin.version} has gradients computed at parts {decision.told}")
 
     def _unmoved(self, before: Array, after: Array, velocity: Array) -> Array:
         # Powers of two: the whole numbers come back exactly.
@@ -355,7 +355,7 @@ class Oracle:
     def validated(self, validations: Sequence[tuple[int, float]], best: int, kept: Sequence[Array]) -> None:
         """Check the versions and losses of all validations of a job that is done, and every part of the best θ.
 
-        An epoch has one step.
+        A term has one step.
         """
         if self.undisturbed:
             losses = [validation_loss(self.shape, theta) for theta in self._reference[0]]
@@ -386,7 +386,7 @@ class Oracle:
             if set(clocks) != {self.shape.steps}:
                 raise self._broken(f"done at clocks {clocks}, every shard has {self.shape.steps} steps")
             if not self.shape.momentum and not self._missed and not np.all(count == 1):
-                raise self._broken(f"not every contribution counts once: {count}")
+                raise self._broken(f"not every gradient counts once: {count}")
         if list(steps) != list(range(1, self.shape.steps + 1)):
             raise self._broken(f"the history has the steps {list(steps)}")
         if self.undisturbed and list(losses) != self._losses:

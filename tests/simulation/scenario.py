@@ -10,12 +10,12 @@ from paramserver.wire.job import Job
 
 MODES = ("sync", "sync", "sync", "backup_workers", "ssp", "async", "async")
 
-#: What `log` promises beyond `snapshot` raises `Oracle.promised_version` with every contribution that is acknowledged.
+#: What `log` promises beyond `snapshot` raises `Oracle.promised_version` with every gradient that is acknowledged.
 DURABILITIES = ("snapshot",) * 5 + ("log",) * 3 + ("none",)
 
 #: The numbers of servers over which θ is cut, …
 PARTITIONS = (1, 1, 1, 1, 1, 1, 2, 3)
-#: … and where contributions are logged.
+#: … and where gradients are logged.
 LOGGED_PARTITIONS = PARTITIONS
 
 FAULTS = (

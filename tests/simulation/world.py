@@ -14,7 +14,7 @@ import numpy as np
 from paramserver.server.cluster.coordinator import Coordinator
 from paramserver.server.cluster.coordinator_run import CoordinatorRun
 from paramserver.server.cluster.follower import Follower
-from paramserver.server.engine.events import Contribution
+from paramserver.server.engine.events import GradientHeader
 from paramserver.server.job.job_manager import JobManager
 from paramserver.server.job.run import Run
 from paramserver.server.job.worker_session import MAX_WAITING
@@ -25,13 +25,13 @@ from paramserver.wire.errors import ModelError, ParamserverError
 from paramserver.wire.job import Job, TrainSection
 from paramserver.wire.layout import Array, Layout
 from paramserver.wire.transport.framing import decode_server_message
-from paramserver.wire.transport.shared_memory import SegmentWriter
+from paramserver.wire.transport.shared_memory import SharedVectorWriter
 from paramserver.worker.compute import Gradient
 from paramserver.worker.identity import Identity
 from paramserver.worker.process import work
 from paramserver.worker.session import WorkerSession
 from simulation.host import Host
-from simulation.ledger import GradientComputation, check_rows, contribution, loss, samples
+from simulation.ledger import GradientComputation, check_rows, header, loss, samples
 from simulation.loop import Clock, Process
 from simulation.network import Context, Network
 from simulation.oracle import Oracle, Undecided, Violation
@@ -46,7 +46,7 @@ PATIENCE_S = 150.0
 MAX_EVENTS = 20_000
 
 
-#: Faults after which a lease is lost and comes back, or a contribution is refused.
+#: Faults after which a lease is lost and comes back, or a gradient is refused.
 DISORDERLY = {"stop worker", "stop server", "part", "switch"}
 
 
@@ -296,17 +296,17 @@ class World:
         for assignment in work.assignments:
             if assignment.kind == pb.Assignment.KIND_GRADIENT:
                 oracle.assigned(assignment.shard, assignment.step, number)
-                asked = (context.number, assignment.shard, assignment.epoch, assignment.step, work.version)
+                asked = (context.number, assignment.shard, assignment.term, assignment.step, work.version)
                 if self._is_orderly and asked in self._asked:
                     what = f"step {assignment.step} of shard {assignment.shard}"
                     self.broken.append(f"the server asks worker {number} twice for {what}")
                 self._asked.add(asked)
                 if self._trace:
                     what = f"step {assignment.step} of shard {assignment.shard} at version {work.version}"
-                    self.tell(f"server asks worker {number} for {what}, epoch {assignment.epoch}")
+                    self.tell(f"server asks worker {number} for {what}, term {assignment.term}")
 
     def acknowledgement_goes_out(self, message: bytes) -> None:
-        """Whoever is told that a contribution counts may rely on it, and on all that was in θ before it."""
+        """Whoever is told that a gradient counts may rely on it, and on all that was in θ before it."""
         c = decode_server_message(message)[0].acknowledged
         assert self._jobs is not None
         assert self._jobs.run is not None
@@ -351,7 +351,7 @@ class World:
             if behind > AHEAD_VERSIONS + len(engine.shards):
                 raise Violation(f"training is {behind} versions ahead of the disk, allowed are {AHEAD_VERSIONS}")
         if len(engine._round) > len(engine.shards):
-            raise Violation(f"{len(engine._round)} contributions are in a round of {len(engine.shards)} shards")
+            raise Violation(f"{len(engine._round)} gradients are in a round of {len(engine.shards)} shards")
         if self._switch_in_round and engine._round:
             number, self._switch_in_round = self._switch_in_round, 0
             self._by_client(self._switch(number))
@@ -368,7 +368,7 @@ class World:
             most = 2 * len(run.engine.shards)
             incomplete, where = len(run._arrivals._here), sum(map(len, run._arrivals._where.values()))
             if max(incomplete, where, len(run._arrivals._complete)) > most:
-                raise Violation(f"{incomplete} contributions wait for other servers")
+                raise Violation(f"{incomplete} gradients wait for other servers")
 
     # The workers.
 
@@ -423,10 +423,10 @@ class World:
                 raise Violation("θ changed under a worker's hands")
             count = samples(shard, step)
             parts = shape.cut(held)
-            sums = [contribution(shape, p, v, shard, step, number) for p, v in zip(parts, versions, strict=True)]
+            sums = [header(shape, p, v, shard, step, number) for p, v in zip(parts, versions, strict=True)]
             arrays = shape.layout.views(np.concatenate(sums) / count)
             if computation.tables:
-                # The row of the last contribution stays as it is.
+                # The row of the last gradient stays as it is.
                 arrays["rows"] = np.array([[-1.0 / count], [0.0]])
             return Gradient(loss(shape, parts[0], shard, step), arrays, count)
 
@@ -719,11 +719,11 @@ class _ObservedStore(Store):
         self._host = self.world.hosts[layout.start // self._oracle.shape.size]
         jobs = self._host.jobs
         self._lead = b"" if jobs is None else jobs.cluster
-        if isinstance(theta, SegmentWriter):
+        if isinstance(theta, SharedVectorWriter):
             self._oracle.begun(self._host.number, self.theta)
 
-    def switch_policy(self, job: Job, keeps_contributions: bool = False) -> None:
-        super().switch_policy(job, keeps_contributions)
+    def switch_policy(self, job: Job, keeps_gradients: bool = False) -> None:
+        super().switch_policy(job, keeps_gradients)
         self._train = job.train
 
     def restore(self, version: int, optimizer_state: Any) -> None:
@@ -735,11 +735,11 @@ class _ObservedStore(Store):
         self,
         version: int,
         step: int,
-        contributions: Sequence[Contribution],
+        gradients: Sequence[GradientHeader],
         squares: float | None = None,
         noise: Any = None,
     ) -> float | None:
-        norm = super().apply(version, step, contributions, squares, noise)
+        norm = super().apply(version, step, gradients, squares, noise)
         jobs = self._host.jobs
         if jobs is None or jobs.run is None or jobs.run.store is not self:
             # The log is being replayed, by a run that nobody works in yet.
@@ -747,9 +747,9 @@ class _ObservedStore(Store):
             self._check_rows()
             return norm
         if self.world._trace:
-            named = [(c.shard, c.step) for c in contributions]
+            named = [(c.shard, c.step) for c in gradients]
             self.world.tell(f"{self._host.name}: version {version} of {named}")
-        self._oracle.updated(self._host.number, self._lead, version, contributions, self.theta, self._train)
+        self._oracle.updated(self._host.number, self._lead, version, gradients, self.theta, self._train)
         self._check_rows()
         return norm
 

@@ -169,10 +169,10 @@ class Worker:
         while not self._over.wait(every_s / 2):
             self._send(heartbeat=pb.Heartbeat())
 
-    def on_census(self, census, payload):
-        self._rows = census.rows
+    def on_stats(self, stats, payload):
+        self._rows = stats.rows
         if payload:
-            self._moments = (census.rows, from_bytes("d", payload))
+            self._moments = (stats.rows, from_bytes("d", payload))
             for shard in self._shards.values():
                 shard.standardize(*self._moments)
 
@@ -189,27 +189,27 @@ class Worker:
             if assignment.kind == pb.Assignment.KIND_GRADIENT:
                 self._gradient(work.version, assignment, pull)
                 continue
-            if assignment.kind == pb.Assignment.KIND_SURVEY:
-                self._survey(assignment)
+            if assignment.kind == pb.Assignment.KIND_STATISTICS:
+                self._count_rows(assignment)
             else:
                 self._initial(assignment)
             if pull:
                 self._send(pull=pb.PullWork())
 
-    def _survey(self, assignment):
+    def _count_rows(self, assignment):
         shard = self._shards[assignment.shard] = Shard(self._path, self._job_file, assignment.shard)
-        survey = pb.Survey(
-            shard=assignment.shard, epoch=assignment.epoch, rows=len(shard.y), features=shard.features, classes=0
+        shard_stats = pb.ShardStats(
+            shard=assignment.shard, term=assignment.term, rows=len(shard.y), features=shard.features, classes=0
         )
         wanted = self._job_file["data"]["standardize"]
-        self._send(survey=survey, payload=to_bytes("d", shard.moments()) if wanted else b"")
+        self._send(shard_stats=shard_stats, payload=to_bytes("d", shard.moments()) if wanted else b"")
 
     def _initial(self, assignment):
         tensors = self._task.tensors(self._shards[assignment.shard].features)
         zeros = [0.0] * sum(math.prod(shape) for _, shape in tensors)
         for offset, chunk in self._chunks(zeros):
             declared = [pb.Tensor(name=name, shape=shape) for name, shape in tensors] if offset == 0 else []
-            initial = pb.Initial(shard=assignment.shard, epoch=assignment.epoch, tensors=declared, offset=offset)
+            initial = pb.Initial(shard=assignment.shard, term=assignment.term, tensors=declared, offset=offset)
             self._send(initial=initial, payload=chunk)
 
     def _gradient(self, version, assignment, pull):
@@ -224,7 +224,7 @@ class Worker:
         for number, (offset, chunk) in enumerate(chunks, start=1):
             push = pb.Push(
                 shard=assignment.shard,
-                epoch=assignment.epoch,
+                term=assignment.term,
                 step=assignment.step,
                 version=version,
                 samples=len(rows),

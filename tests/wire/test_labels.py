@@ -46,7 +46,7 @@ def test_too_many_classes_together_are_none() -> None:
 
 
 @pytest.mark.parametrize(
-    ("census", "kind"),
+    ("stats", "kind"),
     [
         ({"names": ["no", "yes", "maybe"], "classes": 3}, "classes"),
         ({"label_type": "bool", "classes": 2}, "classes"),
@@ -57,8 +57,8 @@ def test_too_many_classes_together_are_none() -> None:
         ({"label_type": "float", "classes": 2}, "classes"),
     ],
 )
-def test_types_decide_whether_labels_are_classes_or_values(census: dict[str, Any], kind: str) -> None:
-    assert kind_of_labels(pb.Census(**census)) == kind
+def test_types_decide_whether_labels_are_classes_or_values(stats: dict[str, Any], kind: str) -> None:
+    assert kind_of_labels(pb.DatasetStats(**stats)) == kind
 
 
 @pytest.mark.parametrize(

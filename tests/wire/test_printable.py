@@ -25,7 +25,7 @@ def test_every_text_of_a_status_becomes_printable() -> None:
         reason=HOSTILE,
         workers=[pb.WorkerStatus(name="w", host=HOSTILE, reasons={HOSTILE: 1}, shards=[1])],
         waiting_for=[pb.Wait(reason=HOSTILE)],
-        census=pb.Census(notes=["fine", HOSTILE], texts=[pb.Texts(values=[HOSTILE])]),
+        stats=pb.DatasetStats(notes=["fine", HOSTILE], texts=[pb.Categories(values=[HOSTILE])]),
         table_rows={HOSTILE: 7},
         clock=[1, 2],
         submitted_by=HOSTILE,
@@ -33,7 +33,7 @@ def test_every_text_of_a_status_becomes_printable() -> None:
     make_printable(status)
     harmless = printable(HOSTILE)
     assert str(status).count(harmless.replace("\\", "\\\\")) == 9
-    assert (status.table_rows[harmless], list(status.census.notes)) == (7, ["fine", harmless])
+    assert (status.table_rows[harmless], list(status.stats.notes)) == (7, ["fine", harmless])
 
 
 def test_the_error_of_a_model_keeps_its_lines() -> None:

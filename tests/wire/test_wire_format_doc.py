@@ -20,11 +20,11 @@ MESSAGES = [
     (pb.TrainRequest(join=pb.Join(protocol=1, worker="w1")), None),
     (pb.TrainRequest(pull=pb.PullWork()), None),
     (
-        pb.TrainRequest(push=pb.Push(shard=2, epoch=7, step=5, version=5, samples=3, loss=0.25, pull=True)),
+        pb.TrainRequest(push=pb.Push(shard=2, term=7, step=5, version=5, samples=3, loss=0.25, pull=True)),
         np.array([1, -2], "<f4"),
     ),
     (
-        pb.TrainRequest(push_rows=pb.PushRows(shard=2, epoch=7, step=5, count=2)),
+        pb.TrainRequest(push_rows=pb.PushRows(shard=2, term=7, step=5, count=2)),
         np.frombuffer(np.array([-1, 7], "<i8").tobytes() + np.array([0.5, -2], "<f4").tobytes(), np.uint8),
     ),
     (pb.TrainResponse(welcome=pb.Welcome(protocol=1, chunk_bytes=1 << 20)), None),
@@ -33,7 +33,7 @@ MESSAGES = [
             work=pb.Work(
                 version=5,
                 last=True,
-                assignments=[pb.Assignment(kind=pb.Assignment.KIND_GRADIENT, shard=2, epoch=7, step=5)],
+                assignments=[pb.Assignment(kind=pb.Assignment.KIND_GRADIENT, shard=2, term=7, step=5)],
             ),
         ),
         np.array([0.5, 0], "<f4"),

@@ -11,10 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.wire.errors import JobError, RequestError, TensorError
-from paramserver.wire.job import Job
-from paramserver.wire.partitioning import partition_of
-from paramserver.wire.tables import (
+from paramserver.wire.embeddings import (
     MAX_DIM,
     Table,
     check_job,
@@ -25,6 +22,9 @@ from paramserver.wire.tables import (
     tables_from_proto,
     tables_to_proto,
 )
+from paramserver.wire.errors import JobError, RequestError, TensorError
+from paramserver.wire.job import Job
+from paramserver.wire.partitioning import partition_of
 
 KEYS = st.integers(-(2**63), 2**63 - 1)
 MASK = 2**64 - 1

@@ -50,8 +50,8 @@ class Script:
 
 def work(*names: tuple[int, int, int]) -> pb.TrainResponse:
     assignments = [
-        pb.Assignment(kind=pb.Assignment.KIND_GRADIENT, shard=shard, epoch=epoch, step=step)
-        for shard, epoch, step in names
+        pb.Assignment(kind=pb.Assignment.KIND_GRADIENT, shard=shard, term=term, step=step)
+        for shard, term, step in names
     ]
     return pb.TrainResponse(work=pb.Work(version=0, last=True, assignments=assignments))
 

@@ -16,7 +16,7 @@ from paramserver.worker.identity import Identity
 from paramserver.worker.session import WorkerSession
 
 JOB = Job.from_dict({"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear", "standardize": True}})
-SURVEY = pb.Assignment(kind=pb.Assignment.KIND_SURVEY)
+STATISTICS = pb.Assignment(kind=pb.Assignment.KIND_STATISTICS)
 
 
 def failures(*messages: pb.TrainResponse, job_json: str = JOB.to_json(), base: Path | None = None) -> list[str]:
@@ -26,7 +26,7 @@ def failures(*messages: pb.TrainResponse, job_json: str = JOB.to_json(), base: P
             pb.TrainResponse(welcome=pb.Welcome(protocol=1, chunk_bytes=1 << 20)),
             pb.TrainResponse(job=pb.JobStarted(job_id="j", job_json=job_json, heartbeat_s=100.0)),
             *messages,
-            pb.TrainResponse(work=pb.Work(last=True, assignments=[SURVEY])),
+            pb.TrainResponse(work=pb.Work(last=True, assignments=[STATISTICS])),
         ]
     )
     ends: list[pb.JobEnded] = []
@@ -44,8 +44,8 @@ def test_a_job_of_a_newer_server_is_a_failure() -> None:
 
 
 def test_moments_that_are_not_finite_are_a_failure() -> None:
-    census = pb.TrainResponse(census=pb.Census(rows=8, features=1), payload=np.array([1e160, np.inf]).tobytes())
-    [reason] = failures(census)
+    stats = pb.TrainResponse(stats=pb.DatasetStats(rows=8, features=1), payload=np.array([1e160, np.inf]).tobytes())
+    [reason] = failures(stats)
     assert "finite means" in reason
 
 

@@ -110,7 +110,7 @@ def test_an_averaged_tensor_becomes_the_mean_of_its_values_after_the_local_steps
     np.testing.assert_allclose(result(Training(job).finish(at_once, at_once)), theta, rtol=1e-11)
 
 
-def test_in_async_every_contribution_is_a_step_of_its_own() -> None:
+def test_in_async_every_gradient_is_a_step_of_its_own() -> None:
     job = make_job(
         {"learning_rate": 1.0}, mode="async", local_steps=3, local_update="difference", local_learning_rate=0.2
     )

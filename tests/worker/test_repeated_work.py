@@ -23,7 +23,7 @@ def pushed(*messages: pb.TrainResponse) -> list[tuple[int, int, int]]:
     """Return the names of the gradients that a worker pushes after these messages."""
     stream = followed(JOB, *messages)
     together = [push for message in stream.said for push in [message.push, *message.pushes.pushes] if push.samples]
-    return [(push.shard, push.epoch, push.step) for push in together]
+    return [(push.shard, push.term, push.step) for push in together]
 
 
 def test_work_that_comes_twice_is_done_once() -> None:

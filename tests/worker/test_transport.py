@@ -16,7 +16,7 @@ from paramserver.wire.job import Job
 from paramserver.wire.layout import Array
 from paramserver.wire.transport import shared_memory as sharing
 from paramserver.wire.transport.framing import decode_server_message, encode
-from paramserver.wire.transport.shared_memory import PROBE_BYTES, Segment
+from paramserver.wire.transport.shared_memory import PROBE_BYTES, SharedVector
 from paramserver.worker.identity import Identity
 from paramserver.worker.session import WorkerSession
 
@@ -59,7 +59,7 @@ def welcome(probe: pb.SharedMemory | None) -> pb.TrainResponse:
 
 
 def test_memory_that_is_seen_is_proved_unless_it_shall_not_be() -> None:
-    probe = Segment.create(PROBE_BYTES, np.dtype(np.uint8))
+    probe = SharedVector.create(PROBE_BYTES, np.dtype(np.uint8))
     probe.values[:] = np.arange(PROBE_BYTES)
     seen = welcome(pb.SharedMemory(pid=os.getpid(), descriptor=probe.descriptor))
     assert proofs("auto", seen) == [bytes(range(PROBE_BYTES))]

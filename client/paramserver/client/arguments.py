@@ -69,11 +69,11 @@ class Arguments:
         elif labels is not None:
             data = {**data, "source": (data["source"], labels)}
         self.base = base = Path(base or (model.folder if isinstance(model, Job) else ".")).resolve()
-        self._tables: dict[str, dict[str, Any]] = {}
+        self._sections: dict[str, dict[str, Any]] = {}
         #: Objects by section and key of the job.
         self._objects: dict[tuple[str, str], Any] = {}
         if isinstance(model, Job):
-            self._tables = model.model_dump(exclude_unset=True)
+            self._sections = model.model_dump(exclude_unset=True)
             self._forget_options(model.optimizer.name, settings.get("optimizer"))
         elif isinstance(model, str) or callable(model) or hasattr(model, "init"):
             self._set("task", "use", model)
@@ -83,37 +83,37 @@ class Arguments:
                 "methods init and loss is expected"
             )
         if options is not None:
-            self._table("task")["options"] = dict(options)
-        self._model_options = _options_of(self._table("task").get("use") if isinstance(model, Job) else model)
+            self._section("task")["options"] = dict(options)
+        self._model_options = _options_of(self._section("task").get("use") if isinstance(model, Job) else model)
         shares = {key: float(value) for key, value in data.items() if isinstance(value, Real) and key != "source"}
         for key, value in data.items():
             if value is not None and key not in shares:
                 self._set("data", key, value)
         for key, value in settings.items():
             self._add_setting(key, value)
-        if "source" not in self._table("data"):
+        if "source" not in self._section("data"):
             raise JobError("train() needs data: arrays such as (X, y), a DataFrame, or the name of a file")
         source = self._objects.get(("data", "source"), ())
-        if not isinstance(source, tuple | Examples) and not self._table("data").get("label"):
+        if not isinstance(source, tuple | Examples) and not self._section("data").get("label"):
             raise JobError(
                 "the data are one table: name the column that the model learns to predict, as in label='price', or "
                 "give (X, y)"
             )
-        if "patience" in settings and not self._table("stop").get("tolerance"):
+        if "patience" in settings and not self._section("stop").get("tolerance"):
             raise JobError(
                 "patience belongs to tolerance, which is not set: to stop when the validation loss no longer falls, "
                 f"use early_stopping={settings['patience']}"
             )
-        check_separate(self._tables.get("privacy"), **data)
+        check_separate(self._sections.get("privacy"), **data)
         if shares:
             self._hold_out(shares)
             source = self._objects["data", "source"]
         x = source[0] if isinstance(source, tuple) and source else source
-        rows = rows_of(x) or rows_in(base / self._table("data")["source"])
-        use = self._objects.get(("task", "use"), self._table("task")["use"])
+        rows = rows_of(x) or rows_in(base / self._section("data")["source"])
+        use = self._objects.get(("task", "use"), self._section("task")["use"])
         start = self._objects.get(("task", "start"))
         earlier = None if start is None else start.job
-        fill_in(self._tables, use, rows, base, is_sparse=hasattr(x, "tocsr"), earlier=earlier)
+        fill_in(self._sections, use, rows, base, is_sparse=hasattr(x, "tocsr"), earlier=earlier)
 
     @property
     def can_be_sent(self) -> bool:
@@ -193,7 +193,7 @@ class Arguments:
         names: dict[tuple[str, str], str] = {}
         runs_script = any(isinstance(value, Examples) for value in self._objects.values())
         if runs_script:
-            program, self._table("task")["options"] = own_script.program_for_others(self.by_part(), self.base)
+            program, self._section("task")["options"] = own_script.program_for_others(self.by_part(), self.base)
         for (section, key), value in self._objects.items():
             if f"{section}.{key}" in METHODS:
                 names[section, key], options = name_for_others(value, self.base)
@@ -213,7 +213,7 @@ class Arguments:
                 )
             else:
                 names[section, key], options = name_for_others(value, self.base)
-                self._table("task").setdefault("options", options)
+                self._section("task").setdefault("options", options)
         job = with_versions(self._with_names(names), self.base)
         with ExitStack() as stack:
             for place, name in names.items() if runs_script else ():
@@ -224,21 +224,21 @@ class Arguments:
         """Return the objects by the names that `script.name_of` has for them."""
         return {_PARTS[key]: value for (_, key), value in self._objects.items() if key in _PARTS}
 
-    def _table(self, section: str) -> dict[str, Any]:
+    def _section(self, section: str) -> dict[str, Any]:
         # A job without privacy has None for this section.
-        if self._tables.get(section) is None:
-            self._tables[section] = {}
-        return self._tables[section]
+        if self._sections.get(section) is None:
+            self._sections[section] = {}
+        return self._sections[section]
 
     def _set(self, section: str, key: str, value: Any) -> None:
         """Set a key to a name or to an object of this program."""
         if isinstance(value, str | Path):
-            self._table(section)[key] = str(value)
+            self._section(section)[key] = str(value)
             self._objects.pop((section, key), None)
             return
         self._objects[section, key] = value
         # Replaced by a name before the job is used.
-        self._table(section)[key] = "?:?"
+        self._section(section)[key] = "?:?"
 
     def _hold_out(self, shares: Mapping[str, float]) -> None:
         """Move a random share of the rows of the training data to each of the test and validation data."""
@@ -250,10 +250,10 @@ class Arguments:
         asked = " and ".join(f"{name}={share:g}" for name, share in shares.items())
         if ("data", "source") not in self._objects:
             raise DataError(
-                f"{asked} holds out rows of data in memory, but the data is {self._table('data')['source']!r}: read it "
+                f"{asked} holds out rows of data in memory, but the data is {self._section('data')['source']!r}: read it "
                 "first, for example with pandas.read_csv, or give the name of other data"
             )
-        seed = self._table("train").get("seed", 0)
+        seed = self._section("train").get("seed", 0)
         # A seed that is wrong is refused with the other settings.
         seed = seed if isinstance(seed, int) and seed >= 0 else 0
         left, held_out = hold_out(self._objects["data", "source"], shares, seed)
@@ -265,8 +265,8 @@ class Arguments:
         name = optimizer.get("name", before) if isinstance(optimizer, Mapping) else optimizer or before
         if name != before:
             own = {"name", "learning_rate", "final_learning_rate", *ALL_OPTIONS}
-            kept = {key: value for key, value in self._table("optimizer").items() if key not in own}
-            self._tables["optimizer"] = kept
+            kept = {key: value for key, value in self._section("optimizer").items() if key not in own}
+            self._sections["optimizer"] = kept
 
     def _add_setting(self, key: str, value: Any) -> None:
         if key == "privacy" and value is None:
@@ -305,7 +305,7 @@ class Arguments:
             table = {"name": value} if key == "optimizer" and isinstance(value, str) else value
             if not isinstance(table, Mapping):
                 raise JobError(f"{key} is {value!r}; a dict of keys of this section is expected")
-            self._table(key).update(table)
+            self._section(key).update(table)
             return
         allowed = {
             name: section
@@ -314,7 +314,7 @@ class Arguments:
             if name not in _ARGUMENTS
         }
         if key in self._model_options:
-            options = self._table("task").setdefault("options", {})
+            options = self._section("task").setdefault("options", {})
             if key in options:
                 raise JobError(f"{key} is given twice, as an argument and in options: leave out one of them")
             if key in allowed and ("task", "use") in self._objects:
@@ -338,13 +338,13 @@ class Arguments:
             value = str(value)
         elif fields[key].annotation == list[str] and isinstance(value, list):
             value = [*map(str, value)]
-        self._table(allowed[key])[key] = value
+        self._section(allowed[key])[key] = value
 
     def _with_names(self, names: Mapping[tuple[str, str], str]) -> Job:
-        tables = {section: dict(table) for section, table in self._tables.items() if table is not None}
+        sections = {section: dict(table) for section, table in self._sections.items() if table is not None}
         for (section, key), name in names.items():
-            tables[section][key] = name
-        return Job.from_dict(tables, origin="train()").with_all_set()
+            sections[section][key] = name
+        return Job.from_dict(sections, origin="train()").with_all_set()
 
 
 def _options_of(model: Any) -> Collection[str]:

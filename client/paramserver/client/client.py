@@ -19,20 +19,20 @@ import numpy as np
 
 from paramserver.client.defaults import complete
 from paramserver.client.evaluate import evaluate, open_test
-from paramserver.client.pulled_tables import PulledTables
+from paramserver.client.pulled_embeddings import PulledTables
 from paramserver.client.retry import RetryPolicy, open_channel, replies
 from paramserver.data.user.access import Access, restricted
 from paramserver.data.user.user_code import check_may_start
 from paramserver.server.job.timeline import Span
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub
+from paramserver.wire.embeddings import tables_from_proto
 from paramserver.wire.errors import Busy, JobFailed, NotReady, ProtocolError, RequestError, Unreachable
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout, read_values
 from paramserver.wire.printable import make_printable
 from paramserver.wire.renamed import with_new_names
 from paramserver.wire.security import own_certificate
-from paramserver.wire.tables import tables_from_proto
 from paramserver.wire.transport.address import Server, addresses_of, check_name
 
 #: Pause between attempts to read the address of a server.
@@ -102,7 +102,7 @@ class Update:
 
     @property
     def state(self) -> str:
-        """`survey` and `initialise` before training, `train`, then `done`, `stopped` or `failed`."""
+        """`shard_stats` and `initialise` before training, `train`, then `done`, `stopped` or `failed`."""
         return self.status.state
 
     @property
@@ -135,7 +135,7 @@ class Update:
         return f"Update({self.state}, step {self.step} of {self.total_steps or '?'}{loss})"
 
 
-class AppliedContribution(NamedTuple):
+class AppliedGradient(NamedTuple):
     """A gradient that was applied to θ."""
 
     shard: int
@@ -152,7 +152,7 @@ class Origin(NamedTuple):
     """The gradients that made a version of θ."""
 
     version: int
-    contributions: list[AppliedContribution]
+    gradients: list[AppliedGradient]
     #: Empty if the server did not record it.
     theta_sha256: str
 
@@ -300,8 +300,8 @@ class Client:
                     job_id = job_id or reply.status.job_id
                     if reply.status.job_id != job_id:
                         raise JobFailed(f"the server at {self.address} came back without job {job_id}")
-                    if reply.status.HasField("census"):
-                        data = pb.StatusResponse(census=reply.status.census, moments=reply.status.moments)
+                    if reply.status.HasField("stats"):
+                        data = pb.StatusResponse(stats=reply.status.stats, moments=reply.status.moments)
                     else:
                         reply.status.MergeFrom(data)
                     update = as_update(reply.status, reply.points, reply.validations, step, validated)
@@ -427,10 +427,7 @@ class Client:
         """
         check_version(version)
         reply = self._call("Provenance", pb.ProvenanceRequest(version=version, job_id=self._job_id))
-        made = [
-            AppliedContribution(c.shard, c.step, c.worker, c.samples, c.loss, c.computed_at)
-            for c in reply.contributions
-        ]
+        made = [AppliedGradient(c.shard, c.step, c.worker, c.samples, c.loss, c.computed_at) for c in reply.gradients]
         return Origin(version, made, reply.theta_sha256)
 
     def timeline(self) -> list[Span]:

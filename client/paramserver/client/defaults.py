@@ -30,7 +30,7 @@ from paramserver.worker.models.loading import BUILT_IN
 from paramserver.worker.models.start import at_path
 
 #: The user's settings by section, as in a job file.
-Tables = dict[str, dict[str, Any]]
+Sections = dict[str, dict[str, Any]]
 
 #: The optimizer of a built-in model; "sgd" for all others. PyTorch modules and JAX functions get "adam".
 OPTIMIZERS = {"logistic_regression": "adagrad", "softmax_regression": "adagrad", "mlp": "adam"}
@@ -89,7 +89,7 @@ MOST_EPOCHS = 1000
 
 #: Epochs for little data, from which a model learns too little in one epoch.
 _SMALL_DATA_EPOCHS = 10
-#: Models with tables, with their number of epochs for large data, and the learning rate for one shard. With n shards,
+#: Models with embedding tables, with their number of epochs for large data, and the learning rate for one shard. With n shards,
 #: their changes are averaged, so the rate can be √n times as large.
 _SPARSE = {
     "sparse_logistic_regression": (1, 0.2),
@@ -120,18 +120,18 @@ def complete(job: Job, base: Path) -> Job:
     """
     if job.data.model_fields_set == {*DataSection.model_fields}:
         return job
-    tables = job.model_dump(exclude_unset=True)
-    fill_in(tables, job.task.use, rows_in(base / job.data.source), base)
-    return Job.from_dict(tables).with_all_set()
+    sections = job.model_dump(exclude_unset=True)
+    fill_in(sections, job.task.use, rows_in(base / job.data.source), base)
+    return Job.from_dict(sections).with_all_set()
 
 
 def fill_in(
-    tables: Tables, model: Any, rows: int, base: Path, *, is_sparse: bool = False, earlier: Job | None = None
+    sections: Sections, model: Any, rows: int, base: Path, *, is_sparse: bool = False, earlier: Job | None = None
 ) -> None:
     """Set the keys that the user has left open.
 
     Args:
-        tables: the settings of the user.
+        sections: the settings of the user.
         model: a name as in `task.use`, a class, or an object.
         rows: number of rows of the data; 0 if it is not known.
         base: the directory for relative paths of the job.
@@ -139,44 +139,44 @@ def fill_in(
         earlier: the job of the model that training starts from, if this model is in memory.
     """
     use = model if isinstance(model, str) and model in BUILT_IN else "own"
-    data, optimizer = tables["data"], tables.setdefault("optimizer", {})
+    data, optimizer = sections["data"], sections.setdefault("optimizer", {})
     is_sparse = is_sparse or not SPARSE_SUFFIXES.isdisjoint(Path(str(data["source"])).suffixes)
     is_large = is_sparse and _size(base / str(data["source"])) > _MEMORY_BYTES
     if use == "logistic_regression" and (data.get("hash") or is_large):
         # The same model for an unbounded number of features, or data that do not fit in memory.
-        use = tables["task"]["use"] = "sparse_logistic_regression"
+        use = sections["task"]["use"] = "sparse_logistic_regression"
     data.setdefault("batch_of", "step")
-    if tables.get("privacy") is not None:
+    if sections.get("privacy") is not None:
         if use in _SPARSE:
             raise JobError(f"{use} cannot be combined with privacy, which must hide the rows that a batch looks up")
         data.setdefault("standardize", False)
-    if _is_linear(use, tables) and not data.get("hash") and find_spec("scipy"):
+    if _is_linear(use, sections) and not data.get("hash") and find_spec("scipy"):
         # Rows with many categories are sparse, so they take no more time or memory.
         data.setdefault("max_categories", MAX_CATEGORIES)
     if use == "matrix_factorization":
         # Each feature is a side of the pairs.
         data.setdefault("hash", [EVERY])
         data.setdefault("max_categories", MAX_CATEGORIES)
-        options = tables["task"].setdefault("options", {})
+        options = sections["task"].setdefault("options", {})
         options.setdefault("l2", PAIRS_L2)
         options.setdefault("rank", PAIRS_RANK)
-    searches = _uses_lbfgs(use, tables, base)
+    searches = _uses_lbfgs(use, sections, base)
     if searches:
         # Every round uses all rows, and training ends at the minimum of the loss.
         optimizer["name"] = "lbfgs"
         if use in _DENSE:
             optimizer.setdefault("curvature", True)
         data.setdefault("batch_size", 0)
-        tables.setdefault("train", {}).setdefault("dtype", "float64")
-        options = tables["task"].setdefault("options", {})
+        sections.setdefault("train", {}).setdefault("dtype", "float64")
+        options = sections["task"].setdefault("options", {})
         if use in _DENSE and not {"l2", "alpha"} & set(options):
             options["alpha"] = _alpha(use, options)
-    own = _own_model(model, tables["task"].get("options", {}), base) if use == "own" else None
+    own = _own_model(model, sections["task"].get("options", {}), base) if use == "own" else None
     _choose_shards(data, rows, _MIN_MODULE_ROWS if reads_examples(own) else 1)
     # Every shard needs a row.
     of_step = max(BATCH_SIZE, _number(data["shards"]))
     data.setdefault("batch_size", of_step if data["batch_of"] == "step" else _default(DataSection, "batch_size"))
-    earlier = earlier or _job_at_start(tables["task"].get("start"), base)
+    earlier = earlier or _job_at_start(sections["task"].get("start"), base)
     if earlier is not None:
         # Its parameters belong to features that are scaled alike.
         data.setdefault("standardize", earlier.data.standardize)
@@ -184,40 +184,40 @@ def fill_in(
         # Sparse data, such as words of a text, are usually weighted already. If the user chooses the steps of a linear
         # regression, its parameters are those of the features as they are.
         data.setdefault("standardize", not is_sparse and (searches or use != "linear_regression"))
-    has_layers = use == "mlp" and not _is_linear(use, tables)
+    has_layers = use == "mlp" and not _is_linear(use, sections)
     if use in _SPARSE or has_layers:
         rows = _rows_of_file(data, base) or rows
     if has_layers:
-        _choose_epochs(tables, rows)
-    for section, chosen in _local_sgd(use, tables, rows).items():
-        tables.setdefault(section, {}).update(chosen)
-    _choose_optimizer(tables, "softmax_regression" if use == "mlp" and not has_layers else use, own)
+        _choose_epochs(sections, rows)
+    for section, chosen in _local_sgd(use, sections, rows).items():
+        sections.setdefault(section, {}).update(chosen)
+    _choose_optimizer(sections, "softmax_regression" if use == "mlp" and not has_layers else use, own)
     _add_averages(optimizer, getattr(own, "averaged", ()))
 
 
-def _uses_lbfgs(model: Any, tables: Tables, base: Path) -> bool:
+def _uses_lbfgs(model: Any, sections: Sections, base: Path) -> bool:
     """Return whether training searches for the minimum of the loss.
 
     It does so if the user wants it, and for linear models whose way of learning the user has left open.
     """
-    name = tables["optimizer"].get("name")
+    name = sections["optimizer"].get("name")
     if name is not None:
         return bool(name == "lbfgs")
-    train = tables.get("train", {})
-    if not _is_linear(model, tables) or tables.get("privacy") is not None:
+    train = sections.get("train", {})
+    if not _is_linear(model, sections) or sections.get("privacy") is not None:
         return False
-    if tables["optimizer"] or tables["data"].get("hash") or "steps" in train or any(map(train.get, RENAMED)):
+    if sections["optimizer"] or sections["data"].get("hash") or "steps" in train or any(map(train.get, RENAMED)):
         return False
     if are_few(train.get("epochs")):
         return False
-    if tables["task"].get("start"):
+    if sections["task"].get("start"):
         # The minimum of the new data does not depend on the start, so the earlier data would be forgotten.
         return False
     keys = (key.split(".") for key in NEEDED_BY_SEARCH)
-    given = {f"{section}.{key}": tables.get(section, {}).get(key) for section, key in keys}
+    given = {f"{section}.{key}": sections.get(section, {}).get(key) for section, key in keys}
     if any(value not in (None, NEEDED_BY_SEARCH[key]) for key, value in given.items()):
         return False
-    return _size(base / str(tables["data"]["source"])) <= _MEMORY_BYTES
+    return _size(base / str(sections["data"]["source"])) <= _MEMORY_BYTES
 
 
 def are_few(epochs: Any) -> bool:
@@ -225,8 +225,8 @@ def are_few(epochs: Any) -> bool:
     return isinstance(epochs, int | float) and epochs < ENOUGH_ROUNDS
 
 
-def _is_linear(model: Any, tables: Tables) -> bool:
-    return model in _LINEAR or (model == "mlp" and not tables["task"].get("options", {}).get("hidden", True))
+def _is_linear(model: Any, sections: Sections) -> bool:
+    return model in _LINEAR or (model == "mlp" and not sections["task"].get("options", {}).get("hidden", True))
 
 
 def _job_at_start(start: Any, base: Path) -> Job | None:
@@ -261,12 +261,12 @@ def rows_in(path: Path) -> int:
     return 0
 
 
-def _choose_epochs(tables: Tables, rows: int) -> None:
+def _choose_epochs(sections: Sections, rows: int) -> None:
     """Choose how long a network trains: until its score no longer rises, if the user wants that."""
-    train, batch = tables.setdefault("train", {}), _number(tables["data"]["batch_size"])
-    if {"epochs", "steps"} & {*train} or tables["data"]["batch_of"] == "shard":
+    train, batch = sections.setdefault("train", {}), _number(sections["data"]["batch_size"])
+    if {"epochs", "steps"} & {*train} or sections["data"]["batch_of"] == "shard":
         return
-    if tables.get("stop", {}).get("early_stopping"):
+    if sections.get("stop", {}).get("early_stopping"):
         train["epochs"] = MOST_EPOCHS
     elif rows and batch:
         few, many = EPOCHS
@@ -301,15 +301,15 @@ def _number(value: Any) -> int:
     return value if isinstance(value, int) and value > 0 else 0
 
 
-def _choose_optimizer(tables: Tables, use: str, own: Any) -> None:
+def _choose_optimizer(sections: Sections, use: str, own: Any) -> None:
     """Choose an optimizer and its learning rate.
 
     Args:
-        tables: the settings of the user.
+        sections: the settings of the user.
         use: the name of a built-in model, or "own".
         own: the user's own model; None if there is none.
     """
-    options, optimizer = tables["task"].get("options", {}), tables.setdefault("optimizer", {})
+    options, optimizer = sections["task"].get("options", {}), sections.setdefault("optimizer", {})
     if "name" not in optimizer:
         # Only for the squared error, the slope says how long a step may be.
         has_own_unit = use == "linear_regression" and options.get("loss", "squared") != "squared"
@@ -364,7 +364,7 @@ def _check_options(use: str, optimizer: Mapping[str, Any]) -> None:
             )
 
 
-def _local_sgd(use: str, given: Tables, rows: int) -> Tables:
+def _local_sgd(use: str, given: Sections, rows: int) -> Sections:
     """Return the settings for local SGD, with which a sparse model learns one example at a time.
 
     The result is {} for other models, and if the user has chosen another way of learning.

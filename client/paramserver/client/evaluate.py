@@ -30,14 +30,14 @@ def open_test(job: Job, status: pb.StatusResponse, base: Path, model: Model | No
         RequestError: if the test data are missing or do not match the training data.
         NotReady: if the workers have not read the training data yet.
     """
-    if not status.HasField("census"):
+    if not status.HasField("stats"):
         raise NotReady("the workers have not read the training data yet")
     return shard.open_test(job, encoding_of(job, status), base, model=model)
 
 
 def encoding_of(job: Job, status: pb.StatusResponse) -> Encoding:
-    """Return the encoding of the job's data from a status that has the `census` field."""
-    return Encoding(job.data, status.census, scaling_of(status))
+    """Return the encoding of the job's data from a status that has the `stats` field."""
+    return Encoding(job.data, status.stats, scaling_of(status))
 
 
 def scaling_of(status: pb.StatusResponse) -> Standardizer | None:
@@ -45,7 +45,7 @@ def scaling_of(status: pb.StatusResponse) -> Standardizer | None:
     if not status.moments:
         return None
     flat = np.frombuffer(status.moments, "<f8").astype(np.float64)
-    return Standardizer.from_moments(Moments.from_flat(status.census.rows, flat))
+    return Standardizer.from_moments(Moments.from_flat(status.stats.rows, flat))
 
 
 def evaluate(

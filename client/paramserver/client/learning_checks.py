@@ -43,7 +43,7 @@ def not_converged(job: Job, status: pb.StatusResponse) -> str:
     )
 
 
-def loss_has_risen(job: Job, census: pb.Census, history: Sequence[Point]) -> str:
+def loss_has_risen(job: Job, stats: pb.DatasetStats, history: Sequence[Point]) -> str:
     """Warn if the loss is higher at the end than at the start."""
     if len(history) < 2 or job.privacy is not None:
         return ""
@@ -53,25 +53,25 @@ def loss_has_risen(job: Job, census: pb.Census, history: Sequence[Point]) -> str
     is_vague = job.task.start or len(history) < 2 * LAST
     if min(point.loss for point in last) <= first + abs(first) * bool(is_vague):
         return ""
-    scaling = "" if job.data.standardize or not census.features else ", or set data.standardize = true"
+    scaling = "" if job.data.standardize or not stats.features else ", or set data.standardize = true"
     return (
         f"the loss has risen from {first:.6g} to {last[-1].loss:.6g}: lower optimizer.learning_rate = "
         f"{job.optimizer.learning_rate:g}{scaling}"
     )
 
 
-def one_label(job: Job, census: pb.Census) -> str:
+def one_label(job: Job, stats: pb.DatasetStats) -> str:
     """Warn if all labels are the same; this is known before training. Your own model may not need labels."""
-    if job.task.use not in BUILT_IN or census.classes != 1:
+    if job.task.use not in BUILT_IN or stats.classes != 1:
         return ""
     # Estimators have scaled the labels, so only names mean something to the user.
-    found = repr(census.names[0]) if census.names else "the same"
+    found = repr(stats.names[0]) if stats.names else "the same"
     return f"all labels are {found}, so there is nothing to learn: check the column of labels"
 
 
-def one_value(census: pb.Census, labels: NDArray[Any]) -> str:
+def one_value(stats: pb.DatasetStats, labels: NDArray[Any]) -> str:
     """Warn if all labels are the same fraction, which is not known before training."""
-    if census.classes or not len(labels) or (labels != labels[0]).any():
+    if stats.classes or not len(labels) or (labels != labels[0]).any():
         return ""
     return "all labels are the same, so there is nothing to learn: check the column of labels"
 
@@ -98,14 +98,14 @@ def after_training(
     base: Path,
 ) -> list[str]:
     """Return all warnings about a training that has ended."""
-    found = [*filter(None, [not_converged(job, status), loss_has_risen(job, status.census, history)])]
+    found = [*filter(None, [not_converged(job, status), loss_has_risen(job, status.stats, history)])]
     if found:
         # They explain the predictions too.
         return found
     # Other machines may have the data, or read them in another way.
     with suppress(ParamserverError, OSError):
         predicted, labels = _sample(job, status, model, theta, base)
-        found += [one_value(status.census, labels), same_prediction(predicted, labels)]
+        found += [one_value(status.stats, labels), same_prediction(predicted, labels)]
     return [*filter(None, found)]
 
 
@@ -113,16 +113,16 @@ def _sample(
     job: Job, status: pb.StatusResponse, model: Model, theta: Mapping[str, NDArray[Any]], base: Path
 ) -> tuple[NDArray[Any], NDArray[Any]]:
     """Return predictions for rows from all parts of the training data, and all labels; none if reading takes long."""
-    name, census = job.data.source, status.census
+    name, stats = job.data.source, status.stats
     is_here = name.startswith((PREFIX, "builtin:")) or (base / name).expanduser().exists()
-    is_small = 0 < census.rows * census.features <= SMALL_VALUES
+    is_small = 0 < stats.rows * stats.features <= SMALL_VALUES
     if job.task.use not in BUILT_IN or job.data.sites or not is_here or not is_small:
         return np.empty(0), np.empty(0)
-    source = open_data(job, base, census)
+    source = open_data(job, base, stats)
     x, y = source.read(0, source.rows)
     rows = np.unique(np.linspace(0, source.rows - 1, SAMPLE, dtype=np.int64))
     if job.data.missing == "drop":
         rows = rows[~have_gaps(x)[rows]]
     x = features_of(take_rows(x, rows), source, encoding_of(job, status), job, name)
-    batch = Batch(x, np.zeros(len(rows), job.train.dtype), census.classes, kind=kind_of_labels(census))
+    batch = Batch(x, np.zeros(len(rows), job.train.dtype), stats.classes, kind=kind_of_labels(stats))
     return np.asarray(call(model, "predict", with_rows(model, theta, batch, job.train.seed), batch)), y

@@ -67,7 +67,7 @@ def result_html(result: Result) -> str:
     busy = {name: f", busy {share:.0%} of the time" for name, share in busy_shares(result.timeline).items()}
     rows["computed by"] = (
         ", ".join(
-            f"{name} ({count} gradients{busy.get(name, '')})" for name, count in sorted(result.contributions.items())
+            f"{name} ({count} gradients{busy.get(name, '')})" for name, count in sorted(result.gradient_counts.items())
         )
         or "this process; for worker processes, set workers"
     )

@@ -78,10 +78,10 @@ def noise_for(epsilon: float, *, rows: int, batch_size: int, epochs: float, delt
     if not (epsilon > 0 and rows > 0):
         raise RequestError(f"epsilon is {epsilon} and rows is {rows}; both must be above 0")
     data = {"source": "any", "shards": 1, "batch_size": batch_size}
-    tables = {"task": {"use": "any"}, "data": data, "train": {"epochs": epochs}}
+    sections = {"task": {"use": "any"}, "data": data, "train": {"epochs": epochs}}
 
     def is_enough(hundredths: int) -> bool:
-        job = Job.from_dict(tables | {"privacy": {"noise": hundredths / 100, "delta": delta}}, "noise_for()")
+        job = Job.from_dict(sections | {"privacy": {"noise": hundredths / 100, "delta": delta}}, "noise_for()")
         found = privacy_of(job, rows)
         return found is not None and found.epsilon <= epsilon
 
@@ -145,13 +145,13 @@ def refuse_repeats(privacy: object, what: str) -> None:
 
 def publishable(saved: SavedModel) -> SavedModel:
     """Return a private model without checksums of its data and notes on them, which could reveal a row."""
-    tables = saved.job.model_dump(exclude={"versions"})
+    sections = saved.job.model_dump(exclude={"versions"})
     # The names of temporary files have checksums too.
-    tables["data"] |= {key: f"hidden {key}" for key in ("source", "validation", "test") if tables["data"][key]}
+    sections["data"] |= {key: f"hidden {key}" for key in ("source", "validation", "test") if sections["data"][key]}
     if program_of(saved.job.task.use):
-        tables["task"]["options"] = {}
-    job, census = Job.from_dict(tables), pb.Census()
-    census.CopyFrom(saved.encoding.census)
-    census.ClearField("notes")
-    census.ClearField("source_version")
-    return SavedModel(job, Encoding(job.data, census), saved.theta)
+        sections["task"]["options"] = {}
+    job, stats = Job.from_dict(sections), pb.DatasetStats()
+    stats.CopyFrom(saved.encoding.stats)
+    stats.ClearField("notes")
+    stats.ClearField("source_version")
+    return SavedModel(job, Encoding(job.data, stats), saved.theta)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -39,7 +40,7 @@ class Result:
         theta_sha256: hash of the trained parameters, see `paramserver.wire.fingerprint`.
         run: the run directory; None if the run left no files.
         job: model, data and settings.
-        contributions: number of gradients that each worker computed; empty if the run was in this process.
+        gradient_counts: number of gradients that each worker computed; empty if the run was in this process.
         bytes_exchanged: bytes that the servers received and sent during training. Tensors in shared memory do not
             count.
         data: columns, classes and scaling of the data; None if the run ended before the workers had read them.
@@ -63,7 +64,7 @@ class Result:
     theta_sha256: str
     run: Path | None
     job: Job
-    contributions: dict[str, int]
+    gradient_counts: dict[str, int]
     bytes_exchanged: int = 0
     data: TrainingData | None = None
     model: TrainedModel | None = None
@@ -81,6 +82,12 @@ class Result:
     def privacy(self) -> Privacy | None:
         """ε and what it covers; None if the training was not private."""
         return None if self.data is None else privacy_of(self.job, self.data.rows)
+
+    @property
+    def contributions(self) -> dict[str, int]:
+        """The former name of `gradient_counts`."""
+        warnings.warn("result.contributions is deprecated: use result.gradient_counts", FutureWarning, stacklevel=2)
+        return self.gradient_counts
 
     @property
     def bytes_saved(self) -> int:
@@ -148,7 +155,7 @@ class Result:
         return notebook.result_html(self)
 
     def __repr__(self) -> str:
-        count = len(self.contributions)
+        count = len(self.gradient_counts)
         where = f"{count} worker{'s' * (count != 1)}" if count else "this process"
         found = {} if self.loss is None else {"loss": self.loss}
         if self.best is not None:

@@ -35,7 +35,7 @@ from paramserver.wire.errors import RequestError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout, pack
 from paramserver.wire.transport.framing import Message
-from paramserver.worker.compute import Gradient, GradientComputation, contribute
+from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
 from paramserver.worker.models import Model, evaluate, load_model, with_rows
 from paramserver.worker.session import Compute
 from paramserver.worker.shards.batches import Batch
@@ -257,7 +257,7 @@ class SimulatedClient(InProcessClient):
         async def compute(
             computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, _out: dict[str, Array]
         ) -> Gradient:
-            gradient = contribute(computation, theta, shard, step)
+            gradient = shard_gradient(computation, theta, shard, step)
             if worker.alter is not None:
                 layout = Layout.of(gradient.arrays, computation.job.train.dtype)
                 flat = np.empty(layout.size, layout.dtype)

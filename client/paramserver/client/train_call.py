@@ -23,9 +23,9 @@ from paramserver.client.training import TrainingRun, train_here
 from paramserver.data.user import script
 from paramserver.data.user.access import data_path
 from paramserver.data.user.user_code import check_may_start
+from paramserver.wire.embeddings import check_job
 from paramserver.wire.errors import DataError, JobFailed, RequestError
 from paramserver.wire.job import Job
-from paramserver.wire.tables import check_job
 from paramserver.wire.transport.address import Server
 from paramserver.worker.methods import load_own_methods
 from paramserver.worker.models import declared_tables, load_model

@@ -73,7 +73,7 @@ class TrainedModel:
     @property
     def privacy(self) -> Privacy | None:
         """ε and what it covers; None if the training was not private."""
-        return privacy_of(self.job, self._encoding.census.rows)
+        return privacy_of(self.job, self._encoding.stats.rows)
 
     @property
     def saved(self) -> SavedModel:
@@ -82,23 +82,23 @@ class TrainedModel:
 
     def with_classes(self, labels: NDArray[Any]) -> TrainedModel:
         """Return this model with other labels for its classes."""
-        census = deepcopy(self._encoding.census)
-        del census.labels[:], census.names[:]
-        census.classes = len(labels)
-        census.label_type = "bool" if labels.dtype.kind == "b" else "integer"
+        stats = deepcopy(self._encoding.stats)
+        del stats.labels[:], stats.names[:]
+        stats.classes = len(labels)
+        stats.label_type = "bool" if labels.dtype.kind == "b" else "integer"
         if labels.dtype.kind in "biuf":
-            census.labels[:] = map(int, labels.tolist())
+            stats.labels[:] = map(int, labels.tolist())
         else:
-            census.names[:] = map(str, labels)
-        encoding = Encoding(self.job.data, census, self._encoding.scaling)
+            stats.names[:] = map(str, labels)
+        encoding = Encoding(self.job.data, stats, self._encoding.scaling)
         return TrainedModel(self.model, self.job, encoding, self.theta)
 
     def with_columns(self, names: Sequence[str]) -> TrainedModel:
         """Return this model with names for its columns, if they have none."""
-        census = deepcopy(self._encoding.census)
-        if not census.columns and len(names) == census.features:
-            census.columns[:] = map(str, names)
-        encoding = Encoding(self.job.data, census, self._encoding.scaling)
+        stats = deepcopy(self._encoding.stats)
+        if not stats.columns and len(names) == stats.features:
+            stats.columns[:] = map(str, names)
+        encoding = Encoding(self.job.data, stats, self._encoding.scaling)
         return TrainedModel(self.model, self.job, encoding, self.theta)
 
     def with_theta(self, theta: dict[str, Array]) -> TrainedModel:
@@ -108,17 +108,17 @@ class TrainedModel:
     @property
     def classes(self) -> NDArray[Any]:
         """The labels of the classes, in the order of `predict_proba`; empty if predictions are not classes."""
-        census = self._encoding.census
-        if not predicts_classes(self.job, census):
+        stats = self._encoding.stats
+        if not predicts_classes(self.job, stats):
             return np.array([])
-        if census.names:
-            return np.array([*census.names])
-        return np.array([*labels_of(census)], bool if census.label_type == "bool" else np.int64)
+        if stats.names:
+            return np.array([*stats.names])
+        return np.array([*labels_of(stats)], bool if stats.label_type == "bool" else np.int64)
 
     @property
     def label(self) -> str:
         """The name of the label; empty if it has none."""
-        return self._encoding.census.label
+        return self._encoding.stats.label
 
     def predict(self, x: Any) -> NDArray[Any]:
         """Return the predicted label of each row: a class as it was in the training data, or a value.
@@ -161,13 +161,13 @@ class TrainedModel:
             ModelError: if this is another model, or it has too many items to list.
             DataError: if the user does not occur in the training data.
         """
-        census = self._encoding.census
+        stats = self._encoding.stats
         if self.job.task.use != "matrix_factorization":
             raise ModelError(f"only a matrix_factorization recommends items, and this model is {self.job.task.name}")
         # The order of `hash` is that of the two sides.
-        order = [*census.columns] if self.job.data.hash == [EVERY] else self.job.data.hash
-        users, items = sorted(census.texts, key=lambda each: order.index(census.columns[each.column]))
-        titles = [census.columns[each.column] for each in (users, items)]
+        order = [*stats.columns] if self.job.data.hash == [EVERY] else self.job.data.hash
+        users, items = sorted(stats.categories, key=lambda each: order.index(stats.columns[each.column]))
+        titles = [stats.columns[each.column] for each in (users, items)]
         if items.many:
             raise ModelError(
                 f"{titles[1]!r} has more than {self.job.data.max_categories:,} different items, which are not "
@@ -182,7 +182,7 @@ class TrainedModel:
         known = self.theta["factors.keys"]
         places = np.minimum(np.searchsorted(known, keys), len(known) - 1)
         learnt = self.model.evidence(self.theta["factors.rows"][places])  # type: ignore[attr-defined]
-        ratings = census.rows * learnt / learnt.sum()
+        ratings = stats.rows * learnt / learnt.sum()
         values = (values - self.theta["mean"]) * ratings / (ratings + USUAL_RATINGS)
         best = found[np.argsort(-values, kind="stable")[:n]]
         return best.astype(np.int64) if items.whole else best
@@ -199,9 +199,9 @@ class TrainedModel:
             ModelError: if the model is not linear.
         """
         weights, intercepts = self.linear()
-        census, classes = self._encoding.census, self.classes.tolist()
-        are_named = len(census.columns) == census.features
-        columns = census.columns if are_named else [f"x{number}" for number in range(census.features)]
+        stats, classes = self._encoding.stats, self.classes.tolist()
+        are_named = len(stats.columns) == stats.features
+        columns = stats.columns if are_named else [f"x{number}" for number in range(stats.features)]
         names = [*self._encoding.feature_names(columns), "intercept"]
         outputs = np.vstack([weights, intercepts]).T
         title = classes[1] if len(classes) == 2 else self.label or None
@@ -243,7 +243,7 @@ class TrainedModel:
         Raises:
             DataError: if the data do not fit the model.
         """
-        if are_read_by_model(self._encoding.census) and reads_examples(self.model):
+        if are_read_by_model(self._encoding.stats) and reads_examples(self.model):
             examples = self.model.examples(data)
             batch = batch_of(examples, np.arange(len(examples)), self.job)
         else:
@@ -296,11 +296,11 @@ class TrainedModel:
         """Yield what a method of the model returns for the rows, block by block."""
         if not hasattr(self.model, method):
             raise ModelError(f"{type(self.model).__name__} has no method {method!r}")
-        census, data = self._encoding.census, self.job.data
-        if are_read_by_model(census) and reads_examples(self.model):
+        stats, data = self._encoding.stats, self.job.data
+        if are_read_by_model(stats) and reads_examples(self.model):
             examples = self.model.examples(x, has_targets=False)
             batch = batch_of(examples, np.arange(len(examples)), self.job)
-            yield self._call_on(replace(batch, kind="values" if census.label_type == "float" else "classes"), method)
+            yield self._call_on(replace(batch, kind="values" if stats.label_type == "float" else "classes"), method)
             return
         source = self._open(x, has_label=False)
         unknown = Counter[tuple[str, str]]()
@@ -312,10 +312,10 @@ class TrainedModel:
                     f"row {start + gap[0]} has an empty cell in {self._title(gap[1])}, and the model has learnt "
                     f"nothing about such cells: fill it, {ways}"
                 )
-            unknown += self._encoding.unknown(rows, source.texts)
+            unknown += self._encoding.unknown(rows, source.categories)
             features = features_of(rows, source, self._encoding, self.job, "the new data")
             y = np.zeros(features.shape[0], self.job.train.dtype)
-            batch = Batch(features, y, census.classes, kind=kind_of_labels(census))
+            batch = Batch(features, y, stats.classes, kind=kind_of_labels(stats))
             found = self._call_on(batch, method)
             if found.shape[:1] != (batch.n,):
                 raise ModelError(f"{method} returned shape {found.shape} for {batch.n} rows")
@@ -327,7 +327,7 @@ class TrainedModel:
         return np.asarray(call(self.model, method, params, batch))
 
     def _title(self, column: int) -> str:
-        columns = self._encoding.census.columns
+        columns = self._encoding.stats.columns
         return f"column {columns[column]!r}" if column < len(columns) else f"column {column}"
 
     def _open(self, data: Any, has_label: bool) -> Source:
@@ -336,7 +336,7 @@ class TrainedModel:
             raise DataError(
                 f"the data is a single row ({type(data).__name__}); a table is expected, such as df.iloc[[0]] or x[:1]"
             )
-        known: dict[str, Any] = known_columns(self.job, self._encoding.census) | {"has_label": has_label}
+        known: dict[str, Any] = known_columns(self.job, self._encoding.stats) | {"has_label": has_label}
         if not has_label:
             known["allow_missing"] = True
         if isinstance(data, str | Path):
@@ -356,10 +356,10 @@ def write_saved(folder: Path, saved: SavedModel) -> None:
         OSError, RequestError: if it cannot be written.
     """
     write_text(folder / JOB, job_text(saved.job))
-    write_text(folder / DATA, json.dumps({"census": MessageToDict(saved.encoding.census)}, indent=2) + "\n")
+    write_text(folder / DATA, json.dumps({"stats": MessageToDict(saved.encoding.stats)}, indent=2) + "\n")
     if (scaling := saved.encoding.scaling) is not None:
         # As in a run directory: without `deviation`, the features are not scaled.
-        arrays = {"mean": scaling.mean * (not saved.encoding.census.sparse)}
+        arrays = {"mean": scaling.mean * (not saved.encoding.stats.sparse)}
         if saved.job.data.standardize:
             arrays["deviation"] = scaling.std
         write_theta(folder / SCALING, arrays)

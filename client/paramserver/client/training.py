@@ -159,7 +159,7 @@ class TrainingRun:
         self._has_failed = False
         self._data: TrainingData | None = None
         self._test: Batch | None = None
-        self._contributions: dict[str, int] = {}
+        self._gradient_counts: dict[str, int] = {}
         self._bytes_exchanged = 0
         #: Workers whose refusal of the job has been logged.
         self._refusing: set[str] = set()
@@ -414,7 +414,7 @@ class TrainingRun:
             theta_sha256=theta_sha256(self._theta) if self._theta else "",
             run=self.directory.path,
             job=self._job,
-            contributions=self._contributions,
+            gradient_counts=self._gradient_counts,
             bytes_exchanged=self._bytes_exchanged,
             data=self._data,
             validations=self._validations,
@@ -433,7 +433,7 @@ class TrainingRun:
             if not self.is_found:
                 self.is_found = True
                 self.directory.clear_history()
-            self._contributions = {worker.name: worker.pushes for worker in (*status.workers, *status.left)}
+            self._gradient_counts = {worker.name: worker.pushes for worker in (*status.workers, *status.left)}
             for worker in status.workers:
                 # If the job fails, its reason says this too.
                 if worker.state.startswith("failed: ") and worker.name not in self._refusing and not status.failure:
@@ -447,8 +447,8 @@ class TrainingRun:
             self._validations += update.validations
             self.directory.append(update.points, update.validations)
             # Workers can add notes during training.
-            is_new = self._data is None or len(status.census.notes) > len(self._data.census.notes)
-            if is_new and status.HasField("census"):
+            is_new = self._data is None or len(status.stats.notes) > len(self._data.stats.notes)
+            if is_new and status.HasField("stats"):
                 self._data = TrainingData.of(status)
                 self.directory.write_data(self._data)
                 if not isinstance(progress, ShowsNotes):
@@ -462,7 +462,7 @@ class TrainingRun:
                     client.stop(why)
             # Open the test data early, to find errors in them before hours of training. After the end of the job the
             # parameters are more urgent, because the server may keep them only until the next job.
-            if status.state not in ENDED and status.HasField("census"):
+            if status.state not in ENDED and status.HasField("stats"):
                 self._open_test(status)
         return status
 

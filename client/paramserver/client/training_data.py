@@ -17,7 +17,7 @@ from paramserver.client.learning_checks import one_label
 from paramserver.data.encoding import Encoding
 from paramserver.data.sparse import hashed
 from paramserver.data.standardize import Standardizer
-from paramserver.server.job.data_statistics import Surveys
+from paramserver.server.job.data_statistics import CollectedStats
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job import Job
 from paramserver.wire.labels import MANY_CLASSES, kind_of_labels, labels_of, listed
@@ -50,31 +50,31 @@ class TrainingData:
     #: Names of the features of the model, if they differ from the columns: a column of text has one for each text.
     encoded: Sequence[str] = ()
     #: With `data.hash`: the key of each text in the tables of the model, such as `{"city=Oslo": 3470…}`. A column with
-    #: more than `data.max_categories` texts is left out.
+    #: more than `data.max_categories` categories is left out.
     keys: Mapping[str, int] = field(default_factory=dict)
     #: The statistics that the server has combined.
-    census: pb.Census = field(default_factory=pb.Census)
+    stats: pb.DatasetStats = field(default_factory=pb.DatasetStats)
 
     @classmethod
     def of(cls, status: pb.StatusResponse) -> Self:
-        """Return the data description from a status that has the `census` field."""
-        job, census = Job.from_json(status.job_json), status.census
-        classes: tuple[int, ...] | tuple[str, ...] = tuple(census.names) or tuple(labels_of(census))
-        is_class = predicts_classes(job, census)
-        notes = [*census.notes, *filter(None, [one_label(job, census)])]
+        """Return the data description from a status that has the `stats` field."""
+        job, stats = Job.from_json(status.job_json), status.stats
+        classes: tuple[int, ...] | tuple[str, ...] = tuple(stats.names) or tuple(labels_of(stats))
+        is_class = predicts_classes(job, stats)
+        notes = [*stats.notes, *filter(None, [one_label(job, stats)])]
         if job.task.use in ("mlp", "factorization_machine") and not is_class and 2 < len(classes) <= MANY_CLASSES:
             notes.append(
                 f"the label has only {len(classes)} different values, but the type of fractions, so {job.task.use} "
                 'predicts numbers: set the option output = "classes" if they are classes'
             )
-        if is_class and not census.names and len(classes) > MANY_CLASSES and 2 * len(classes) > census.rows:
+        if is_class and not stats.names and len(classes) > MANY_CLASSES and 2 * len(classes) > stats.rows:
             notes.append(
                 f"the label has {len(classes)} different numbers, and {job.task.use} takes each of them for a class: "
                 "use linear_regression or mlp to predict numbers"
             )
-        for each in census.texts if census.features else ():
+        for each in stats.categories if stats.features else ():
             if each.rest:
-                title = repr(census.columns[each.column]) if each.column < len(census.columns) else str(each.column)
+                title = repr(stats.columns[each.column]) if each.column < len(stats.columns) else str(each.column)
                 known = len(each.values)
                 effect = (
                     f"the {known} most frequent have a feature each, and the others share one"
@@ -82,24 +82,24 @@ class TrainingData:
                     else "each occurs only once, so the column has no effect. For free text, use scikit-learn's "
                     "TfidfVectorizer"
                 )
-                notes.append(f"column {title} has many different texts: {effect}")
+                notes.append(f"column {title} has many different categories: {effect}")
         mean = deviation = None
         if (scaling := scaling_of(status)) is not None:
             # Sparse features are not centred, so that zeros stay zeros.
-            mean, deviation = scaling.mean * (not census.sparse), scaling.std if job.data.standardize else None
+            mean, deviation = scaling.mean * (not stats.sparse), scaling.std if job.data.standardize else None
         return cls(
-            rows=census.rows,
-            features=census.features,
+            rows=stats.rows,
+            features=stats.features,
             # Some sources name only a few of their features. With `data.hash` there are 0 features, but all names.
-            columns=tuple(census.columns) if len(census.columns) == census.features or not census.features else (),
-            label=census.label,
+            columns=tuple(stats.columns) if len(stats.columns) == stats.features or not stats.features else (),
+            label=stats.label,
             classes=classes if is_class else (),
             notes=tuple(notes),
             mean=mean,
             deviation=deviation,
-            encoded=Encoding(job.data, census).feature_names() if census.texts and census.features else (),
-            keys=_keys(census) if job.data.hash else {},
-            census=census,
+            encoded=Encoding(job.data, stats).feature_names() if stats.categories and stats.features else (),
+            keys=_keys(stats) if job.data.hash else {},
+            stats=stats,
         )
 
     def __repr__(self) -> str:
@@ -130,38 +130,38 @@ class TrainingData:
             "encoded": self.encoded,
             "keys": self.keys,
             "notes": self.notes,
-            "census": MessageToDict(self.census),
+            "stats": MessageToDict(self.stats),
         }
 
 
-def predicts_classes(job: Job, census: pb.Census) -> bool:
+def predicts_classes(job: Job, stats: pb.DatasetStats) -> bool:
     """Return whether the labels are classes for the model of a job."""
-    kind = kind_of_labels(census)
+    kind = kind_of_labels(stats)
     if job.task.use not in BUILT_IN:
         return kind != "values"
     nothing = np.empty(0)
-    return classifies(load_model(job.task.use, job.task.options), Batch(nothing, nothing, census.classes, kind=kind))
+    return classifies(load_model(job.task.use, job.task.options), Batch(nothing, nothing, stats.classes, kind=kind))
 
 
-def surveyed(job: Job) -> Encoding:
+def described(job: Job) -> Encoding:
     """Read the training data of a job in this process, and return the encoding that its workers would use.
 
     Raises:
         DataError: if the data are malformed.
     """
-    source, surveys = open_data(job), Surveys()
+    source, all_stats = open_data(job), CollectedStats()
     for number in range(job.data.shards):
-        survey = Shard.open(job, number, None, source).survey()
-        surveys.hold(survey.to_proto(number), survey.moments)
-    census, moments = surveys.combine(job.data.needs_moments, job.data.max_categories)
-    return Encoding(job.data, census, None if moments is None else Standardizer.from_moments(moments))
+        shard_stats = Shard.open(job, number, None, source).shard_stats()
+        all_stats.hold(shard_stats.to_proto(number), shard_stats.moments)
+    stats, moments = all_stats.combine(job.data.needs_moments, job.data.max_categories)
+    return Encoding(job.data, stats, None if moments is None else Standardizer.from_moments(moments))
 
 
-def _keys(census: pb.Census) -> dict[str, int]:
-    """Return the keys of the texts of hashed columns."""
+def _keys(stats: pb.DatasetStats) -> dict[str, int]:
+    """Return the keys of the categories of hashed columns."""
     found: dict[str, int] = {}
-    for each in census.texts:
-        title = census.columns[each.column] if each.column < len(census.columns) else str(each.column)
+    for each in stats.categories:
+        title = stats.columns[each.column] if each.column < len(stats.columns) else str(each.column)
         keys = hashed(title, each.values, np.arange(len(each.values)))
         found |= {f"{title}={text}": key for text, key in zip(each.values, keys.tolist(), strict=True)}
     return found

@@ -4,11 +4,11 @@ A column of numbers or dates is one feature. A missing value gets the mean of it
 the numbers.
 
 A column of categories is one-hot encoded: each text becomes a feature, which is 1 in the rows with this text and 0 in
-all others. If there are too many texts, the less frequent ones share one more feature, and so does a text that does not
+all others. If there are too many categories, the less frequent ones share one more feature, and so does a text that does not
 occur in the training data. Without such a feature, an unknown text is 0 in all of them. If the job allows many features
 and most of them are 0, the rows are sparse.
 
-The means and the texts are those of all shards. Test data and new rows are encoded in the same way.
+The means and the categories are those of all shards. Test data and new rows are encoded in the same way.
 """
 
 from __future__ import annotations
@@ -41,46 +41,46 @@ class Encoding:
 
     Args:
         data: how the job treats missing values and numbers.
-        census: the columns of the data.
+        stats: the columns of the data.
         scaling: mean and deviation of every column, if the job needs them.
     """
 
-    def __init__(self, data: DataSection, census: pb.Census, scaling: Standardizer | None = None) -> None:
-        self.census = census
+    def __init__(self, data: DataSection, stats: pb.DatasetStats, scaling: Standardizer | None = None) -> None:
+        self.stats = stats
         #: Mean and deviation of every column; None if the job does not need them.
         self.scaling = scaling
-        # Without a number of features, the texts are hashed already.
-        self._texts = {each.column: each for each in census.texts if census.features}
+        # Without a number of features, the categories are hashed already.
+        self._categories = {each.column: each for each in stats.categories if stats.features}
         # Sparse data can have more features than fit in memory, but no text columns.
-        self._numbers = np.delete(np.arange(census.features if self._texts else 0), [*self._texts])
+        self._numbers = np.delete(np.arange(stats.features if self._categories else 0), [*self._categories])
         #: The first feature of every column, and the end of the last.
-        self._starts = np.cumsum([0, *map(self._width, range(census.features))]) if self._texts else None
+        self._starts = np.cumsum([0, *map(self._width, range(stats.features))]) if self._categories else None
         allows_many = data.max_categories > FEW_CATEGORIES
-        self._is_sparse = allows_many and bool(self._texts) and self.features > SPARSE_FROM * census.features
+        self._is_sparse = allows_many and bool(self._categories) and self.features > SPARSE_FROM * stats.features
         self._means: NDArray[np.float64] | None = None
         self._standardizer: Standardizer | None = None
         if scaling is not None:
             self._means = scaling.mean if data.missing == "mean" else None
             # Sparse training data was scaled but not centred, so dense rows must not be centred either.
-            centre = scaling.mean * (not census.sparse)
+            centre = scaling.mean * (not stats.sparse)
             self._standardizer = Standardizer(centre, scaling.std) if data.standardize else None
-        #: For each text column: the list of texts in the last call of `apply`, and the feature of each text.
+        #: For each text column: the list of categories in the last call of `apply`, and the feature of each text.
         self._known: dict[int, tuple[Sequence[str], NDArray[np.int64]]] = {}
 
     @property
     def changes(self) -> bool:
         """Whether the features differ from the columns."""
-        return bool(self._texts) or self._means is not None or self._standardizer is not None
+        return bool(self._categories) or self._means is not None or self._standardizer is not None
 
     @property
     def features(self) -> int:
         """The number of features that a model gets."""
-        return int(self.census.features if self._starts is None else self._starts[-1])
+        return int(self.stats.features if self._starts is None else self._starts[-1])
 
     @property
     def width(self) -> int:
         """The number of values that a row of dense data takes in memory."""
-        return int(self.census.features) if self._is_sparse else self.features
+        return int(self.stats.features) if self._is_sparse else self.features
 
     def scales(self) -> Standardizer:
         """Return the mean and the deviation by which each feature was scaled: 0 and 1 if it was not."""
@@ -98,26 +98,26 @@ class Encoding:
         `columns` replaces the names of the columns.
         """
         found: list[str] = []
-        for column, name in enumerate(columns or self.census.columns):
-            if (texts := self._texts.get(column)) is not None:
-                found += [f"{name}={value}" for value in texts.values] + [f"{name}: other"] * texts.rest
+        for column, name in enumerate(columns or self.stats.columns):
+            if (categories := self._categories.get(column)) is not None:
+                found += [f"{name}={value}" for value in categories.values] + [f"{name}: other"] * categories.rest
             else:
                 found.append(name)
         return found
 
-    def apply(self, x: Features, texts: Mapping[int, Sequence[str]] = MappingProxyType({})) -> Features:
+    def apply(self, x: Features, categories: Mapping[int, Sequence[str]] = MappingProxyType({})) -> Features:
         """Return the features for rows of a source, in float64 if they differ from the columns.
 
         Args:
             x: the columns, shape (n, columns), dense or csr.
-            texts: the `Source.texts` of the source.
+            categories: the `Source.categories` of the source.
         """
-        if self._standardizer is not None and not self.census.sparse and not isinstance(x, np.ndarray):
+        if self._standardizer is not None and not self.stats.sparse and not isinstance(x, np.ndarray):
             # The training data was dense, so it was centred.
             x = x.toarray()
         if self._starts is None:
             return self._scaled(x)
-        by_code = {column: self._features_by_code(column, texts[column]) for column in self._texts}
+        by_code = {column: self._features_by_code(column, categories[column]) for column in self._categories}
         blocks = [slice(start, start + BLOCK_ROWS) for start in range(0, len(x), BLOCK_ROWS)]
         if self._is_sparse:
             return self._one_hot(x, by_code, blocks)
@@ -152,44 +152,44 @@ class Encoding:
         starts = np.arange(len(x) + 1, dtype=np.int64) * x.shape[1]
         return mapped_csr(values.ravel(), features.ravel(), starts, self.features)
 
-    def unknown(self, x: Features, texts: Mapping[int, Sequence[str]]) -> Counter[tuple[str, str]]:
+    def unknown(self, x: Features, categories: Mapping[int, Sequence[str]]) -> Counter[tuple[str, str]]:
         """Count the rows with a text that has no feature, by column and text; the arguments are as in `apply`."""
         found = Counter[tuple[str, str]]()
-        for column in self._texts if isinstance(x, np.ndarray) else ():
-            is_unknown = self._features_by_code(column, texts[column])[_indices(x[:, column])] < 0
-            name = self.census.columns[column] if self.census.columns else str(column)
-            for text, count in texts_in(x[is_unknown, column], texts[column]).items():
+        for column in self._categories if isinstance(x, np.ndarray) else ():
+            is_unknown = self._features_by_code(column, categories[column])[_indices(x[:, column])] < 0
+            name = self.stats.columns[column] if self.stats.columns else str(column)
+            for text, count in categories_in(x[is_unknown, column], categories[column]).items():
                 found[name, text] += count
         return found
 
     def _width(self, column: int) -> int:
-        texts = self._texts.get(column)
-        return 1 if texts is None else len(texts.values) + texts.rest
+        categories = self._categories.get(column)
+        return 1 if categories is None else len(categories.values) + categories.rest
 
-    def _features_by_code(self, column: int, texts: Sequence[str]) -> NDArray[np.int64]:
+    def _features_by_code(self, column: int, categories: Sequence[str]) -> NDArray[np.int64]:
         """Return the feature of each text of a source, or −1 if it is unknown. The last value is for missing values."""
         held, known = self._known.get(column, ((), np.empty(0, np.int64)))
-        if held is not texts or len(known) != len(texts) + 1:
+        if held is not categories or len(known) != len(categories) + 1:
             assert self._starts is not None
-            described = self._texts[column]
+            described = self._categories[column]
             order = {text: code for code, text in enumerate(described.values)}
             unknown = len(order) if described.rest else -1
-            codes = np.array([order.get(text, unknown) for text in [*texts, ""]], np.int64)
+            codes = np.array([order.get(text, unknown) for text in [*categories, ""]], np.int64)
             known = np.where(codes < 0, -1, codes + self._starts[column])
-            self._known[column] = texts, known
+            self._known[column] = categories, known
         return known
 
 
 def log_unknown(unknown: Counter[tuple[str, str]]) -> None:
-    """Tell the user about texts that the training data did not have, once for each column."""
+    """Tell the user about categories that the training data did not have, once for each column."""
     for name in dict.fromkeys(name for name, _ in unknown):
-        texts = {text: count for (each, text), count in unknown.items() if each == name}
+        categories = {text: count for (each, text), count in unknown.items() if each == name}
         log.warning(
             "column %r: %d rows have a text that the training data did not have, such as %s. It has no effect on the "
             "prediction",
             name,
-            sum(texts.values()),
-            quote(next(iter(texts))),
+            sum(categories.values()),
+            quote(next(iter(categories))),
         )
 
 
@@ -202,15 +202,15 @@ def _filled(x: Features, means: NDArray[np.float64]) -> Features:
     return mapped_csr(np.where(np.isnan(x.data), of_value, x.data), x.indices, x.indptr, x.shape[1])
 
 
-def texts_in(codes: NDArray[np.float64], texts: Sequence[str]) -> dict[str, int]:
-    """Return the different texts of some rows in ascending order, with their numbers of rows.
+def categories_in(codes: NDArray[np.float64], categories: Sequence[str]) -> dict[str, int]:
+    """Return the different categories of some rows in ascending order, with their numbers of rows.
 
     Args:
-        codes: the index of each row's text in `texts`, NaN for a missing value, which is an empty text.
-        texts: a list of `Source.texts`.
+        codes: the index of each row's text in `categories`, NaN for a missing value, which is an empty text.
+        categories: a list of `Source.categories`.
     """
     found, counts = np.unique(_indices(codes), return_counts=True)
-    names = (texts[code] if code >= 0 else "" for code in found.tolist())
+    names = (categories[code] if code >= 0 else "" for code in found.tolist())
     return dict(sorted(zip(names, counts.tolist(), strict=True)))
 
 

@@ -19,7 +19,7 @@ from paramserver.wire.errors import DataError
 #: Number of values that are searched at once for missing values.
 CHECKED_VALUES = 1 << 20
 #: The attributes of a source that describe its columns.
-ABOUT = "columns", "label", "notes", "shape", "texts", "whole", "dates", "label_texts", "label_type"
+ABOUT = "columns", "label", "notes", "shape", "categories", "whole", "dates", "label_categories", "label_type"
 
 
 class Rows(NamedTuple):
@@ -57,15 +57,15 @@ class Source(ABC):
     notes: tuple[str, ...] = ()
     #: The shape of one example, such as (28, 28) for images; empty if it is (features,). `read` returns flat examples.
     shape: tuple[int, ...] = ()
-    #: The distinct texts of each text column, by column number in x. In x, each row has the index of its text in this
-    #: list. Later reads can append texts. With `data.hash`, x has their hashes, and this lists the first of the texts.
-    texts: Mapping[int, Sequence[str]] = MappingProxyType({})
+    #: The distinct categories of each text column, by column number in x. In x, each row has the index of its text in this
+    #: list. Later reads can append categories. With `data.hash`, x has their hashes, and this lists the first of the categories.
+    categories: Mapping[int, Sequence[str]] = MappingProxyType({})
     #: The columns in `data.hash` that hold whole numbers.
     whole: Sequence[int] = ()
     #: The features that hold dates, as days since 1970.
     dates: Sequence[int] = ()
-    #: The distinct texts of the label; None if it is not text.
-    label_texts: Sequence[str] | None = None
+    #: The distinct categories of the label; None if it is not text.
+    label_categories: Sequence[str] | None = None
     #: The type of numeric labels: "bool", "integer" or "float".
     label_type: str = "float"
     #: Returns where a row is, for error messages.
@@ -87,8 +87,8 @@ class Source(ABC):
         """The columns that test data and new rows must match, if this is the training data."""
         kinds: dict[int, Kind] = dict.fromkeys(self.dates, "date")
         if self.features != HASHED_FEATURES:
-            kinds |= dict.fromkeys(self.texts, "category")
-        return Known(self.columns, self.label, kinds, self.label_texts is not None, self.features)
+            kinds |= dict.fromkeys(self.categories, "category")
+        return Known(self.columns, self.label, kinds, self.label_categories is not None, self.features)
 
     def describe_as(self, other: Source) -> None:
         """Copy the description of the columns from another source of the same data."""
@@ -211,8 +211,8 @@ class ArraySource(Source):
 
     @property
     def arrays(self) -> tuple[NDArray[Any], NDArray[Any]] | None:
-        """Features and labels with their own types and shapes; None if they are sparse or have texts or weights."""
-        if not isinstance(self._x, np.ndarray) or self.texts or self.label_texts or self._weights is not None:
+        """Features and labels with their own types and shapes; None if they are sparse or have categories or weights."""
+        if not isinstance(self._x, np.ndarray) or self.categories or self.label_categories or self._weights is not None:
             return None
         return self._x.reshape(self.rows, *self.shape) if self.shape else self._x, self._given
 

@@ -21,7 +21,7 @@ HASHED_FEATURES = 2**63 - 1
 def hashed(column: str, cells: Sequence[str], codes: NDArray[np.int64]) -> NDArray[np.int64]:
     """Return a key from 0 to 2⁶³ − 2 for each row of a column: a hash of the column's name and the cell's text.
 
-    `cells` are the distinct texts, and `codes` has the index of each row's text there, or −1 for a missing value.
+    `cells` are the distinct categories, and `codes` has the index of each row's text there, or −1 for a missing value.
 
     The key is the BLAKE2b hash, with a digest length of 8 bytes, of the name, a zero byte and the text in UTF-8. It is
     read as a little-endian number and shifted right by one bit.

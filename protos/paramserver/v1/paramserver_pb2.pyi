@@ -7,10 +7,10 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class TrainRequest(_message.Message):
-    __slots__ = ("join", "pull", "survey", "initial", "push", "heartbeat", "leave", "failure", "share", "slot", "pushes", "pull_rows", "push_rows", "move", "scores", "filler", "payload")
+    __slots__ = ("join", "pull", "shard_stats", "initial", "push", "heartbeat", "leave", "failure", "share", "slot", "pushes", "pull_rows", "push_rows", "move", "scores", "filler", "payload")
     JOIN_FIELD_NUMBER: _ClassVar[int]
     PULL_FIELD_NUMBER: _ClassVar[int]
-    SURVEY_FIELD_NUMBER: _ClassVar[int]
+    SHARD_STATS_FIELD_NUMBER: _ClassVar[int]
     INITIAL_FIELD_NUMBER: _ClassVar[int]
     PUSH_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
@@ -27,7 +27,7 @@ class TrainRequest(_message.Message):
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     join: Join
     pull: PullWork
-    survey: Survey
+    shard_stats: ShardStats
     initial: Initial
     push: Push
     heartbeat: Heartbeat
@@ -42,13 +42,13 @@ class TrainRequest(_message.Message):
     scores: Scores
     filler: bytes
     payload: bytes
-    def __init__(self, join: _Optional[_Union[Join, _Mapping]] = ..., pull: _Optional[_Union[PullWork, _Mapping]] = ..., survey: _Optional[_Union[Survey, _Mapping]] = ..., initial: _Optional[_Union[Initial, _Mapping]] = ..., push: _Optional[_Union[Push, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., share: _Optional[_Union[Share, _Mapping]] = ..., slot: _Optional[_Union[Slot, _Mapping]] = ..., pushes: _Optional[_Union[Pushes, _Mapping]] = ..., pull_rows: _Optional[_Union[PullRows, _Mapping]] = ..., push_rows: _Optional[_Union[PushRows, _Mapping]] = ..., move: _Optional[_Union[Move, _Mapping]] = ..., scores: _Optional[_Union[Scores, _Mapping]] = ..., filler: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, join: _Optional[_Union[Join, _Mapping]] = ..., pull: _Optional[_Union[PullWork, _Mapping]] = ..., shard_stats: _Optional[_Union[ShardStats, _Mapping]] = ..., initial: _Optional[_Union[Initial, _Mapping]] = ..., push: _Optional[_Union[Push, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., share: _Optional[_Union[Share, _Mapping]] = ..., slot: _Optional[_Union[Slot, _Mapping]] = ..., pushes: _Optional[_Union[Pushes, _Mapping]] = ..., pull_rows: _Optional[_Union[PullRows, _Mapping]] = ..., push_rows: _Optional[_Union[PushRows, _Mapping]] = ..., move: _Optional[_Union[Move, _Mapping]] = ..., scores: _Optional[_Union[Scores, _Mapping]] = ..., filler: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class TrainResponse(_message.Message):
-    __slots__ = ("welcome", "job", "census", "layout", "work", "refusal", "ended", "rows", "moved", "acknowledged", "filler", "payload")
+    __slots__ = ("welcome", "job", "stats", "layout", "work", "refusal", "ended", "rows", "moved", "acknowledged", "filler", "payload")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     JOB_FIELD_NUMBER: _ClassVar[int]
-    CENSUS_FIELD_NUMBER: _ClassVar[int]
+    STATS_FIELD_NUMBER: _ClassVar[int]
     LAYOUT_FIELD_NUMBER: _ClassVar[int]
     WORK_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
@@ -60,7 +60,7 @@ class TrainResponse(_message.Message):
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     welcome: Welcome
     job: JobStarted
-    census: Census
+    stats: DatasetStats
     layout: Layout
     work: Work
     refusal: Refusal
@@ -70,7 +70,7 @@ class TrainResponse(_message.Message):
     acknowledged: Acknowledged
     filler: bytes
     payload: bytes
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., job: _Optional[_Union[JobStarted, _Mapping]] = ..., census: _Optional[_Union[Census, _Mapping]] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., work: _Optional[_Union[Work, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., ended: _Optional[_Union[JobEnded, _Mapping]] = ..., rows: _Optional[_Union[Rows, _Mapping]] = ..., moved: _Optional[_Union[Moved, _Mapping]] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ..., filler: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., job: _Optional[_Union[JobStarted, _Mapping]] = ..., stats: _Optional[_Union[DatasetStats, _Mapping]] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., work: _Optional[_Union[Work, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., ended: _Optional[_Union[JobEnded, _Mapping]] = ..., rows: _Optional[_Union[Rows, _Mapping]] = ..., moved: _Optional[_Union[Moved, _Mapping]] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ..., filler: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class Join(_message.Message):
     __slots__ = ("protocol", "worker", "host", "pid", "accepts", "pinned", "instance", "acknowledge", "partition", "partitions", "features", "job_id")
@@ -166,8 +166,8 @@ class JobStarted(_message.Message):
     sampling_key: bytes
     def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., heartbeat_s: _Optional[float] = ..., sampling_key: _Optional[bytes] = ...) -> None: ...
 
-class Census(_message.Message):
-    __slots__ = ("rows", "features", "classes", "columns", "label", "notes", "labels", "sparse", "texts", "names", "weight", "source_version", "dates", "label_type")
+class DatasetStats(_message.Message):
+    __slots__ = ("rows", "features", "classes", "columns", "label", "notes", "labels", "sparse", "categories", "names", "weight", "source_version", "dates", "label_type")
     ROWS_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
     CLASSES_FIELD_NUMBER: _ClassVar[int]
@@ -176,7 +176,7 @@ class Census(_message.Message):
     NOTES_FIELD_NUMBER: _ClassVar[int]
     LABELS_FIELD_NUMBER: _ClassVar[int]
     SPARSE_FIELD_NUMBER: _ClassVar[int]
-    TEXTS_FIELD_NUMBER: _ClassVar[int]
+    CATEGORIES_FIELD_NUMBER: _ClassVar[int]
     NAMES_FIELD_NUMBER: _ClassVar[int]
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     SOURCE_VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -190,15 +190,15 @@ class Census(_message.Message):
     notes: _containers.RepeatedScalarFieldContainer[str]
     labels: _containers.RepeatedScalarFieldContainer[int]
     sparse: bool
-    texts: _containers.RepeatedCompositeFieldContainer[Texts]
+    categories: _containers.RepeatedCompositeFieldContainer[Categories]
     names: _containers.RepeatedScalarFieldContainer[str]
     weight: float
     source_version: str
     dates: _containers.RepeatedScalarFieldContainer[int]
     label_type: str
-    def __init__(self, rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., texts: _Optional[_Iterable[_Union[Texts, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ...) -> None: ...
+    def __init__(self, rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., categories: _Optional[_Iterable[_Union[Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ...) -> None: ...
 
-class Texts(_message.Message):
+class Categories(_message.Message):
     __slots__ = ("column", "values", "many", "counts", "rest", "whole")
     COLUMN_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
@@ -279,33 +279,33 @@ class Work(_message.Message):
     def __init__(self, version: _Optional[int] = ..., offset: _Optional[int] = ..., last: bool = ..., assignments: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., heartbeat_s: _Optional[float] = ..., number: _Optional[int] = ..., in_step: bool = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("kind", "shard", "epoch", "step")
+    __slots__ = ("kind", "shard", "term", "step")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         KIND_UNSPECIFIED: _ClassVar[Assignment.Kind]
         KIND_GRADIENT: _ClassVar[Assignment.Kind]
-        KIND_SURVEY: _ClassVar[Assignment.Kind]
+        KIND_STATISTICS: _ClassVar[Assignment.Kind]
         KIND_INITIAL: _ClassVar[Assignment.Kind]
         KIND_VALIDATION: _ClassVar[Assignment.Kind]
     KIND_UNSPECIFIED: Assignment.Kind
     KIND_GRADIENT: Assignment.Kind
-    KIND_SURVEY: Assignment.Kind
+    KIND_STATISTICS: Assignment.Kind
     KIND_INITIAL: Assignment.Kind
     KIND_VALIDATION: Assignment.Kind
     KIND_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     kind: Assignment.Kind
     shard: int
-    epoch: int
+    term: int
     step: int
-    def __init__(self, kind: _Optional[_Union[Assignment.Kind, str]] = ..., shard: _Optional[int] = ..., epoch: _Optional[int] = ..., step: _Optional[int] = ...) -> None: ...
+    def __init__(self, kind: _Optional[_Union[Assignment.Kind, str]] = ..., shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ...) -> None: ...
 
-class Survey(_message.Message):
-    __slots__ = ("shard", "epoch", "rows", "features", "classes", "columns", "label", "notes", "labels", "sparse", "source_rows", "texts", "names", "weight", "counts", "source_version", "dates", "label_type")
+class ShardStats(_message.Message):
+    __slots__ = ("shard", "term", "rows", "features", "classes", "columns", "label", "notes", "labels", "sparse", "source_rows", "categories", "names", "weight", "counts", "source_version", "dates", "label_type")
     SHARD_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
     CLASSES_FIELD_NUMBER: _ClassVar[int]
@@ -315,7 +315,7 @@ class Survey(_message.Message):
     LABELS_FIELD_NUMBER: _ClassVar[int]
     SPARSE_FIELD_NUMBER: _ClassVar[int]
     SOURCE_ROWS_FIELD_NUMBER: _ClassVar[int]
-    TEXTS_FIELD_NUMBER: _ClassVar[int]
+    CATEGORIES_FIELD_NUMBER: _ClassVar[int]
     NAMES_FIELD_NUMBER: _ClassVar[int]
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     COUNTS_FIELD_NUMBER: _ClassVar[int]
@@ -323,7 +323,7 @@ class Survey(_message.Message):
     DATES_FIELD_NUMBER: _ClassVar[int]
     LABEL_TYPE_FIELD_NUMBER: _ClassVar[int]
     shard: int
-    epoch: int
+    term: int
     rows: int
     features: int
     classes: int
@@ -333,19 +333,19 @@ class Survey(_message.Message):
     labels: _containers.RepeatedScalarFieldContainer[int]
     sparse: bool
     source_rows: int
-    texts: _containers.RepeatedCompositeFieldContainer[Texts]
+    categories: _containers.RepeatedCompositeFieldContainer[Categories]
     names: _containers.RepeatedScalarFieldContainer[str]
     weight: float
     counts: _containers.RepeatedScalarFieldContainer[float]
     source_version: str
     dates: _containers.RepeatedScalarFieldContainer[int]
     label_type: str
-    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., source_rows: _Optional[int] = ..., texts: _Optional[_Iterable[_Union[Texts, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., counts: _Optional[_Iterable[float]] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ...) -> None: ...
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., source_rows: _Optional[int] = ..., categories: _Optional[_Iterable[_Union[Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., counts: _Optional[_Iterable[float]] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ...) -> None: ...
 
 class Initial(_message.Message):
-    __slots__ = ("shard", "epoch", "tensors", "offset", "tables", "rows", "table", "count")
+    __slots__ = ("shard", "term", "tensors", "offset", "tables", "rows", "table", "count")
     SHARD_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
     TENSORS_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     TABLES_FIELD_NUMBER: _ClassVar[int]
@@ -353,19 +353,19 @@ class Initial(_message.Message):
     TABLE_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     shard: int
-    epoch: int
+    term: int
     tensors: _containers.RepeatedCompositeFieldContainer[Tensor]
     offset: int
     tables: _containers.RepeatedCompositeFieldContainer[Table]
     rows: int
     table: int
     count: int
-    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[Tensor, _Mapping]]] = ..., offset: _Optional[int] = ..., tables: _Optional[_Iterable[_Union[Table, _Mapping]]] = ..., rows: _Optional[int] = ..., table: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[Tensor, _Mapping]]] = ..., offset: _Optional[int] = ..., tables: _Optional[_Iterable[_Union[Table, _Mapping]]] = ..., rows: _Optional[int] = ..., table: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
 
 class Push(_message.Message):
-    __slots__ = ("shard", "epoch", "step", "version", "samples", "loss", "offset", "pull", "shared", "rows", "number")
+    __slots__ = ("shard", "term", "step", "version", "samples", "loss", "offset", "pull", "shared", "rows", "number")
     SHARD_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
@@ -376,7 +376,7 @@ class Push(_message.Message):
     ROWS_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     shard: int
-    epoch: int
+    term: int
     step: int
     version: int
     samples: int
@@ -386,23 +386,23 @@ class Push(_message.Message):
     shared: bool
     rows: int
     number: int
-    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., samples: _Optional[int] = ..., loss: _Optional[float] = ..., offset: _Optional[int] = ..., pull: bool = ..., shared: bool = ..., rows: _Optional[int] = ..., number: _Optional[int] = ...) -> None: ...
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., samples: _Optional[int] = ..., loss: _Optional[float] = ..., offset: _Optional[int] = ..., pull: bool = ..., shared: bool = ..., rows: _Optional[int] = ..., number: _Optional[int] = ...) -> None: ...
 
 class Scores(_message.Message):
-    __slots__ = ("shard", "epoch", "step", "version", "loss", "metrics")
+    __slots__ = ("shard", "term", "step", "version", "loss", "metrics")
     SHARD_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     METRICS_FIELD_NUMBER: _ClassVar[int]
     shard: int
-    epoch: int
+    term: int
     step: int
     version: int
     loss: float
     metrics: _containers.RepeatedCompositeFieldContainer[Metric]
-    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., loss: _Optional[float] = ..., metrics: _Optional[_Iterable[_Union[Metric, _Mapping]]] = ...) -> None: ...
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., loss: _Optional[float] = ..., metrics: _Optional[_Iterable[_Union[Metric, _Mapping]]] = ...) -> None: ...
 
 class Metric(_message.Message):
     __slots__ = ("name", "value")
@@ -413,18 +413,18 @@ class Metric(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
 
 class PullRows(_message.Message):
-    __slots__ = ("shard", "epoch", "step", "table", "number")
+    __slots__ = ("shard", "term", "step", "table", "number")
     SHARD_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     TABLE_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     shard: int
-    epoch: int
+    term: int
     step: int
     table: int
     number: int
-    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., step: _Optional[int] = ..., table: _Optional[int] = ..., number: _Optional[int] = ...) -> None: ...
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., table: _Optional[int] = ..., number: _Optional[int] = ...) -> None: ...
 
 class Rows(_message.Message):
     __slots__ = ("number",)
@@ -433,20 +433,20 @@ class Rows(_message.Message):
     def __init__(self, number: _Optional[int] = ...) -> None: ...
 
 class PushRows(_message.Message):
-    __slots__ = ("shard", "epoch", "step", "table", "count", "offset")
+    __slots__ = ("shard", "term", "step", "table", "count", "offset")
     SHARD_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     TABLE_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     shard: int
-    epoch: int
+    term: int
     step: int
     table: int
     count: int
     offset: int
-    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., step: _Optional[int] = ..., table: _Optional[int] = ..., count: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., table: _Optional[int] = ..., count: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class Pushes(_message.Message):
     __slots__ = ("pushes",)
@@ -503,14 +503,14 @@ class Refusal(_message.Message):
     def __init__(self, code: _Optional[_Union[Refusal.Code, str]] = ..., shard: _Optional[int] = ..., step: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Acknowledged(_message.Message):
-    __slots__ = ("shard", "epoch", "step")
+    __slots__ = ("shard", "term", "step")
     SHARD_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     shard: int
-    epoch: int
+    term: int
     step: int
-    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., step: _Optional[int] = ...) -> None: ...
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ...) -> None: ...
 
 class JobEnded(_message.Message):
     __slots__ = ("job_id", "status", "reason")
@@ -543,7 +543,7 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("job_id", "job_json", "state", "reason", "version", "clock", "total_steps", "workers", "shards", "waiting_for", "staleness", "rejected", "bytes_received", "bytes_sent", "loss", "seconds", "samples", "census", "moments", "durability", "left", "table_rows", "partitions", "failure", "steps_per_epoch", "validation", "best", "submitted_by")
+    __slots__ = ("job_id", "job_json", "state", "reason", "version", "clock", "total_steps", "workers", "shards", "waiting_for", "staleness", "rejected", "bytes_received", "bytes_sent", "loss", "seconds", "samples", "stats", "moments", "durability", "left", "table_rows", "partitions", "failure", "steps_per_epoch", "validation", "best", "submitted_by")
     class StalenessEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -582,7 +582,7 @@ class StatusResponse(_message.Message):
     LOSS_FIELD_NUMBER: _ClassVar[int]
     SECONDS_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
-    CENSUS_FIELD_NUMBER: _ClassVar[int]
+    STATS_FIELD_NUMBER: _ClassVar[int]
     MOMENTS_FIELD_NUMBER: _ClassVar[int]
     DURABILITY_FIELD_NUMBER: _ClassVar[int]
     LEFT_FIELD_NUMBER: _ClassVar[int]
@@ -610,7 +610,7 @@ class StatusResponse(_message.Message):
     loss: float
     seconds: float
     samples: int
-    census: Census
+    stats: DatasetStats
     moments: bytes
     durability: str
     left: _containers.RepeatedCompositeFieldContainer[WorkerStatus]
@@ -621,7 +621,7 @@ class StatusResponse(_message.Message):
     validation: Validation
     best: Validation
     submitted_by: str
-    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., version: _Optional[int] = ..., clock: _Optional[_Iterable[int]] = ..., total_steps: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[_Union[Wait, _Mapping]]] = ..., staleness: _Optional[_Mapping[int, int]] = ..., rejected: _Optional[_Mapping[str, int]] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ..., loss: _Optional[float] = ..., seconds: _Optional[float] = ..., samples: _Optional[int] = ..., census: _Optional[_Union[Census, _Mapping]] = ..., moments: _Optional[bytes] = ..., durability: _Optional[str] = ..., left: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., table_rows: _Optional[_Mapping[str, int]] = ..., partitions: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., failure: _Optional[str] = ..., steps_per_epoch: _Optional[float] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ..., best: _Optional[_Union[Validation, _Mapping]] = ..., submitted_by: _Optional[str] = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., version: _Optional[int] = ..., clock: _Optional[_Iterable[int]] = ..., total_steps: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[_Union[Wait, _Mapping]]] = ..., staleness: _Optional[_Mapping[int, int]] = ..., rejected: _Optional[_Mapping[str, int]] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ..., loss: _Optional[float] = ..., seconds: _Optional[float] = ..., samples: _Optional[int] = ..., stats: _Optional[_Union[DatasetStats, _Mapping]] = ..., moments: _Optional[bytes] = ..., durability: _Optional[str] = ..., left: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., table_rows: _Optional[_Mapping[str, int]] = ..., partitions: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., failure: _Optional[str] = ..., steps_per_epoch: _Optional[float] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ..., best: _Optional[_Union[Validation, _Mapping]] = ..., submitted_by: _Optional[str] = ...) -> None: ...
 
 class PartitionStatus(_message.Message):
     __slots__ = ("partition", "address", "state", "version", "start", "elements", "bytes_received", "bytes_sent")
@@ -685,18 +685,18 @@ class WorkerStatus(_message.Message):
     def __init__(self, name: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., silent_s: _Optional[float] = ..., pushes: _Optional[int] = ..., rejected: _Optional[int] = ..., lag: _Optional[int] = ..., state: _Optional[str] = ..., reasons: _Optional[_Mapping[str, int]] = ..., waits: _Optional[str] = ..., activity: _Optional[str] = ..., activity_s: _Optional[float] = ..., work: _Optional[str] = ..., waits_for: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ShardStatus(_message.Message):
-    __slots__ = ("shard", "clock", "worker", "epoch", "rows")
+    __slots__ = ("shard", "clock", "worker", "term", "rows")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     CLOCK_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
     shard: int
     clock: int
     worker: str
-    epoch: int
+    term: int
     rows: int
-    def __init__(self, shard: _Optional[int] = ..., clock: _Optional[int] = ..., worker: _Optional[str] = ..., epoch: _Optional[int] = ..., rows: _Optional[int] = ...) -> None: ...
+    def __init__(self, shard: _Optional[int] = ..., clock: _Optional[int] = ..., worker: _Optional[str] = ..., term: _Optional[int] = ..., rows: _Optional[int] = ...) -> None: ...
 
 class Wait(_message.Message):
     __slots__ = ("shard", "worker", "since_s", "reason", "heard_s", "then", "due_s")
@@ -867,14 +867,14 @@ class ProvenanceRequest(_message.Message):
     def __init__(self, version: _Optional[int] = ..., job_id: _Optional[str] = ...) -> None: ...
 
 class ProvenanceResponse(_message.Message):
-    __slots__ = ("contributions", "theta_sha256")
-    CONTRIBUTIONS_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("gradients", "theta_sha256")
+    GRADIENTS_FIELD_NUMBER: _ClassVar[int]
     THETA_SHA256_FIELD_NUMBER: _ClassVar[int]
-    contributions: _containers.RepeatedCompositeFieldContainer[AppliedContribution]
+    gradients: _containers.RepeatedCompositeFieldContainer[AppliedGradient]
     theta_sha256: str
-    def __init__(self, contributions: _Optional[_Iterable[_Union[AppliedContribution, _Mapping]]] = ..., theta_sha256: _Optional[str] = ...) -> None: ...
+    def __init__(self, gradients: _Optional[_Iterable[_Union[AppliedGradient, _Mapping]]] = ..., theta_sha256: _Optional[str] = ...) -> None: ...
 
-class AppliedContribution(_message.Message):
+class AppliedGradient(_message.Message):
     __slots__ = ("shard", "step", "worker", "samples", "loss", "computed_at")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
@@ -1007,18 +1007,18 @@ class Following(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., versions: _Optional[_Iterable[int]] = ..., port: _Optional[int] = ..., token: _Optional[bytes] = ..., reaches: _Optional[_Iterable[int]] = ..., checks: bool = ...) -> None: ...
 
 class Begin(_message.Message):
-    __slots__ = ("job_id", "job_json", "version", "epoch", "train_json")
+    __slots__ = ("job_id", "job_json", "version", "term", "train_json")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     JOB_JSON_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
     TRAIN_JSON_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     job_json: str
     version: int
-    epoch: int
+    term: int
     train_json: str
-    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., version: _Optional[int] = ..., epoch: _Optional[int] = ..., train_json: _Optional[str] = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., version: _Optional[int] = ..., term: _Optional[int] = ..., train_json: _Optional[str] = ...) -> None: ...
 
 class Begun(_message.Message):
     __slots__ = ("error", "best")
@@ -1043,16 +1043,16 @@ class Initialised(_message.Message):
     def __init__(self) -> None: ...
 
 class Held(_message.Message):
-    __slots__ = ("shard", "epoch", "step", "version")
+    __slots__ = ("shard", "term", "step", "version")
     SHARD_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     shard: int
-    epoch: int
+    term: int
     step: int
     version: int
-    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
 
 class Bad(_message.Message):
     __slots__ = ("worker", "shard", "step", "reason")
@@ -1067,16 +1067,16 @@ class Bad(_message.Message):
     def __init__(self, worker: _Optional[str] = ..., shard: _Optional[int] = ..., step: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Apply(_message.Message):
-    __slots__ = ("version", "step", "contributions", "squares")
+    __slots__ = ("version", "step", "gradients", "squares")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
-    CONTRIBUTIONS_FIELD_NUMBER: _ClassVar[int]
+    GRADIENTS_FIELD_NUMBER: _ClassVar[int]
     SQUARES_FIELD_NUMBER: _ClassVar[int]
     version: int
     step: int
-    contributions: _containers.RepeatedCompositeFieldContainer[Counted]
+    gradients: _containers.RepeatedCompositeFieldContainer[Counted]
     squares: float
-    def __init__(self, version: _Optional[int] = ..., step: _Optional[int] = ..., contributions: _Optional[_Iterable[_Union[Counted, _Mapping]]] = ..., squares: _Optional[float] = ...) -> None: ...
+    def __init__(self, version: _Optional[int] = ..., step: _Optional[int] = ..., gradients: _Optional[_Iterable[_Union[Counted, _Mapping]]] = ..., squares: _Optional[float] = ...) -> None: ...
 
 class SumUp(_message.Message):
     __slots__ = ("apply",)
@@ -1093,18 +1093,18 @@ class Sums(_message.Message):
     def __init__(self, values: _Optional[bytes] = ..., rows: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class Counted(_message.Message):
-    __slots__ = ("shard", "epoch", "step", "version", "samples")
+    __slots__ = ("shard", "term", "step", "version", "samples")
     SHARD_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
     shard: int
-    epoch: int
+    term: int
     step: int
     version: int
     samples: int
-    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., samples: _Optional[int] = ...) -> None: ...
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., samples: _Optional[int] = ...) -> None: ...
 
 class Restage(_message.Message):
     __slots__ = ("train_json",)

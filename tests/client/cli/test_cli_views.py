@@ -229,8 +229,8 @@ def test_a_run_that_stands_still_says_so_and_whom_it_waits_for() -> None:
 
 
 def test_a_job_without_workers_says_how_to_start_one() -> None:
-    alone = progress(0, "survey")
-    alone.waiting_for.add(since_s=9.9, reason="the survey of shard 0 waits")
+    alone = progress(0, "statistics")
+    alone.waiting_for.add(since_s=9.9, reason="the shard statistics of shard 0 waits")
     assert "paramserver work" not in text_of(render(alone, server="host:1"))
     alone.waiting_for[0].since_s = 10.0
     command = "no worker has joined; start one with: paramserver work --server host:1"

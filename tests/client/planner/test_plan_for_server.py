@@ -40,7 +40,7 @@ def test_the_workers_of_a_server_are_measured_but_no_running_job_is_disturbed() 
         with pytest.raises(ps.Busy, match=theirs):
             trials.on_server(job, 2, 0.1, cluster.address)
         status = client.status()
-        assert (status.job_id, status.state in ("survey", "initialise", "train")) == (theirs, True)
+        assert (status.job_id, status.state in ("statistics", "initialise", "train")) == (theirs, True)
 
 
 @pytest.mark.parametrize(

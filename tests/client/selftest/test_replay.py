@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from paramserver import Job, train
 from paramserver.client.cli.app import app
 from paramserver.client.local.in_process import at_once
-from paramserver.client.selftest.replay import contributions, verify
+from paramserver.client.selftest.replay import gradients, verify
 from paramserver.server.storage.provenance import FILE
 from paramserver.wire.errors import RequestError
 from server.storage.test_wal import SHARDS, STEPS, Logged, job
@@ -88,7 +88,7 @@ def test_a_run_with_tables_is_computed_again(tmp_path: Path) -> None:
     assert found.same, found.reason
     assert (found.version, found.theta_sha256) == (30, run.theta_sha256)
     assert found.hashes >= 5
-    changed(run.run, "UPDATE contributions SET step = step + 1 WHERE version = 9")
+    changed(run.run, "UPDATE gradients SET step = step + 1 WHERE version = 9")
     assert verify(run.run).differs == 9
     changed(run.run, """UPDATE policies SET train = '{"mode": "ssp"}'""")
     with pytest.raises(RequestError, match="the record lacks the versions of pulled rows"):
@@ -111,12 +111,12 @@ def test_a_switched_policy_is_followed(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("statement", "version"),
     [
-        ("UPDATE contributions SET loss = loss + 1e-9 WHERE version = 7", 7),
-        ("UPDATE contributions SET step = step + 1 WHERE version = 7", 7),
+        ("UPDATE gradients SET loss = loss + 1e-9 WHERE version = 7", 7),
+        ("UPDATE gradients SET step = step + 1 WHERE version = 7", 7),
         ("UPDATE hashes SET theta_sha256 = 'x' WHERE version = 10", 10),
         # What is applied in another way shows in the hash of that version.
-        ("UPDATE contributions SET samples = samples + 1, number = 1000 WHERE version = 8", 8),
-        ("DELETE FROM contributions WHERE version = 7", None),
+        ("UPDATE gradients SET samples = samples + 1, number = 1000 WHERE version = 8", 8),
+        ("DELETE FROM gradients WHERE version = 7", None),
     ],
 )
 def test_the_first_version_that_differs_is_named(tmp_path: Path, statement: str, version: int | None) -> None:
@@ -132,20 +132,20 @@ def test_the_first_version_that_differs_is_named(tmp_path: Path, statement: str,
     assert f"version {version}" in found.reason
 
 
-def test_a_version_tells_its_contributions_and_hash(tmp_path: Path) -> None:
+def test_a_version_tells_its_gradients_and_hash(tmp_path: Path) -> None:
     training = ran(tmp_path)
-    origin = contributions(tmp_path, 6)
-    (contribution,) = origin.contributions
-    assert contribution.worker in ("w0", "w1")
-    assert 0 <= contribution.shard < SHARDS
-    assert contribution.computed_at < 6
+    origin = gradients(tmp_path, 6)
+    (header,) = origin.gradients
+    assert header.worker in ("w0", "w1")
+    assert 0 <= header.shard < SHARDS
+    assert header.computed_at < 6
     assert len(origin.theta_sha256) == 64
-    assert contributions(tmp_path, 7).theta_sha256 == ""
+    assert gradients(tmp_path, 7).theta_sha256 == ""
     total = training.run.engine.version
     with pytest.raises(RequestError, match=f"versions 1 to {total} are recorded"):
-        contributions(tmp_path, total + 1)
+        gradients(tmp_path, total + 1)
     with pytest.raises(RequestError, match="neither a state directory"):
-        contributions(tmp_path / "elsewhere", 1)
+        gradients(tmp_path / "elsewhere", 1)
 
 
 def test_a_real_run_over_shared_memory_is_verified_by_the_command(tmp_path: Path) -> None:
@@ -164,5 +164,5 @@ def test_a_real_run_over_shared_memory_is_verified_by_the_command(tmp_path: Path
     computed = CliRunner().invoke(app, ["log", "--version", "89", "--run", str(result.run), "--hash", "--json"])
     assert computed.exit_code == 0
     assert "computed_at" in computed.output
-    changed(result.run, "UPDATE contributions SET samples = 1 WHERE version = 50")
+    changed(result.run, "UPDATE gradients SET samples = 1 WHERE version = 50")
     assert CliRunner().invoke(app, ["verify", str(result.run)]).exit_code == 1

@@ -45,7 +45,7 @@ def test_a_large_file_is_parsed_once_by_all_workers_and_mapped(tmp_path, parsed)
         x, y = source.read(10, ROWS)
         assert isinstance(x.base, np.memmap)
         assert (x[:, 0] * 8).tolist() == [*range(10, ROWS)]
-        assert [source.texts[1][int(place)] for place in x[:, 1]] == ["uvw"[row % 3] for row in range(10, ROWS)]
+        assert [source.categories[1][int(place)] for place in x[:, 1]] == ["uvw"[row % 3] for row in range(10, ROWS)]
         return y.tolist()
 
     with ThreadPoolExecutor(4) as pool:

@@ -1,4 +1,4 @@
-"""Contributions that travel encoded to several servers: read as a single one reads them, whoever dies."""
+"""Gradients that travel encoded to several servers: read as a single one reads them, whoever dies."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_every_part_is_read_as_the_whole_would_be(wire: dict[str, Any], partitio
 
 
 @pytest.mark.parametrize("wire", WIRES, ids=lambda wire: wire["push"])
-def test_a_server_without_a_part_of_a_small_theta_hears_of_contributions(
+def test_a_server_without_a_part_of_a_small_theta_hears_of_gradients(
     monkeypatch: pytest.MonkeyPatch, wire: dict[str, Any]
 ) -> None:
     use = f"{__name__}:Mean"

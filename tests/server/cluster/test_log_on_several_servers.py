@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from paramserver.server.cluster.coordinator import newest_common
-from paramserver.server.engine.events import Apply, Contribution
+from paramserver.server.engine.events import Apply, GradientHeader
 from paramserver.server.job.run import Run
 from paramserver.server.parameters.store import Store
 from paramserver.server.storage.snapshot import Snapshot
@@ -62,11 +62,11 @@ def test_all_go_back_to_the_newest_version_that_each_can_reach(
 
 def record(version: int, squares: float | None = None) -> Record:
     values = memoryview(np.array([version], np.float32).tobytes())
-    return Record(version, version, 0.5, Contribution("w", 0, 1, version - 1, version - 1, 1, 1.0), [values], squares)
+    return Record(version, version, 0.5, GradientHeader("w", 0, 1, version - 1, version - 1, 1, 1.0), [values], squares)
 
 
 def segment(folder: Path, serial: int, base: int, last: int, safe: int) -> tuple[SegmentName, Path]:
-    """Write a segment with the contributions behind `base` up to `last`, which says that up to `safe` all is safe."""
+    """Write a segment with the gradients behind `base` up to `last`, which says that up to `safe` all is safe."""
     name = SegmentName(serial, "0123abcd", base, bytes([serial] * 8))
     pieces = [*opening(name, job().train, base)]
     for version in range(base + 1, last + 1):
@@ -117,7 +117,7 @@ def test_an_update_is_replayed_with_the_norm_of_the_time() -> None:
     clipped = job(optimizer__name="sgd", optimizer__clip_norm=1.0, train__dtype="float64")
     clipped = Job.from_dict(clipped.model_dump() | {"server": {"partitions": 2}})
     part, gradient = divide(Layout([("w", (4,))], "float64"), 2)[0], np.array([3.0, 4.0])
-    contribution = Contribution("w", 0, 1, 0, 0, 1, 1.0)
+    header = GradientHeader("w", 0, 1, 0, 0, 1, 1.0)
 
     def store() -> Store:
         made = Store(clipped, part, [np.zeros(2)], 8)
@@ -126,12 +126,12 @@ def test_an_update_is_replayed_with_the_norm_of_the_time() -> None:
 
     # The other server's part of the gradient has the square 144: the norm is 13.
     before = store()
-    before.measure([contribution])
-    assert before.contribution(0)[0].tolist() == [3.0, 4.0]
-    before.apply(1, 1, [contribution], squares=169.0)
+    before.measure([header])
+    assert before.header(0)[0].tolist() == [3.0, 4.0]
+    before.apply(1, 1, [header], squares=169.0)
     again = Store(clipped, part, [np.zeros(2)], 8)
     again.replay(0, gradient, 169.0)
-    again.apply(1, 1, [contribution])
+    again.apply(1, 1, [header])
     assert again.theta.tobytes() == before.theta.tobytes()
     np.testing.assert_allclose(before.theta, -0.1 * gradient / 13.0)
 
@@ -148,7 +148,7 @@ def test_a_version_is_safe_when_it_is_on_all_disks(tmp_path: Path) -> None:
         store = Store(run.job, Layout([("w", (1,))], "float32"), [np.zeros(1, np.float32)], 8)
         for version in (1, 2):
             store.incoming.hold(0, [np.ones(1, np.float32)])
-            log.append(Apply(version, version, (record(version).contribution,)), 0.0, store)
+            log.append(Apply(version, version, (record(version).header,)), 0.0, store)
         await log.until_written()
         assert log.durable == 0
         log.reported(1, 2, "")
@@ -164,7 +164,7 @@ def test_a_version_is_safe_when_it_is_on_all_disks(tmp_path: Path) -> None:
         # One that cannot write holds up all.
         log.reported(1, 2, "the log cannot be written: full")
         assert wanted
-        log.append(Apply(3, 3, (record(3).contribution,)), 0.0, store)
+        log.append(Apply(3, 3, (record(3).header,)), 0.0, store)
         with pytest.raises(StateError, match="version 3 of θ is not safe: the log cannot be written: full"):
             await log.until_durable()
         await log.close()

@@ -60,8 +60,8 @@ def test_the_bits_are_those_of_one_server(
     assert train(monkeypatch, small, 3, tmp_path, deeds) == train(monkeypatch, small, 1)
 
 
-def test_a_contribution_of_too_large_a_norm_is_refused_and_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One worker sends contributions that are much too long."""
+def test_a_gradient_of_too_large_a_norm_is_refused_and_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One worker sends gradients that are much too long."""
 
     async def hostile(
         computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, out: dict[str, Array]

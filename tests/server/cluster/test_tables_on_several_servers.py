@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from paramserver.client.local.in_process import Training, at_once
 from paramserver.server.engine.stopping import StopRule
 from paramserver.server.job.export import Piece, merged
-from paramserver.server.parameters.tables.tablestore import exactly
+from paramserver.server.parameters.embeddings.tablestore import exactly
 from paramserver.wire.job import Job
 from server.job.test_tables_in_training import make_job
 from server.severalservers import Servers, train
@@ -63,7 +63,7 @@ def test_whoever_is_killed_the_same_rows_are_forgotten(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("mode", ["async", "ssp"])
-def test_without_rounds_every_contribution_reaches_the_rows_of_every_server(
+def test_without_rounds_every_gradient_reaches_the_rows_of_every_server(
     monkeypatch: pytest.MonkeyPatch, mode: str
 ) -> None:
     """One worker computes the shards in turn, so that the bits do not hang on who was first."""
@@ -107,7 +107,7 @@ def test_each_server_keeps_its_share_of_the_bound_on_rows(monkeypatch: pytest.Mo
 def test_a_row_is_refused_where_another_server_holds_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker that deals keys in another way is told, and the job fails with what it was told."""
     monkeypatch.setattr(
-        "paramserver.worker.exchange.table_rows.partition_of", lambda keys, _: np.zeros(keys.size, np.int64)
+        "paramserver.worker.exchange.embedding_rows.partition_of", lambda keys, _: np.zeros(keys.size, np.int64)
     )
     with pytest.raises(AssertionError, match=r"the row of key \d+ is on partition 1 of 2; this is partition 0 of 2"):
         train(monkeypatch, make_job(), 2, computes={"a": at_once})

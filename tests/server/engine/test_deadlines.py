@@ -12,7 +12,7 @@ from paramserver.server.engine import events as ev
 from paramserver.server.engine.activities import why_they_wait
 from paramserver.server.engine.deadlines import HEARTBEATS_PER_LEASE, SHORTEST_HEARTBEAT_S, STUCK_FACTOR, Deadlines
 from paramserver.server.engine.engine import Engine
-from paramserver.server.engine.events import Assignment, Contribution, Kind
+from paramserver.server.engine.events import Assignment, GradientHeader, Kind
 from paramserver.server.engine.leases import MAX_LEFT, WorkerState
 from paramserver.wire.job import Job, ServerSection
 
@@ -56,14 +56,14 @@ class Cluster:
         self.now += took_s
         version, assignments = self.work.pop(worker)
         effects = []
-        for kind, shard, epoch, step in assignments:
+        for kind, shard, term, step in assignments:
             match kind:
-                case Kind.SURVEY:
-                    effects += self.feed(ev.Surveyed(worker, shard, epoch, 10))
+                case Kind.STATISTICS:
+                    effects += self.feed(ev.StatsReceived(worker, shard, term, 10))
                 case Kind.INITIAL:
-                    effects += self.feed(ev.Initialised(worker, shard, epoch))
+                    effects += self.feed(ev.Initialised(worker, shard, term))
                 case Kind.GRADIENT:
-                    effects += self.feed(ev.Pushed((Contribution(worker, shard, epoch, step, version, 1, 1.0),)))
+                    effects += self.feed(ev.Pushed((GradientHeader(worker, shard, term, step, version, 1, 1.0),)))
         return effects + self.feed(ev.Pulled(worker))
 
     def wait_until_deadline(self, *heard: str) -> list[ev.Effect]:
@@ -315,7 +315,7 @@ def test_with_a_backup_worker_the_round_goes_on_without_what_nobody_can_read() -
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_shard_that_finds_no_worker_fails_the_job_at_the_announced_time(workers: int) -> None:
     cluster = Cluster(*[ev.Joined("a", frozenset({0}))][:workers])
-    assert cluster.engine.phase == "survey"
+    assert cluster.engine.phase == "statistics"
     wait = cluster.engine.waits(cluster.now)[-1]
     assert (wait.shard, wait.worker, wait.then) == (1, "", "the job fails if none does")
     assert wait.due_s == ABSENT_S

@@ -8,7 +8,7 @@ import pytest
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
-from paramserver.server.engine.events import Assignment, Contribution, Kind
+from paramserver.server.engine.events import Assignment, GradientHeader, Kind
 from paramserver.server.engine.no_progress import MAX_DEATHS
 from paramserver.wire.job import Job
 
@@ -43,16 +43,16 @@ class Fleet:
 
     def act(self, worker: str) -> None:
         """The worker completes its next assignment."""
-        kind, shard, epoch, step = self.work[worker].pop(0)
+        kind, shard, term, step = self.work[worker].pop(0)
         match kind:
-            case Kind.SURVEY:
-                self.feed(ev.Surveyed(worker, shard, epoch, 8))
+            case Kind.STATISTICS:
+                self.feed(ev.StatsReceived(worker, shard, term, 8))
             case Kind.INITIAL:
-                self.feed(ev.Initialised(worker, shard, epoch))
+                self.feed(ev.Initialised(worker, shard, term))
             case Kind.VALIDATION:
-                self.feed(ev.Scored(worker, shard, epoch, step, self.version[worker], 1.0))
+                self.feed(ev.Scored(worker, shard, term, step, self.version[worker], 1.0))
             case Kind.GRADIENT:
-                self.feed(ev.Pushed((Contribution(worker, shard, epoch, step, self.version[worker], 1, 1.0),)))
+                self.feed(ev.Pushed((GradientHeader(worker, shard, term, step, self.version[worker], 1, 1.0),)))
         if not self.work[worker]:
             del self.work[worker]
             self.feed(ev.Pulled(worker))
@@ -77,7 +77,7 @@ class Fleet:
 @pytest.mark.parametrize(
     ("kind", "shard", "step", "what"),
     [
-        (Kind.SURVEY, 2, 0, "the survey of shard 2"),
+        (Kind.STATISTICS, 2, 0, "the shard statistics of shard 2"),
         (Kind.INITIAL, 0, 0, "the first θ of shard 0"),
         (Kind.GRADIENT, 3, 5, "step 5 of shard 3"),
         (Kind.VALIDATION, 0, 2, "the validation before step 2 of shard 0"),

@@ -9,7 +9,7 @@ import pytest
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
-from paramserver.server.engine.events import Assignment, Code, Contribution, Kind
+from paramserver.server.engine.events import Assignment, Code, GradientHeader, Kind
 from paramserver.server.engine.policies import make_policy, slowest_shards, why_it_waits
 from paramserver.wire.job import Job, TrainSection
 
@@ -65,24 +65,24 @@ class Cluster:
         for worker in workers:
             self.feed(ev.Pulled(worker))
 
-    def contribution(self, worker: str, which: int = 0, **change: Any) -> Contribution:
+    def header(self, worker: str, which: int = 0, **change: Any) -> GradientHeader:
         version, assignments = self.granted[worker]
-        _, shard, epoch, step = assignments[which]
-        return Contribution(worker, shard, epoch, step, version, 1, 1.0)._replace(**change)
+        _, shard, term, step = assignments[which]
+        return GradientHeader(worker, shard, term, step, version, 1, 1.0)._replace(**change)
 
     def finish(self, worker: str, loss: float = 1.0, samples: int = 1) -> list[ev.Effect]:
         """The worker does all that it was granted and pulls again; returns the effects of all that."""
         version, assignments = self.granted.pop(worker, (0, ()))
         effects = []
-        for kind, shard, epoch, step in assignments:
+        for kind, shard, term, step in assignments:
             match kind:
-                case Kind.SURVEY:
-                    effects += self.feed(ev.Surveyed(worker, shard, epoch, ROWS))
+                case Kind.STATISTICS:
+                    effects += self.feed(ev.StatsReceived(worker, shard, term, ROWS))
                 case Kind.INITIAL:
-                    effects += self.feed(ev.Initialised(worker, shard, epoch))
+                    effects += self.feed(ev.Initialised(worker, shard, term))
                 case Kind.GRADIENT:
-                    contribution = Contribution(worker, shard, epoch, step, version, samples, loss)
-                    effects += self.feed(ev.Pushed((contribution,)))
+                    header = GradientHeader(worker, shard, term, step, version, samples, loss)
+                    effects += self.feed(ev.Pushed((header,)))
         return effects + self.feed(ev.Pulled(worker))
 
     def to_training(self) -> None:
@@ -111,15 +111,15 @@ def refusals(effects: list[ev.Effect]) -> list[Code]:
     return [e.code for e in effects if isinstance(e, ev.Refuse)]
 
 
-def test_a_job_surveys_every_shard_then_initialises_then_trains() -> None:
+def test_a_job_shard_statss_every_shard_then_initialises_then_trains() -> None:
     cluster = Cluster(shards=2)
     cluster.join("a", "b")
-    assert [a.kind for w in "ab" for a in cluster.granted[w][1]] == [Kind.SURVEY] * 2
-    assert not any(isinstance(e, ev.CombineSurveys) for e in cluster.finish("b"))
+    assert [a.kind for w in "ab" for a in cluster.granted[w][1]] == [Kind.STATISTICS] * 2
+    assert not any(isinstance(e, ev.CombineStats) for e in cluster.finish("b"))
     effects = cluster.finish("a")
-    combined = next(i for i, e in enumerate(effects) if isinstance(e, ev.CombineSurveys))
+    combined = next(i for i, e in enumerate(effects) if isinstance(e, ev.CombineStats))
     granted = next(i for i, e in enumerate(effects) if isinstance(e, ev.Grant))
-    assert combined < granted, "the census must be known before the first batch"
+    assert combined < granted, "the dataset statistics must be known before the first batch"
     assert cluster.granted["a"][1] == (Assignment(Kind.INITIAL, 0, 1, 0),)
     assert "b" not in cluster.granted
     cluster.finish("a")
@@ -133,15 +133,15 @@ def test_a_sync_round_is_applied_once_whole_and_in_shard_order() -> None:
         assert not any(isinstance(e, ev.Apply) for e in cluster.finish(worker))
     (update,) = [e for e in cluster.finish("b") if isinstance(e, ev.Apply)]
     assert update.version == update.step == 1
-    assert [c.shard for c in update.contributions] == [0, 1, 2]
+    assert [c.shard for c in update.gradients] == [0, 1, 2]
     assert all(version == 1 for version, _ in cluster.granted.values())
 
 
 def test_the_same_push_twice_counts_once_and_gets_the_same_answer() -> None:
     cluster = training("a", "b")
-    contribution = cluster.contribution("a")
-    assert refusals(cluster.feed(ev.Pushed((contribution,)))) == []
-    first, second = (cluster.feed(ev.Pushed((contribution,))) for _ in range(2))
+    header = cluster.header("a")
+    assert refusals(cluster.feed(ev.Pushed((header,)))) == []
+    first, second = (cluster.feed(ev.Pushed((header,))) for _ in range(2))
     assert first == second
     assert refusals(first) == [Code.DUPLICATE]
     assert cluster.engine.clocks == [1, 0]
@@ -150,24 +150,24 @@ def test_the_same_push_twice_counts_once_and_gets_the_same_answer() -> None:
 
 def test_a_push_for_the_shard_of_another_is_refused_even_with_the_right_epoch() -> None:
     cluster = training("a", "b")
-    contribution = cluster.contribution("a")._replace(worker="b")
-    assert refusals(cluster.feed(ev.Pushed((contribution,)))) == [Code.FENCED]
+    header = cluster.header("a")._replace(worker="b")
+    assert refusals(cluster.feed(ev.Pushed((header,)))) == [Code.FENCED]
     assert cluster.engine.clocks == [0, 0]
 
 
 def test_a_push_that_was_not_assigned_never_counts() -> None:
     cluster = training("a", "b")
-    contribution = cluster.contribution("a")
-    cluster.feed(ev.Pushed((contribution,)))
-    assert refusals(cluster.feed(ev.Pushed((contribution._replace(step=1),)))) == [Code.INVALID]
-    assert refusals(cluster.feed(ev.Pushed((contribution._replace(step=2),)))) == [Code.GAP]
+    header = cluster.header("a")
+    cluster.feed(ev.Pushed((header,)))
+    assert refusals(cluster.feed(ev.Pushed((header._replace(step=1),)))) == [Code.INVALID]
+    assert refusals(cluster.feed(ev.Pushed((header._replace(step=2),)))) == [Code.GAP]
     assert cluster.engine.clocks == [1, 0]
 
 
 def test_the_close_of_a_round_asks_nobody_for_the_next() -> None:
     cluster = training("a", "b", backup_workers=1)
-    late, guessed = cluster.contribution("b"), cluster.contribution("b", step=1, version=1)
-    together = cluster.feed(ev.Pushed((cluster.contribution("a"),)))
+    late, guessed = cluster.header("b"), cluster.header("b", step=1, version=1)
+    together = cluster.feed(ev.Pushed((cluster.header("a"),)))
     assert any(isinstance(e, ev.Apply) for e in together)
     assert cluster.engine.clocks == [1, 1]
     assert refusals(cluster.feed(ev.Pushed((late, guessed)))) == [Code.SUPERSEDED, Code.INVALID]
@@ -176,7 +176,7 @@ def test_the_close_of_a_round_asks_nobody_for_the_next() -> None:
 
 def test_the_last_step_ends_the_job_for_all_that_comes_in_the_same_message() -> None:
     cluster = training("a", shards=1, steps=1)
-    good = cluster.contribution("a")
+    good = cluster.header("a")
     effects = cluster.feed(ev.Pushed((good, good, *[good._replace(shard=7)] * 3), pull=True))
     assert [e.status for e in effects if isinstance(e, ev.End)] == ["done"]
     assert refusals(effects) == [Code.FENCED, *[Code.INVALID] * 3]
@@ -185,7 +185,7 @@ def test_the_last_step_ends_the_job_for_all_that_comes_in_the_same_message() -> 
 
 def test_what_comes_in_the_message_that_fails_a_worker_does_not_count() -> None:
     cluster = training("liar", "honest", shards=4)
-    first, second = (cluster.contribution("liar", which) for which in range(2))
+    first, second = (cluster.header("liar", which) for which in range(2))
     effects = cluster.feed(ev.Pushed((*[first._replace(shard=7)] * 3, first, second), pull=True))
     assert refusals(effects) == [*[Code.INVALID] * 3, Code.FENCED, Code.FENCED]
     assert cluster.engine.clocks == [0] * 4
@@ -205,18 +205,16 @@ def test_what_comes_in_the_message_that_fails_a_worker_does_not_count() -> None:
 )
 def test_wrong_numbers_are_refused_with_the_numbers(change: dict[str, Any], said: str) -> None:
     cluster = training("a", "b")
-    (refusal,) = [
-        e for e in cluster.feed(ev.Pushed((cluster.contribution("a", **change),))) if isinstance(e, ev.Refuse)
-    ]
+    (refusal,) = [e for e in cluster.feed(ev.Pushed((cluster.header("a", **change),))) if isinstance(e, ev.Refuse)]
     assert refusal.code is Code.INVALID
     assert said in refusal.reason
     assert cluster.engine.clocks == [0, 0]
 
 
-def test_with_local_steps_a_contribution_may_see_every_row_as_often() -> None:
+def test_with_local_steps_a_gradient_may_see_every_row_as_often() -> None:
     cluster = training("a", "b", local_steps=3)
-    assert refusals(cluster.feed(ev.Pushed((cluster.contribution("a", samples=3 * ROWS),)))) == []
-    assert refusals(cluster.feed(ev.Pushed((cluster.contribution("b", samples=3 * ROWS + 1),)))) == [Code.INVALID]
+    assert refusals(cluster.feed(ev.Pushed((cluster.header("a", samples=3 * ROWS),)))) == []
+    assert refusals(cluster.feed(ev.Pushed((cluster.header("b", samples=3 * ROWS + 1),)))) == [Code.INVALID]
 
 
 def test_a_silent_worker_that_speaks_again_gets_a_shard_with_the_next_push() -> None:
@@ -246,7 +244,7 @@ def test_a_tick_at_the_deadline_is_not_asked_for_again(heard: float, stop: dict[
 
 def test_a_silent_worker_loses_its_leases_at_the_deadline_and_not_before() -> None:
     cluster = training("a", "b")
-    old = cluster.contribution("a")
+    old = cluster.header("a")
     cluster.now = START + 5
     cluster.finish("b")
     assert cluster.engine.next_deadline() <= START + LEASE_S
@@ -260,11 +258,11 @@ def test_a_silent_worker_loses_its_leases_at_the_deadline_and_not_before() -> No
     version, (assignment,) = cluster.granted["b"]
     assert assignment.shard == 0
     assert assignment.step == old.step, "the same step is computed again"
-    assert assignment.epoch > old.epoch
+    assert assignment.term > old.term
     # The zombie wakes up: what it computed is too late.
     (refusal,) = [e for e in cluster.feed(ev.Pushed((old,))) if isinstance(e, ev.Refuse)]
     assert refusal.code is Code.FENCED
-    assert f"epoch {assignment.epoch} belongs to b" in refusal.reason
+    assert f"term {assignment.term} belongs to b" in refusal.reason
     assert version == 0
 
 
@@ -276,12 +274,12 @@ def test_a_worker_that_leaves_is_replaced_at_once_without_a_tick() -> None:
     assert [a.shard for a in cluster.granted["b"][1]] == [0]
 
 
-def test_a_contribution_outlives_the_worker_that_made_it() -> None:
+def test_a_gradient_outlives_the_worker_that_made_it() -> None:
     cluster = training("a", "b")
     cluster.finish("a")
     cluster.feed(ev.Left("a", "killed"))
     (update,) = [e for e in cluster.finish("b") if isinstance(e, ev.Apply)]
-    assert [c.worker for c in update.contributions] == ["a", "b"]
+    assert [c.worker for c in update.gradients] == ["a", "b"]
 
 
 def test_a_late_joiner_gets_work_from_the_busiest() -> None:
@@ -310,7 +308,7 @@ def test_no_worker_reads_what_one_that_joins_meanwhile_can_read() -> None:
     # The same when a server that was started again goes on with a job.
     state = cluster.engine.state(cluster.now)
     assert state is not None
-    cluster.engine = Engine.restored(cluster.engine._job, state, cluster.engine.epoch, cluster.now)
+    cluster.engine = Engine.restored(cluster.engine._job, state, cluster.engine.term, cluster.now)
     cluster.granted.clear()
     read: list[tuple[str, int]] = []
     cluster.join("a")
@@ -485,9 +483,9 @@ def test_training_stops_after_the_last_step() -> None:
 
 def test_after_the_end_pushes_are_refused_and_nothing_else_happens() -> None:
     cluster = training("a", "b")
-    contribution = cluster.contribution("a")
+    header = cluster.header("a")
     cluster.feed(ev.StopRequested("enough"))
-    (refusal,) = cluster.feed(ev.Pushed((contribution,)))
+    (refusal,) = cluster.feed(ev.Pushed((header,)))
     assert isinstance(refusal, ev.Refuse)
     assert refusal.reason == "the job is over: enough"
     for event in (ev.Tick(), ev.Pulled("a"), ev.Joined("c"), ev.Left("b", "gone"), ev.StopRequested("again")):
@@ -497,11 +495,11 @@ def test_after_the_end_pushes_are_refused_and_nothing_else_happens() -> None:
 
 def test_epochs_continue_above_those_of_the_job_before() -> None:
     job = Job.from_dict({"task": {"use": "anything"}, "data": {"source": "anywhere"}})
-    engine = Engine(job, epoch=41)
+    engine = Engine(job, term=41)
     engine.handle(ev.Joined("a"), 0.0)
     (grant,) = engine.handle(ev.Pulled("a"), 0.0)
     assert isinstance(grant, ev.Grant)
-    assert min(a.epoch for a in grant.assignments) == 42
+    assert min(a.term for a in grant.assignments) == 42
 
 
 @pytest.mark.parametrize(
@@ -533,5 +531,5 @@ def test_an_epoch_is_as_many_steps_as_the_largest_shard_or_all_rows_need(
         (grant,) = engine.handle(ev.Pulled("a"), 0.0)
         assert isinstance(grant, ev.Grant)
         (assignment,) = grant.assignments
-        engine.handle(ev.Surveyed("a", assignment.shard, assignment.epoch, count), 0.0)
+        engine.handle(ev.StatsReceived("a", assignment.shard, assignment.term, count), 0.0)
     assert engine.total_steps == steps

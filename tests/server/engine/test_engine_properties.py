@@ -1,7 +1,7 @@
 """The engine against a naive model of the promise: what was assigned counts once, and nothing else ever does.
 
 The model does not know how the engine decides. It keeps the assignments that were sent out and not yet used up,
-says which contributions must count because of them, what θ must be updated with, and who may be given work.
+says which gradients must count because of them, what θ must be updated with, and who may be given work.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.deadlines import HEARTBEATS_PER_LEASE
 from paramserver.server.engine.engine import Engine
-from paramserver.server.engine.events import Assignment, Code, Contribution, Kind
+from paramserver.server.engine.events import Assignment, Code, GradientHeader, Kind
 from paramserver.wire.job import Job
 
 LEASE_S = 10.0
@@ -30,8 +30,8 @@ ROWS = 50
 ACTS = ["work"] * 12 + ["work and pull"] * 20 + ["pull"] * 8 + ["heartbeat", "heartbeat", "leave", "fail"]
 
 
-#: In what a contribution may differ from what was asked for.
-CHANGES = ["next round", "later", "earlier", "epoch", "version", "shard", "samples", "loss"]
+#: In what a gradient may differ from what was asked for.
+CHANGES = ["next round", "later", "earlier", "term", "version", "shard", "samples", "loss"]
 
 
 class Ticket(NamedTuple):
@@ -72,7 +72,7 @@ class Naive:
         #: What rounds closed without.
         self.missed: set[tuple[int, int]] = set()
         self.switched = False
-        self.counted: dict[tuple[int, int], Contribution] = {}
+        self.counted: dict[tuple[int, int], GradientHeader] = {}
         self.applied: list[tuple[int, int]] = []
         self.version = 0
         self.rows: dict[int, int] = {}
@@ -129,15 +129,15 @@ class Naive:
         accepts, _ = self.connected[worker]
         return (accepts is None or shard in accepts) and self.pins.get(shard, worker) == worker
 
-    def must_count(self, c: Contribution) -> bool:
-        """A contribution counts if exactly this was assigned to exactly this worker and is still open."""
+    def must_count(self, c: GradientHeader) -> bool:
+        """A gradient counts if exactly this was assigned to exactly this worker and is still open."""
         ticket = self.open.get(c.shard)
         return (
             self.training
             and c.worker not in self.failed
             and ticket is not None
             and ticket.worker == c.worker
-            and ticket.assignment == Assignment(Kind.GRADIENT, c.shard, c.epoch, c.step)
+            and ticket.assignment == Assignment(Kind.GRADIENT, c.shard, c.term, c.step)
             and c.shard not in self.recalled
             and c.step == self.clock(c.shard)
             and self.is_fresh(c)
@@ -145,7 +145,7 @@ class Naive:
             and math.isfinite(c.loss)
         )
 
-    def is_fresh(self, c: Contribution) -> bool:
+    def is_fresh(self, c: GradientHeader) -> bool:
         if self.policy.mode == "sync":
             return c.version == self.version
         return 0 <= self.version - c.version <= (self.policy.max_delay or math.inf)
@@ -156,8 +156,8 @@ class Naive:
         self.recalled = set(self.open) if self.training else set()
         self.policy, self.switched = policy, True
 
-    def count(self, c: Contribution) -> list[tuple[int, tuple[Contribution, ...]]]:
-        """Count a contribution; return the updates of θ that must follow, as (version, contributions)."""
+    def count(self, c: GradientHeader) -> list[tuple[int, tuple[GradientHeader, ...]]]:
+        """Count a gradient; return the updates of θ that must follow, as (version, gradients)."""
         self.counted[c.shard, c.step] = c
         del self.open[c.shard]
         if self.policy.mode == "sync":
@@ -180,7 +180,7 @@ class EngineMachine(RuleBasedStateMachine):
         super().__init__()
         self.now = 100.0
         self.tickets: list[Ticket] = []
-        self.pushed: list[Contribution] = []
+        self.pushed: list[GradientHeader] = []
         self.in_hand: dict[str, list[Ticket]] = defaultdict(list)
         #: True while an event is checked: what fails there must not be hidden by the teardown.
         self.checking = False
@@ -189,16 +189,16 @@ class EngineMachine(RuleBasedStateMachine):
         policy=policies(),
         shards=st.integers(1, 5),
         total=st.integers(1, 8),
-        first_epoch=st.sampled_from([0, 7]),
+        first_term=st.sampled_from([0, 7]),
         workers=st.integers(0, 4),
         started=st.booleans(),
     )
     def begin(
-        self, policy: PolicyChoice, shards: int, total: int, first_epoch: int, workers: int, started: bool
+        self, policy: PolicyChoice, shards: int, total: int, first_term: int, workers: int, started: bool
     ) -> None:
         policy = policy._replace(backup_workers=min(policy.backup_workers, shards - 1))
-        self.engine = Engine(make_job(policy, shards, total), first_epoch)
-        self.first_epoch = first_epoch
+        self.engine = Engine(make_job(policy, shards, total), first_term)
+        self.first_term = first_term
         self.model = Naive(policy, shards, total)
         for name in NAMES[:workers]:
             self.join(name, None, frozenset())
@@ -213,7 +213,7 @@ class EngineMachine(RuleBasedStateMachine):
         self.checking = True
         effects = self.engine.handle(event, self.now)
         if isinstance(event, ev.Pushed):
-            self.check_contributions(event, effects)
+            self.check_gradients(event, effects)
         else:
             assert not any(isinstance(e, ev.Accept | ev.Apply) for e in effects)
             for effect in effects:
@@ -225,14 +225,14 @@ class EngineMachine(RuleBasedStateMachine):
         self.checking = False
         return effects
 
-    def check_contributions(self, event: ev.Pushed, effects: list[ev.Effect]) -> None:
+    def check_gradients(self, event: ev.Pushed, effects: list[ev.Effect]) -> None:
         """Each is kept or refused in its turn, after whatever follows from those before it in the same message."""
         model = self.model
         answers = [index for index, effect in enumerate(effects) if isinstance(effect, ev.Accept | ev.Refuse)]
-        assert len(answers) == len(event.contributions)
+        assert len(answers) == len(event.gradients)
         assert answers[:1] == [0]
         ends = [*answers[1:], len(effects)]
-        for c, start, end in zip(event.contributions, answers, ends, strict=True):
+        for c, start, end in zip(event.gradients, answers, ends, strict=True):
             expected = []
             if model.must_count(c):
                 assert effects[start] == ev.Accept(c.shard, c.step)
@@ -245,11 +245,11 @@ class EngineMachine(RuleBasedStateMachine):
             if end == len(effects) and event.pull and not model.over:
                 self.give_up(c.worker)
             follows = effects[start:end]
-            assert [(e.version, e.contributions) for e in follows if isinstance(e, ev.Apply)] == expected
+            assert [(e.version, e.gradients) for e in follows if isinstance(e, ev.Apply)] == expected
             for effect in follows:
                 self.check(event, effect)
 
-    def check_refusal(self, c: Contribution, refusal: ev.Refuse) -> None:
+    def check_refusal(self, c: GradientHeader, refusal: ev.Refuse) -> None:
         model = self.model
         assert (refusal.worker, refusal.shard, refusal.step) == (c.worker, c.shard, c.step)
         if not 0 <= c.shard < model.shards:
@@ -261,7 +261,7 @@ class EngineMachine(RuleBasedStateMachine):
         elif (c.shard, c.step) in model.missed:
             is_last = c.step == model.clock(c.shard) - 1
             assert refusal.code in ([Code.SUPERSEDED] if is_last else [Code.SUPERSEDED, Code.DUPLICATE])
-        elif c.worker in model.failed or (c.shard, c.epoch) in model.revoked:
+        elif c.worker in model.failed or (c.shard, c.term) in model.revoked:
             assert refusal.code is Code.FENCED
         else:
             assert refusal.code in (Code.FENCED, Code.GAP, Code.STALE, Code.INVALID)
@@ -303,18 +303,18 @@ class EngineMachine(RuleBasedStateMachine):
                     if model.invalid[worker] >= MAX_BAD_PUSHES:
                         model.failed.add(worker)
                         model.asked.discard(worker)
-            case ev.Revoke(worker, shard, epoch, reason):
+            case ev.Revoke(worker, shard, term, reason):
                 assert reason
                 if "is stuck: " in reason:
                     assert isinstance(event, ev.Tick)
                     assert worker not in model.asked
                     assert self.now - model.owes_since[worker] >= STUCK_S
                     model.stuck.add(worker)
-                model.revoked.add((shard, epoch))
+                model.revoked.add((shard, term))
                 ticket = model.open.get(shard)
                 if ticket is not None and ticket.worker == worker:
                     del model.open[shard]
-            case ev.CombineSurveys():
+            case ev.CombineStats():
                 assert len(model.rows) == model.shards
             case ev.End(status, reason):
                 assert not model.over, "a job ends once"
@@ -330,13 +330,13 @@ class EngineMachine(RuleBasedStateMachine):
 
     def check_assignment(self, worker: str, version: int, assignment: Assignment) -> None:
         model = self.model
-        kind, shard, epoch, step = assignment
+        kind, shard, term, step = assignment
         assert model.may_read(worker, shard), f"{worker} cannot read shard {shard}"
         assert shard not in model.open, f"shard {shard} is computed by {model.open[shard].worker}"
-        assert (shard, epoch) not in model.revoked
-        last_epoch, last_holder = model.last_lease.get(shard, (self.first_epoch, ""))
-        assert epoch > last_epoch or (epoch == last_epoch and worker == last_holder)
-        model.last_lease[shard] = (epoch, worker)
+        assert (shard, term) not in model.revoked
+        last_term, last_holder = model.last_lease.get(shard, (self.first_term, ""))
+        assert term > last_term or (term == last_term and worker == last_holder)
+        model.last_lease[shard] = (term, worker)
         assert step == model.clock(shard)
         if kind is Kind.GRADIENT:
             assert model.initialised
@@ -345,7 +345,7 @@ class EngineMachine(RuleBasedStateMachine):
         else:
             assert step == 0
             assert not model.initialised
-            assert kind is (Kind.INITIAL if len(model.rows) == model.shards else Kind.SURVEY)
+            assert kind is (Kind.INITIAL if len(model.rows) == model.shards else Kind.STATISTICS)
         ticket = Ticket(worker, version, assignment)
         model.open[shard] = ticket
         model.recalled.discard(shard)
@@ -426,9 +426,9 @@ class EngineMachine(RuleBasedStateMachine):
         """An honest worker finishes what it was told longest ago, or all that it was told at once."""
         in_hand = self.in_hand[worker]
         if fused and in_hand and all(ticket.assignment.kind is Kind.GRADIENT for ticket in in_hand):
-            contributions = tuple(map(self.contribution, in_hand))
+            gradients = tuple(map(self.header, in_hand))
             in_hand.clear()
-            self.send(contributions, pull=True)
+            self.send(gradients, pull=True)
             return
         if self.in_hand[worker]:
             self.carry_out(self.in_hand[worker].pop(0))
@@ -436,49 +436,49 @@ class EngineMachine(RuleBasedStateMachine):
             self.pull(worker)
 
     def carry_out(self, ticket: Ticket) -> None:
-        worker, _, (kind, shard, epoch, _) = ticket
+        worker, _, (kind, shard, term, _) = ticket
         model = self.model
         self.hear(worker)
         holds = model.open.get(shard) == ticket
         if kind is Kind.GRADIENT:
-            self.push(self.contribution(ticket))
-        elif kind is Kind.SURVEY:
-            surveying = len(model.rows) < model.shards and not model.over
+            self.push(self.header(ticket))
+        elif kind is Kind.STATISTICS:
+            describing = len(model.rows) < model.shards and not model.over
             if holds:
                 model.rows[shard] = ROWS
                 del model.open[shard]
-            effects = self.feed(ev.Surveyed(worker, shard, epoch, ROWS))
-            combined = any(isinstance(e, ev.CombineSurveys) for e in effects)
-            assert combined == (surveying and len(model.rows) == model.shards)
+            effects = self.feed(ev.StatsReceived(worker, shard, term, ROWS))
+            combined = any(isinstance(e, ev.CombineStats) for e in effects)
+            assert combined == (describing and len(model.rows) == model.shards)
         else:
             if holds and not model.over:
                 model.initialised = True
                 del model.open[shard]
-            self.feed(ev.Initialised(worker, shard, epoch))
+            self.feed(ev.Initialised(worker, shard, term))
 
-    def contribution(self, ticket: Ticket) -> Contribution:
-        worker, version, (_, shard, epoch, step) = ticket
-        return Contribution(worker, shard, epoch, step, version, 1 + shard, 1.0 / (1 + step))
+    def header(self, ticket: Ticket) -> GradientHeader:
+        worker, version, (_, shard, term, step) = ticket
+        return GradientHeader(worker, shard, term, step, version, 1 + shard, 1.0 / (1 + step))
 
-    def push(self, contribution: Contribution) -> None:
-        self.send((contribution,))
+    def push(self, header: GradientHeader) -> None:
+        self.send((header,))
 
-    def send(self, contributions: tuple[Contribution, ...], pull: bool = False) -> None:
-        self.pushed += contributions
-        self.hear(contributions[0].worker)
-        self.feed(ev.Pushed(contributions, pull))
+    def send(self, gradients: tuple[GradientHeader, ...], pull: bool = False) -> None:
+        self.pushed += gradients
+        self.hear(gradients[0].worker)
+        self.feed(ev.Pushed(gradients, pull))
 
     @precondition(lambda self: self.pushed)
     @rule(data=st.data())
     def push_again(self, data: st.DataObject) -> None:
-        contribution = data.draw(st.sampled_from(self.pushed))
-        if contribution.worker in self.model.connected:
-            self.push(contribution)
+        header = data.draw(st.sampled_from(self.pushed))
+        if header.worker in self.model.connected:
+            self.push(header)
 
     @precondition(lambda self: self.tickets)
-    @rule(data=st.data(), change=st.sampled_from(["none", "later", "earlier", "epoch", "version", "shard"]))
+    @rule(data=st.data(), change=st.sampled_from(["none", "later", "earlier", "term", "version", "shard"]))
     def push_what_was_once_asked_for(self, data: st.DataObject, change: str) -> None:
-        c = self.changed(self.contribution(data.draw(st.sampled_from(self.tickets[-12:]))), data, change)
+        c = self.changed(self.header(data.draw(st.sampled_from(self.tickets[-12:]))), data, change)
         if c.worker in self.model.connected:
             self.refused_or_counted(c)
 
@@ -487,7 +487,7 @@ class EngineMachine(RuleBasedStateMachine):
     def push_almost_what_is_asked_for(self, data: st.DataObject, change: str) -> None:
         """What would count, changed in one thing."""
         ticket = data.draw(st.sampled_from(list(self.model.open.values())))
-        c = self.changed(self.contribution(ticket), data, change)
+        c = self.changed(self.header(ticket), data, change)
         if c.worker in self.model.connected:
             self.refused_or_counted(c)
 
@@ -500,7 +500,7 @@ class EngineMachine(RuleBasedStateMachine):
         change = st.sampled_from(["none", "none", *CHANGES])
         together = []
         for ticket, *changes in data.draw(st.lists(st.tuples(st.sampled_from(known), change, change), max_size=6)):
-            c = self.contribution(ticket)
+            c = self.header(ticket)
             for name in changes:
                 c = self.changed(c, data, name)
             together.append(c._replace(worker=worker))
@@ -508,7 +508,7 @@ class EngineMachine(RuleBasedStateMachine):
             self.hear(worker)
             self.feed(ev.Pushed(tuple(together), pull))
 
-    def changed(self, c: Contribution, data: st.DataObject, change: str) -> Contribution:
+    def changed(self, c: GradientHeader, data: st.DataObject, change: str) -> GradientHeader:
         match change:
             case "next round":
                 return c._replace(step=c.step + 1, version=c.version + 1)
@@ -516,8 +516,8 @@ class EngineMachine(RuleBasedStateMachine):
                 return c._replace(step=c.step + data.draw(st.integers(1, 3)))
             case "earlier":
                 return c._replace(step=max(0, c.step - 1))
-            case "epoch":
-                return c._replace(epoch=max(0, c.epoch + data.draw(st.sampled_from([-1, 1]))))
+            case "term":
+                return c._replace(term=max(0, c.term + data.draw(st.sampled_from([-1, 1]))))
             case "version":
                 return c._replace(version=max(0, c.version + data.draw(st.sampled_from([-1, 1, 5]))))
             case "shard":
@@ -530,7 +530,7 @@ class EngineMachine(RuleBasedStateMachine):
                 return c._replace(worker=data.draw(st.sampled_from(sorted(self.model.connected))))
         return c
 
-    def refused_or_counted(self, c: Contribution) -> None:
+    def refused_or_counted(self, c: GradientHeader) -> None:
         self.hear(c.worker)
         self.feed(ev.Pushed((c,)))
 
@@ -607,7 +607,7 @@ class EngineMachine(RuleBasedStateMachine):
         assert set(applied) <= set(self.model.counted)
 
     @invariant()
-    def clocks_count_contributions(self) -> None:
+    def clocks_count_gradients(self) -> None:
         model = self.model
         assert list(self.engine.clocks) == [model.clock(s) for s in range(model.shards)]
         assert self.engine.version == model.version
@@ -634,7 +634,7 @@ class EngineMachine(RuleBasedStateMachine):
         }
         if not self.model.over:
             assert set(held) <= set(self.model.usable())
-            epochs = [state.epoch for state in self.engine.shards if state.holder is not None]
+            epochs = [state.term for state in self.engine.shards if state.holder is not None]
             assert len(epochs) == len(set(epochs))
 
     @invariant()

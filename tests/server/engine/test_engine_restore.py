@@ -34,7 +34,7 @@ def make_job(mode: str, backup_workers: int = 0, **stop: Any) -> Job:
 
 @dataclass
 class World:
-    """One engine, workers that answer what they are asked, and a θ that shows every contribution and its order."""
+    """One engine, workers that answer what they are asked, and a θ that shows every gradient and its order."""
 
     job: Job
     engine: Engine
@@ -51,8 +51,8 @@ class World:
             match effect:
                 case ev.Grant(worker, version, assignments):
                     self.granted[worker] = [(version, assignment) for assignment in assignments]
-                case ev.Apply(_, step, contributions):
-                    for c in contributions:
+                case ev.Apply(_, step, gradients):
+                    for c in gradients:
                         self.counted.append((c.shard, c.step))
                         # Neither commutative nor associative: the order shows.
                         self.theta = math.fsum([self.theta * 0.9, c.loss]) / (1 + 0.01 * step)
@@ -70,15 +70,15 @@ class World:
             return False
         version, a = self.granted[worker].pop(0)
         match a.kind:
-            case ev.Kind.SURVEY:
-                self.feed(ev.Surveyed(worker, a.shard, a.epoch, 10 + a.shard))
+            case ev.Kind.STATISTICS:
+                self.feed(ev.StatsReceived(worker, a.shard, a.term, 10 + a.shard))
             case ev.Kind.INITIAL:
-                self.feed(ev.Initialised(worker, a.shard, a.epoch))
+                self.feed(ev.Initialised(worker, a.shard, a.term))
             case ev.Kind.GRADIENT:
                 # In sync mode a gradient depends on θ; elsewhere on its name alone, so that the sum is exact.
                 at = self.theta if self.job.train.mode == "sync" else 0.0
                 loss = math.sin(a.shard * 7 + a.step) + 2 + 0.1 * at
-                self.feed(ev.Pushed((ev.Contribution(worker, a.shard, a.epoch, a.step, version, 4, loss),)))
+                self.feed(ev.Pushed((ev.GradientHeader(worker, a.shard, a.term, a.step, version, 4, loss),)))
         if not self.granted.get(worker):
             self.feed(ev.Pulled(worker))
         return True
@@ -104,10 +104,10 @@ def save(world: World) -> Saved | None:
 def restore(world: World, saved: Saved | None) -> World:
     """Return a new world after a crash, with nothing but what was saved."""
     # Every start gives epochs above all that were given before.
-    epoch, now = world.engine.epoch + 1000, world.now + 100.0
+    term, now = world.engine.term + 1000, world.now + 100.0
     if saved is None:
-        return World(world.job, Engine(world.job, epoch), now)
-    engine = Engine.restored(world.job, EngineState.model_validate_json(saved.text), epoch, now)
+        return World(world.job, Engine(world.job, term), now)
+    engine = Engine.restored(world.job, EngineState.model_validate_json(saved.text), term, now)
     return World(world.job, engine, now, saved.theta, counted=list(saved.counted), progress=dict(saved.progress))
 
 
@@ -187,7 +187,7 @@ def test_what_was_promised_to_a_dead_server_is_refused_by_the_next() -> None:
     stale = next(a for grants in world.granted.values() for _, a in grants)
     again = restore(world, save(world))
     again.join()
-    refusal = again.engine.check("a", stale.shard, stale.epoch, stale.step)
+    refusal = again.engine.check("a", stale.shard, stale.term, stale.step)
     assert refusal is not None
     assert refusal.code is ev.Code.FENCED
 

@@ -9,7 +9,7 @@ import pytest
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
-from paramserver.server.engine.events import Assignment, Code, Contribution, Kind
+from paramserver.server.engine.events import Assignment, Code, GradientHeader, Kind
 from paramserver.server.engine.validation import Validation
 from paramserver.wire.job import Job
 
@@ -50,21 +50,21 @@ class Training:
 
     def scored(self, worker: str, loss: float) -> ev.Scored:
         version, (assignment, *_) = self.work[worker]
-        return ev.Scored(worker, assignment.shard, assignment.epoch, assignment.step, version, loss)
+        return ev.Scored(worker, assignment.shard, assignment.term, assignment.step, version, loss)
 
     def act(self, worker: str) -> list[ev.Effect]:
         """Carry out the worker's next assignment, and pull after the last."""
         version, assignments = self.work[worker]
-        kind, shard, epoch, step = assignments[0]
+        kind, shard, term, step = assignments[0]
         match kind:
-            case Kind.SURVEY:
-                event: ev.Event = ev.Surveyed(worker, shard, epoch, ROWS)
+            case Kind.STATISTICS:
+                event: ev.Event = ev.StatsReceived(worker, shard, term, ROWS)
             case Kind.INITIAL:
-                event = ev.Initialised(worker, shard, epoch)
+                event = ev.Initialised(worker, shard, term)
             case Kind.VALIDATION:
                 event = self.scored(worker, self.losses.pop(0))
             case Kind.GRADIENT:
-                event = ev.Pushed((Contribution(worker, shard, epoch, step, version, 1, 1.0),))
+                event = ev.Pushed((GradientHeader(worker, shard, term, step, version, 1, 1.0),))
         del assignments[0]
         effects = self.feed(event)
         if not assignments:
@@ -188,7 +188,7 @@ def test_scores_of_a_former_holder_and_repeated_ones_do_not_count() -> None:
     training.join("a", "b")
     first = training.until(Kind.VALIDATION)
     scored = training.scored(first, 0.5)
-    assert not training.feed(scored._replace(epoch=scored.epoch - 1))
+    assert not training.feed(scored._replace(term=scored.term - 1))
     training.act(first)
     assert not training.feed(scored._replace(loss=0.1))
     assert training.kept() == [4]
@@ -202,8 +202,8 @@ def test_without_rounds_nothing_changes_theta_during_the_last_validation() -> No
     version = training.engine.version
     assert training.engine.clocks == [4, 4]
     assert training.engine.reason == "all 4 steps are complete"
-    contribution = Contribution(last, 0, training.engine.shards[0].epoch, 4, version, 1, 1.0)
-    (refusal,) = training.feed(ev.Pushed((contribution,)))
+    header = GradientHeader(last, 0, training.engine.shards[0].term, 4, version, 1, 1.0)
+    (refusal,) = training.feed(ev.Pushed((header,)))
     assert isinstance(refusal, ev.Refuse)
     assert refusal.code is Code.FENCED
     training.act(last)
@@ -319,7 +319,7 @@ def test_a_restored_engine_goes_on_where_the_validations_were(is_last: bool) -> 
     state = training.engine.state(training.now)
     assert state is not None
     state = type(state).model_validate_json(state.model_dump_json())
-    again = Training(job, 0.6, 0.7, engine=Engine.restored(job, state, training.engine.epoch, training.now))
+    again = Training(job, 0.6, 0.7, engine=Engine.restored(job, state, training.engine.term, training.now))
     again.join("b")
     again.finish()
     if is_last:

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.server.engine.events import Contribution
+from paramserver.server.engine.events import GradientHeader
 from paramserver.server.job.worker_session import Session
 from paramserver.server.parameters.store import Store
 from paramserver.server.rpc import training_service as training
@@ -71,7 +71,7 @@ def test_what_waits_for_a_worker_that_does_not_read_is_theta_as_it_was() -> None
     assert any(isinstance(message, SplitMessage) for message in waiting), "nothing is copied before θ changes"
     for version in (1, 2):
         store.incoming.hold(0, store.cut(np.ones(size, np.float32)))
-        store.apply(version, version, [Contribution("w", 0, 1, version - 1, version - 1, 1, 0.5)])
+        store.apply(version, version, [GradientHeader("w", 0, 1, version - 1, version - 1, 1, 0.5)])
     payloads = [decode_server_message(whole(message))[1] for message in waiting]
     assert (np.concatenate([np.frombuffer(payload, np.float32) for payload in payloads]) == values).all()
     assert not (store.theta == values).any()

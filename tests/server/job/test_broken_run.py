@@ -27,19 +27,19 @@ class Training:
     def __init__(self) -> None:
         self.session = Session(pb.Join(protocol=1, worker="w"))
         self.now = 0.0
-        self.run = Run("job", Job.from_dict(JOB), {"w": self.session}, clock=lambda: self.now, epoch=0)
+        self.run = Run("job", Job.from_dict(JOB), {"w": self.session}, clock=lambda: self.now, term=0)
         self.run.welcome(self.session)
         self.take(pb.TrainRequest(pull=pb.PullWork()))
-        self.take(pb.TrainRequest(survey=pb.Survey(shard=0, epoch=1, rows=1, features=1)))
+        self.take(pb.TrainRequest(shard_stats=pb.ShardStats(shard=0, term=1, rows=1, features=1)))
         self.take(pb.TrainRequest(pull=pb.PullWork()))
         tensors = [pb.Tensor(name="t", shape=[2])]
-        self.take(pb.TrainRequest(initial=pb.Initial(shard=0, epoch=1, tensors=tensors)), 1.0, 2.0)
+        self.take(pb.TrainRequest(initial=pb.Initial(shard=0, term=1, tensors=tensors)), 1.0, 2.0)
         self.read()
         self.take(pb.TrainRequest(pull=pb.PullWork()))
         self.read()
 
     def push(self, step: int) -> None:
-        push = pb.Push(shard=0, epoch=1, step=step, version=step, samples=1, loss=0.5, pull=True)
+        push = pb.Push(shard=0, term=1, step=step, version=step, samples=1, loss=0.5, pull=True)
         self.take(pb.TrainRequest(push=push), 1.0, 1.0)
 
     def take(self, message: pb.TrainRequest, *values: float) -> None:
@@ -160,15 +160,15 @@ def test_parameters_do_not_pile_up_for_a_worker_that_reads_nothing(monkeypatch: 
 
 def test_nobody_starts_on_data_that_differ() -> None:
     sessions = {name: Session(pb.Join(protocol=1, worker=name)) for name in ("a", "b")}
-    run = Run("job", Job.from_dict(JOB | {"data": {"source": "x", "shards": 2}}), sessions, clock=float, epoch=0)
-    surveyed = []
+    run = Run("job", Job.from_dict(JOB | {"data": {"source": "x", "shards": 2}}), sessions, clock=float, term=0)
+    described = []
     for each in sessions.values():
         run.welcome(each)
         run.take(each, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
-        surveyed += [answer.work.assignments[0] for answer in read(each) if answer.HasField("work")]
-    for (name, worker), work, features in zip(sessions.items(), surveyed, (1, 2), strict=True):
-        survey = pb.Survey(shard=work.shard, epoch=work.epoch, rows=1, features=features)
-        run.take(worker, pb.TrainRequest(survey=survey), memoryview(b""))
+        described += [answer.work.assignments[0] for answer in read(each) if answer.HasField("work")]
+    for (name, worker), work, features in zip(sessions.items(), described, (1, 2), strict=True):
+        shard_stats = pb.ShardStats(shard=work.shard, term=work.term, rows=1, features=features)
+        run.take(worker, pb.TrainRequest(shard_stats=shard_stats), memoryview(b""))
         if name == "a":
             run.take(worker, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
     assert (run.engine.phase, "differ in their number of features" in run.engine.reason) == ("failed", True)

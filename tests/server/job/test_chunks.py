@@ -73,13 +73,13 @@ class Pushing:
         sections = {"task": {"use": "t"}, "data": {"source": "d", "shards": 1}, "train": {"steps": 9}}
         self.now, self.session = 0.0, session
         job = Job.from_dict(sections)
-        self.run = Run("job", job, {"w": session}, clock=lambda: self.now, epoch=0)
+        self.run = Run("job", job, {"w": session}, clock=lambda: self.now, term=0)
         self.run.welcome(session)
         self.take(pull=pb.PullWork())
-        self.take(survey=pb.Survey(shard=0, epoch=1, rows=1, features=1))
+        self.take(shard_stats=pb.ShardStats(shard=0, term=1, rows=1, features=1))
         self.take(pull=pb.PullWork())
         tensors = Layout([("t", (self.size,))], "float32").to_proto()
-        self.take(np.zeros(self.size, np.float32), initial=pb.Initial(shard=0, epoch=1, tensors=tensors))
+        self.take(np.zeros(self.size, np.float32), initial=pb.Initial(shard=0, term=1, tensors=tensors))
         self.take(pull=pb.PullWork())
         #: Where the chunks of θ begin as it was sent: what came before it has no offset.
         self.starts = [message.work.offset for message in self.sent if message.work.offset]
@@ -94,8 +94,8 @@ class Pushing:
         self.run.take(self.session, pb.TrainRequest(**kind), data)
 
     def push(self, offset: int, count: int) -> None:
-        epoch = self.run.engine.shards[0].epoch
-        self.take(np.ones(count, np.float32), push=pb.Push(shard=0, epoch=epoch, samples=1, offset=offset))
+        term = self.run.engine.shards[0].term
+        self.take(np.ones(count, np.float32), push=pb.Push(shard=0, term=term, samples=1, offset=offset))
 
     @property
     def refusals(self) -> list[str]:

@@ -1,4 +1,4 @@
-"""What the surveys of all shards come to."""
+"""What the shard statistics of all shards come to."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from paramserver.client.local.in_process import Training, at_once
-from paramserver.server.job.data_statistics import Surveys, with_warnings
+from paramserver.server.job.data_statistics import CollectedStats, with_warnings
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job import Job
@@ -61,12 +61,12 @@ def test_shards_of_different_width_end_the_job_with_both_sides_named(tmp_path: P
     assert found in engine.reason
 
 
-def combine(*surveys: dict[str, Any], standardize: bool = False) -> tuple[pb.Census, Any]:
-    held = Surveys()
-    for shard, survey in enumerate(surveys):
-        survey = {"rows": 10, "features": 2, "source_rows": 20} | survey
-        moments = Moments(survey["rows"], np.ones(survey["features"]), np.ones(survey["features"]))
-        held.hold(pb.Survey(shard=shard, **survey), moments, f"site-{shard}")
+def combine(*all_stats: dict[str, Any], standardize: bool = False) -> tuple[pb.DatasetStats, Any]:
+    held = CollectedStats()
+    for shard, shard_stats in enumerate(all_stats):
+        shard_stats = {"rows": 10, "features": 2, "source_rows": 20} | shard_stats
+        moments = Moments(shard_stats["rows"], np.ones(shard_stats["features"]), np.ones(shard_stats["features"]))
+        held.hold(pb.ShardStats(shard=shard, **shard_stats), moments, f"site-{shard}")
     return held.combine(standardize)
 
 
@@ -79,7 +79,7 @@ def combine(*surveys: dict[str, Any], standardize: bool = False) -> tuple[pb.Cen
             r"feature 1 is 'age' in shard 0 \(worker site-0\) and missing in shard 1 \(worker site-1\)",
         ),
         (
-            {"columns": ["age", "income"], "texts": [pb.Texts(column=1)]},
+            {"columns": ["age", "income"], "categories": [pb.Categories(column=1)]},
             {"columns": ["age", "income"], "dates": [1]},
             r"column 'income': it holds text in shard 0 .* and dates in shard 1",
         ),
@@ -117,54 +117,54 @@ def test_shards_of_different_data_are_refused_with_both_sides_named(
 def test_the_classes_are_the_different_labels_of_all_shards(
     shards: list[dict[str, Any]], classes: int, labels: list[int]
 ) -> None:
-    census, _ = combine(*shards)
-    assert (census.classes, list(census.labels)) == (classes, labels)
+    stats, _ = combine(*shards)
+    assert (stats.classes, list(stats.labels)) == (classes, labels)
 
 
 def test_the_columns_of_another_site_are_brought_into_the_order_of_the_first() -> None:
     one = {
         "columns": ["age", "town", "born"],
         "features": 3,
-        "texts": [pb.Texts(column=1, values=["Ulm"])],
+        "categories": [pb.Categories(column=1, values=["Ulm"])],
         "dates": [2],
     }
     other = {
         "columns": ["town", "born", "age"],
         "features": 3,
-        "texts": [pb.Texts(column=0, values=["Rom"])],
+        "categories": [pb.Categories(column=0, values=["Rom"])],
         "dates": [1],
     }
-    held = Surveys()
-    for shard, survey, means in ((0, one, [1.0, 0, 2]), (1, other, [0, 4.0, 3])):
+    held = CollectedStats()
+    for shard, shard_stats, means in ((0, one, [1.0, 0, 2]), (1, other, [0, 4.0, 3])):
         moments = Moments(10, np.array(means), np.zeros(3))
-        held.hold(pb.Survey(shard=shard, rows=10, source_rows=20, **survey), moments)
-    census, total = held.combine(True)
-    assert ([*census.columns], [*census.dates]) == (["age", "town", "born"], [2])
-    assert [(each.column, [*each.values]) for each in census.texts] == [(1, ["Rom", "Ulm"])]
+        held.hold(pb.ShardStats(shard=shard, rows=10, source_rows=20, **shard_stats), moments)
+    stats, total = held.combine(True)
+    assert ([*stats.columns], [*stats.dates]) == (["age", "town", "born"], [2])
+    assert [(each.column, [*each.values]) for each in stats.categories] == [(1, ["Rom", "Ulm"])]
     assert total is not None
     assert total.mean.tolist() == [2, 0, 3]
 
 
-def test_of_many_texts_the_most_frequent_of_all_shards_have_a_feature() -> None:
+def test_of_many_categories_the_most_frequent_of_all_shards_have_a_feature() -> None:
     names = [f"name {number:04}" for number in range(1200)]
-    once = pb.Texts(column=0, values=names, counts=[1] * len(names))
-    again = pb.Texts(column=0, values=names[100:], counts=[1] * (len(names) - 100))
-    [found] = combine({"texts": [once]}, {"texts": [again]})[0].texts
+    once = pb.Categories(column=0, values=names, counts=[1] * len(names))
+    again = pb.Categories(column=0, values=names[100:], counts=[1] * (len(names) - 100))
+    [found] = combine({"categories": [once]}, {"categories": [again]})[0].categories
     assert (found.values, found.rest) == (names[100:1100], True)
-    [few] = combine({"texts": [pb.Texts(column=0, values=names[:100], counts=[1] * 100)]})[0].texts
+    [few] = combine({"categories": [pb.Categories(column=0, values=names[:100], counts=[1] * 100)]})[0].categories
     assert (few.values, few.rest) == (names[:100], False)
 
 
 def test_a_note_of_several_shards_is_told_once() -> None:
-    census, _ = combine({"notes": ["A.", "B (for example 1)"]}, {"notes": ["B (for example 2)", "C."]})
-    assert list(census.notes) == ["A.", "B (for example 1)", "C."]
+    stats, _ = combine({"notes": ["A.", "B (for example 1)"]}, {"notes": ["B (for example 2)", "C."]})
+    assert list(stats.notes) == ["A.", "B (for example 1)", "C."]
 
 
 def test_warnings_of_workers_are_few_short_notes_of_different_kinds() -> None:
-    census = pb.Census(rows=3, notes=["A guess about 3 rows."])
-    longer = with_warnings(census, ["250 values", "251 values", "other" * 1000])
+    stats = pb.DatasetStats(rows=3, notes=["A guess about 3 rows."])
+    longer = with_warnings(stats, ["250 values", "251 values", "other" * 1000])
     assert [*longer.notes] == ["A guess about 3 rows.", "250 values", ("other" * 1000)[:500]]
-    assert [*census.notes] == ["A guess about 3 rows."]
+    assert [*stats.notes] == ["A guess about 3 rows."]
     assert with_warnings(longer, ["17 values"]) is longer
     for start in range(0, 100, 5):
         longer = with_warnings(longer, ["x" * (start + place) for place in range(5)])
@@ -172,8 +172,8 @@ def test_warnings_of_workers_are_few_short_notes_of_different_kinds() -> None:
 
 
 def test_features_that_a_sparse_shard_lacks_are_zeros() -> None:
-    census, moments = combine({"sparse": True}, {"sparse": True, "features": 3}, standardize=True)
-    assert (census.features, census.sparse) == (3, True)
+    stats, moments = combine({"sparse": True}, {"sparse": True, "features": 3}, standardize=True)
+    assert (stats.features, stats.sparse) == (3, True)
     assert moments.mean.tolist() == [1, 1, 0.5]
 
 

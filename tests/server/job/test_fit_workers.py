@@ -37,7 +37,7 @@ class Workers:
         for name, join in joins.items():
             join.protocol, join.worker = 1, name
         self.sessions = {name: Session(join) for name, join in joins.items()}
-        self.run = Run("job", job, self.sessions, clock=lambda: 0.0, epoch=0)
+        self.run = Run("job", job, self.sessions, clock=lambda: 0.0, term=0)
         for session in self.sessions.values():
             self.run.welcome(session)
 
@@ -48,11 +48,11 @@ class Workers:
     def begin(self, name: str, **initial: Any) -> pb.Assignment:
         """Take a job with one shard and one parameter to its first gradient."""
         self.say(name, pull=pb.PullWork())
-        epoch = self.run.engine.shards[0].epoch
-        self.say(name, survey=pb.Survey(epoch=epoch, rows=9, features=1))
+        term = self.run.engine.shards[0].term
+        self.say(name, shard_stats=pb.ShardStats(term=term, rows=9, features=1))
         self.say(name, pull=pb.PullWork())
         tensors = [pb.Tensor(name="b", shape=[1])]
-        self.say(name, np.zeros(1).tobytes(), initial=pb.Initial(epoch=epoch, tensors=tensors, **initial))
+        self.say(name, np.zeros(1).tobytes(), initial=pb.Initial(term=term, tensors=tensors, **initial))
         *_, message = self.say(name, pull=pb.PullWork())
         assignment: pb.Assignment = message.work.assignments[0]
         return assignment
@@ -71,7 +71,7 @@ def test_a_worker_that_lacks_a_feature_gets_no_work_and_others_go_on() -> None:
     assert workers.run.engine.workers["old"].failure == refused(told)
     assert workers.say("old", pull=pb.PullWork()) == []
     assignment = workers.begin("new")
-    push = pb.Push(epoch=assignment.epoch, samples=1, loss=1.0, pull=True)
+    push = pb.Push(term=assignment.term, samples=1, loss=1.0, pull=True)
     *_, ended = workers.say("new", np.ones(1).tobytes(), push=push)
     assert ended.ended.status == "done"
     assert answers(workers.sessions["old"]) == []
@@ -81,7 +81,7 @@ def test_a_worker_without_tables_leaves_a_job_that_turns_out_to_have_some() -> N
     workers = Workers(make_job(), new=pb.Join(features=FEATURES), old=pb.Join())
     assert [message.WhichOneof("kind") for message in answers(workers.sessions["old"])] == ["job"]
     workers.begin("new", tables=[pb.Table(name="t", dim=2)])
-    _census, told = answers(workers.sessions["old"])
+    _dataset_stats, told = answers(workers.sessions["old"])
     assert "needs tables" in refused(told)
 
 
@@ -104,7 +104,7 @@ def test_rows_are_refused_where_there_are_no_tables(payload: bytes, kind: dict[s
     workers = Workers(make_job(), w=pb.Join())
     assignment = workers.begin("w")
     [message] = kind.values()
-    message.epoch = assignment.epoch
+    message.term = assignment.term
     [told] = workers.say("w", payload, **kind)
     assert told.refusal.code == pb.Refusal.CODE_INVALID
     assert "the job has no tables" in told.refusal.reason
@@ -114,8 +114,8 @@ def test_rows_are_refused_where_there_are_no_tables(payload: bytes, kind: dict[s
 def test_moments_are_refused_where_nothing_is_standardized() -> None:
     workers = Workers(make_job(), w=pb.Join())
     workers.say("w", pull=pb.PullWork())
-    survey = pb.Survey(epoch=workers.run.engine.shards[0].epoch, rows=9, features=1)
-    [told] = workers.say("w", np.ones(2).tobytes(), survey=survey)
+    shard_stats = pb.ShardStats(term=workers.run.engine.shards[0].term, rows=9, features=1)
+    [told] = workers.say("w", np.ones(2).tobytes(), shard_stats=shard_stats)
     assert "means and deviations" in told.refusal.reason
 
 

@@ -21,15 +21,15 @@ class HalfAPush:
     def __init__(self) -> None:
         job = Job.from_dict({"task": {"use": "t"}, "data": {"source": "d", "shards": 1}, "train": {"steps": 9}})
         self.session = Session(pb.Join(protocol=1, worker="w"))
-        self.run = Run("job", job, {"w": self.session}, clock=lambda: 0.0, epoch=0)
+        self.run = Run("job", job, {"w": self.session}, clock=lambda: 0.0, term=0)
         self.run.welcome(self.session)
         self.values = np.zeros(SIZE, np.float32)
         self.take(pull=pb.PullWork())
-        self.take(survey=pb.Survey(shard=0, epoch=1, rows=1, features=1))
+        self.take(shard_stats=pb.ShardStats(shard=0, term=1, rows=1, features=1))
         self.take(pull=pb.PullWork())
         tensors = Layout([("t", (SIZE,))], "float32").to_proto()
         for chunk in (0, 1):
-            self.send(chunk, initial=pb.Initial(shard=0, epoch=1, tensors=tensors, offset=chunk * (SIZE - 1)))
+            self.send(chunk, initial=pb.Initial(shard=0, term=1, tensors=tensors, offset=chunk * (SIZE - 1)))
         self.take(pull=pb.PullWork())
         self.session._outbox.clear()
         self.push(0)
@@ -42,7 +42,7 @@ class HalfAPush:
         self.take(memoryview(values.tobytes()), **kind)
 
     def push(self, chunk: int) -> None:
-        self.send(chunk, push=pb.Push(shard=0, epoch=1, samples=1, offset=chunk * (SIZE - 1), pull=chunk == 1))
+        self.send(chunk, push=pb.Push(shard=0, term=1, samples=1, offset=chunk * (SIZE - 1), pull=chunk == 1))
 
     @property
     def answers(self) -> list[str]:

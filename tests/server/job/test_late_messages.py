@@ -22,7 +22,7 @@ class TwoJobs:
     def __init__(self) -> None:
         self.session = Session(pb.Join(protocol=1, worker="w"))
         for number in (1, 2):
-            self.run = Run(f"job {number}", JOB, {"w": self.session}, clock=lambda: 0.0, epoch=number)
+            self.run = Run(f"job {number}", JOB, {"w": self.session}, clock=lambda: 0.0, term=number)
             self.run.welcome(self.session)
         self.session._outbox.clear()
 
@@ -39,7 +39,7 @@ LATE = {
     "a pull": {"pull": pb.PullWork()},
     "a pull by name": {"pull": pb.PullWork(job_id="job 1")},
     "a failure": {"failure": pb.Failure(reason="no data")},
-    "a push that pulls": {"push": pb.Push(shard=0, epoch=2, pull=True)},
+    "a push that pulls": {"push": pb.Push(shard=0, term=2, pull=True)},
 }
 
 
@@ -48,14 +48,14 @@ def test_what_belongs_to_the_job_before_changes_nothing(late: dict[str, object])
     jobs = TwoJobs()
     jobs.take(**late)
     assert jobs.works == 0
-    assert jobs.run.engine.phase == "survey"
+    assert jobs.run.engine.phase == "statistics"
     jobs.take(pull=pb.PullWork(job_id="job 2"))
     assert jobs.works == 1
 
 
 def test_the_first_job_of_a_stream_needs_no_name() -> None:
     session = Session(pb.Join(protocol=1, worker="w"))
-    run = Run("job", JOB, {"w": session}, clock=lambda: 0.0, epoch=0)
+    run = Run("job", JOB, {"w": session}, clock=lambda: 0.0, term=0)
     run.welcome(session)
     run.take(session, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
     assert run.engine.shards[0].busy
@@ -64,7 +64,7 @@ def test_the_first_job_of_a_stream_needs_no_name() -> None:
 def test_memory_that_a_worker_offered_too_late_is_not_looked_for() -> None:
     """The worker has heard that the job is over, and has freed its memory."""
     session = Session(pb.Join(protocol=1, worker="w"))
-    run = Run("job", JOB, {"w": session}, clock=lambda: 0.0, epoch=0)
+    run = Run("job", JOB, {"w": session}, clock=lambda: 0.0, term=0)
     run.welcome(session)
     run.take(session, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
     run.feed(ev.StopRequested("enough"))

@@ -11,11 +11,11 @@ import jobs
 from paramserver.client.local.in_process import Training, at_once, initialise
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
-from paramserver.server.engine.events import Code, Contribution
+from paramserver.server.engine.events import Code, GradientHeader
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.wire.errors import JobError
 from paramserver.wire.job import Job
-from paramserver.worker.compute import contribute
+from paramserver.worker.compute import shard_gradient
 from training import refusals, slower
 
 SHARDS, STEPS, RATE = 4, 30, 0.3
@@ -48,10 +48,10 @@ def replay(job: Job, applied: list[ev.Apply]) -> dict[str, np.ndarray]:
     versions = [computation.initial(0)]
     for update in applied:
         total: dict[str, Any] = dict.fromkeys(versions[0], 0.0)
-        for c in update.contributions:
-            computed = contribute(computation, versions[c.version], c.shard, c.step)
+        for c in update.gradients:
+            computed = shard_gradient(computation, versions[c.version], c.shard, c.step)
             total = {name: total[name] + computed.samples * computed.arrays[name] for name in total}
-        samples = sum(c.samples for c in update.contributions)
+        samples = sum(c.samples for c in update.gradients)
         versions.append({name: value - RATE * total[name] / samples for name, value in versions[-1].items()})
     return versions[-1]
 
@@ -68,12 +68,12 @@ def test_a_backup_worker_does_not_wait_for_who_is_late_and_never_applies_what_co
     training.finish(at_once, at_once, at_once, slower(9))
     engine = training.run.engine
     assert (engine.phase, engine.version, engine.clocks) == ("done", STEPS, [STEPS] * SHARDS)
-    assert all(len(update.contributions) == 3 for update in applied)
+    assert all(len(update.gradients) == 3 for update in applied)
     assert refusals(training)["superseded"] > 0
     assert set(refusals(training)) == {"superseded"}
-    contributions = [(c.shard, c.step) for update in applied for c in update.contributions]
-    assert len(contributions) == len(set(contributions)) == 3 * STEPS
-    assert all(c.step == c.version == update.version - 1 for update in applied for c in update.contributions)
+    gradients = [(c.shard, c.step) for update in applied for c in update.gradients]
+    assert len(gradients) == len(set(gradients)) == 3 * STEPS
+    assert all(c.step == c.version == update.version - 1 for update in applied for c in update.gradients)
     assert_same(training.theta, replay(job, applied))
 
 
@@ -92,8 +92,8 @@ def test_what_is_older_than_max_delay_is_computed_again_at_a_fresh_theta(mode: s
     assert training.run.engine.phase == "done"
     assert refusals(training)["stale"] > 0
     assert set(refusals(training)) == {"stale"}
-    assert max(update.version - 1 - update.contributions[0].version for update in applied) <= 4
-    steps = sorted((update.contributions[0].shard, update.contributions[0].step) for update in applied)
+    assert max(update.version - 1 - update.gradients[0].version for update in applied) <= 4
+    steps = sorted((update.gradients[0].shard, update.gradients[0].step) for update in applied)
     assert steps == [(shard, step) for shard in range(SHARDS) for step in range(STEPS)], "each once, none is left out"
     assert_same(training.theta, replay(job, applied))
 
@@ -102,7 +102,7 @@ def test_without_a_bound_the_same_workers_are_later_than_that() -> None:
     training = Training(make_job(mode="async"))
     applied = recorded(training)
     training.finish(at_once, at_once, at_once, slower(40))
-    assert max(update.version - 1 - update.contributions[0].version for update in applied) > 4
+    assert max(update.version - 1 - update.gradients[0].version for update in applied) > 4
     assert not refusals(training)
 
 
@@ -134,7 +134,7 @@ def test_the_policy_changes_in_the_middle_and_every_step_still_counts_once() -> 
     assert modes == ["async", "ssp", "sync", "async", "sync"]
     assert training.run.engine.phase == "done"
     assert set(refusals(training)) <= {"stale", "superseded"}
-    names = [(c.shard, c.step) for update in applied for c in update.contributions]
+    names = [(c.shard, c.step) for update in applied for c in update.gradients]
     assert len(names) == len(set(names))
     assert_same(training.theta, replay(job, applied))
     assert Job.from_json(training.run.job.to_json()).train.backup_workers == 1
@@ -162,9 +162,9 @@ def test_a_snapshot_after_a_switch_goes_on_under_the_new_policy() -> None:
     applied = recorded(restarted)
     restarted.finish(at_once, at_once)
     assert (restarted.run.engine.phase, restarted.run.engine.clocks) == ("done", [STEPS] * SHARDS)
-    rounds = [{c.step for c in update.contributions} for update in applied]
+    rounds = [{c.step for c in update.gradients} for update in applied]
     assert rounds == [{step} for step in range(min(clocks), STEPS)]
-    assert sum(len(update.contributions) for update in applied) == SHARDS * STEPS - sum(clocks)
+    assert sum(len(update.gradients) for update in applied) == SHARDS * STEPS - sum(clocks)
 
 
 @pytest.mark.parametrize(
@@ -205,9 +205,9 @@ def engine_in_training(**train: Any) -> Engine:
         engine.handle(ev.Joined(f"w{number}", frozenset({number})), 0.0)
     for shard, state in enumerate(engine.shards):
         engine.handle(ev.Pulled(f"w{shard}"), 0.0)
-        engine.handle(ev.Surveyed(f"w{shard}", shard, state.epoch, 250), 0.0)
+        engine.handle(ev.StatsReceived(f"w{shard}", shard, state.term, 250), 0.0)
     engine.handle(ev.Pulled("w0"), 0.0)
-    engine.handle(ev.Initialised("w0", 0, engine.shards[0].epoch), 0.0)
+    engine.handle(ev.Initialised("w0", 0, engine.shards[0].term), 0.0)
     for number in range(SHARDS):
         engine.handle(ev.Pulled(f"w{number}"), 0.0)
     assert engine.phase == "train"
@@ -218,7 +218,7 @@ def engine_in_training(**train: Any) -> Engine:
 def push(engine: Engine, shard: int, step: int = 0, version: int = 0) -> list[ev.Effect]:
     name = f"w{shard}"
     return engine.handle(
-        ev.Pushed((Contribution(name, shard, engine.shards[shard].epoch, step, version, 32, 1.0),)), 0.0
+        ev.Pushed((GradientHeader(name, shard, engine.shards[shard].term, step, version, 32, 1.0),)), 0.0
     )
 
 
@@ -226,9 +226,9 @@ def test_who_is_late_for_a_round_is_told_and_goes_on_with_the_round_of_the_other
     engine = engine_in_training(backup_workers=2)
     assert not any(isinstance(effect, ev.Apply) for effect in push(engine, 3))
     (wait, *_) = engine.waits(0.0)
-    assert "1 contributions have arrived, 2 close the round" in wait.reason
+    assert "1 gradients have arrived, 2 close the round" in wait.reason
     (update, *_) = (effect for effect in push(engine, 1) if isinstance(effect, ev.Apply))
-    assert [c.shard for c in update.contributions] == [1, 3]
+    assert [c.shard for c in update.gradients] == [1, 3]
     assert engine.clocks == [1, 1, 1, 1]
     (refusal,) = push(engine, 0)
     assert isinstance(refusal, ev.Refuse)
@@ -246,7 +246,7 @@ def test_a_refusal_for_age_names_the_numbers_and_the_step_comes_again() -> None:
     (refusal,) = push(engine, 2)
     assert isinstance(refusal, ev.Refuse)
     assert refusal.code is Code.STALE
-    assert refusal.reason == "the contribution of shard 2 is 2 versions old, max_delay is 1: compute it again"
+    assert refusal.reason == "the gradient of shard 2 is 2 versions old, max_delay is 1: compute it again"
     (grant,) = engine.handle(ev.Pulled("w2"), 0.0)
     assert isinstance(grant, ev.Grant)
     assert (grant.version, grant.assignments[0].step) == (2, 0)

@@ -23,14 +23,14 @@ class Training:
 
     def __init__(self) -> None:
         self.session = Session(pb.Join(protocol=1, worker="w"))
-        self.run = Run("job", Job.from_dict(JOB), {"w": self.session}, clock=lambda: 0.0, epoch=0)
+        self.run = Run("job", Job.from_dict(JOB), {"w": self.session}, clock=lambda: 0.0, term=0)
         self.run.welcome(self.session)
         for shard in range(2):
             self.pull()
-            survey = pb.Survey(shard=shard, epoch=self._epoch(shard), rows=1, features=1)
-            self._take(pb.TrainRequest(survey=survey))
+            shard_stats = pb.ShardStats(shard=shard, term=self._term(shard), rows=1, features=1)
+            self._take(pb.TrainRequest(shard_stats=shard_stats))
         self.pull()
-        initial = pb.Initial(shard=0, epoch=self._epoch(0), tensors=[pb.Tensor(name="t", shape=[1])])
+        initial = pb.Initial(shard=0, term=self._term(0), tensors=[pb.Tensor(name="t", shape=[1])])
         self._take(pb.TrainRequest(initial=initial), 0.0)
         self.pull()
         assert self.run.engine.phase == "train"
@@ -40,11 +40,11 @@ class Training:
 
     def push(self, shard: int, value: float, **numbers: float) -> None:
         fields = {"version": 0, "samples": 1, "loss": 0.5, **numbers}
-        push = pb.Push(shard=shard, epoch=self._epoch(shard), step=0, **fields)
+        push = pb.Push(shard=shard, term=self._term(shard), step=0, **fields)
         self._take(pb.TrainRequest(push=push), value)
 
-    def _epoch(self, shard: int) -> int:
-        return self.run.engine.shards[shard].epoch
+    def _term(self, shard: int) -> int:
+        return self.run.engine.shards[shard].term
 
     def _take(self, message: pb.TrainRequest, *values: float) -> None:
         self.run.take(self.session, message, memoryview(np.array(values, "<f8").tobytes()))

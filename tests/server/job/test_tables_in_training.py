@@ -14,11 +14,11 @@ from paramserver.server.job.run import Run
 from paramserver.server.job.worker_session import Session
 from paramserver.server.storage.snapshot import Snapshot, parse
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.embeddings import Table, initial_rows
 from paramserver.wire.job import Job
-from paramserver.wire.tables import Table, initial_rows
 from paramserver.wire.transport.framing import decode_server_message
 from paramserver.worker.compute import GradientComputation
-from paramserver.worker.exchange.table_rows import MAX_ASKED
+from paramserver.worker.exchange.embedding_rows import MAX_ASKED
 from training import refusals, slower
 
 SHARDS = 3
@@ -52,8 +52,8 @@ def by_hand(job: Job) -> tuple[float, dict[int, float]]:
     """FTRL logistic regression after McMahan et al. 2013, algorithm 1, on the mean gradient of a round."""
     computation = GradientComputation(job)
     for shard in range(SHARDS):
-        computation.survey(shard)
-    computation.prepare(pb.Census(classes=2), None)
+        computation.shard_stats(shard)
+    computation.prepare(pb.DatasetStats(classes=2), None)
     alpha, l1 = job.optimizer.learning_rate, job.optimizer.l1
     z: dict[Any, float] = {}
     n: dict[Any, float] = {}
@@ -192,7 +192,7 @@ def test_many_keys_travel_in_many_messages(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def _with_chunks_of(size: int) -> Callable[..., Any]:
-    from paramserver.worker.exchange.table_rows import RowExchange
+    from paramserver.worker.exchange.embedding_rows import RowExchange
 
     def make(stream: Any, described: Any, dtype: Any, _chunk_bytes: int, aside: Any) -> RowExchange:
         return RowExchange(stream, described, dtype, size, aside)
@@ -271,18 +271,18 @@ class Handwritten:
         self.session = Session(pb.Join(protocol=1, worker="w"))
         self._heard: list[bytes] = []
         job = make_job(data={"shards": 1}, train={"steps": 2, "reduce": "sum"}, optimizer={"name": "sgd", "l1": 0.0})
-        self.run = Run("job", job, {"w": self.session}, clock=lambda: 0.0, epoch=0)
+        self.run = Run("job", job, {"w": self.session}, clock=lambda: 0.0, term=0)
         self.run.welcome(self.session)
         self.say(pull=pb.PullWork())
-        self.say(survey=pb.Survey(shard=0, epoch=self.epoch, rows=9, features=1))
+        self.say(shard_stats=pb.ShardStats(shard=0, term=self.term, rows=9, features=1))
         self.say(pull=pb.PullWork())
         fields = {"tensors": [pb.Tensor(name="b", shape=[1])], "tables": [pb.Table(name="w", dim=2, scale=0.5)]}
-        self.say(0.0, initial=pb.Initial(shard=0, epoch=self.epoch, **(fields | initial)))
+        self.say(0.0, initial=pb.Initial(shard=0, term=self.term, **(fields | initial)))
         self.say(pull=pb.PullWork())
 
     @property
-    def epoch(self) -> int:
-        return self.run.engine.shards[0].epoch
+    def term(self) -> int:
+        return self.run.engine.shards[0].term
 
     @property
     def rejected(self) -> dict[str, int]:
@@ -298,19 +298,19 @@ class Handwritten:
         return [decode_server_message(data) for data in self._heard]
 
     def ask(self, keys: Any, table: int = 0, **name: int) -> None:
-        fields = {"shard": 0, "epoch": self.epoch, "step": 0, "table": table, "number": 8} | name
+        fields = {"shard": 0, "term": self.term, "step": 0, "table": table, "number": 8} | name
         self.say(keys=keys, pull_rows=pb.PullRows(**fields))
 
     def begin(self, keys: Any, *values: float, **fields: int) -> None:
-        fields = {"shard": 0, "epoch": self.epoch, "count": len(keys)} | fields
+        fields = {"shard": 0, "term": self.term, "count": len(keys)} | fields
         self.say(*values, keys=keys, initial=pb.Initial(**fields))
 
     def push(self, rows: int = 0, **name: int) -> None:
-        fields = {"shard": 0, "epoch": self.epoch, "step": 0, "samples": 1, "loss": 0.5, "rows": rows} | name
+        fields = {"shard": 0, "term": self.term, "step": 0, "samples": 1, "loss": 0.5, "rows": rows} | name
         self.say(0.0, push=pb.Push(**fields))
 
     def push_rows(self, keys: Any, *values: float, **name: int) -> None:
-        fields = {"shard": 0, "epoch": self.epoch, "step": 0, "table": 0, "count": len(keys)} | name
+        fields = {"shard": 0, "term": self.term, "step": 0, "table": 0, "count": len(keys)} | name
         self.say(*values, keys=keys, push_rows=pb.PushRows(**fields))
 
 
@@ -359,7 +359,7 @@ def test_what_breaks_the_contract_is_refused_with_its_reason(bad: Callable[[Hand
 
 def test_rows_for_work_that_is_not_ones_own_are_passed_over() -> None:
     hand = Handwritten()
-    for name in ({"epoch": 99}, {"step": 1}, {"shard": 7}):
+    for name in ({"term": 99}, {"step": 1}, {"shard": 7}):
         hand.ask([1], **name)
         assert hand.answers()[-1][0].refusal.reason
         hand.push_rows([1], 1, 2, **name)
@@ -402,7 +402,7 @@ def test_a_worker_that_takes_over_sends_all_first_rows_again() -> None:
     hand = Handwritten(rows=2)
     hand.begin([1], 1, 1)
     fields = {"tensors": [pb.Tensor(name="b", shape=[1])], "tables": [pb.Table(name="w", dim=2, scale=0.5)]}
-    hand.say(0.0, initial=pb.Initial(shard=0, epoch=hand.epoch, rows=2, **fields))
+    hand.say(0.0, initial=pb.Initial(shard=0, term=hand.term, rows=2, **fields))
     hand.begin([1], 2, 2)
     assert hand.run.store is None
     hand.begin([5], 3, 3, offset=1)

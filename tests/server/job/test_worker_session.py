@@ -24,23 +24,25 @@ class Training:
 
     def __init__(self) -> None:
         self.session = Session(pb.Join(protocol=1, worker="w", acknowledge=True))
-        self.run = Run("job", Job.from_dict(JOB), {"w": self.session}, clock=lambda: 0.0, epoch=0)
+        self.run = Run("job", Job.from_dict(JOB), {"w": self.session}, clock=lambda: 0.0, term=0)
         self.run.welcome(self.session)
         for shard in range(SHARDS):
             self.take(pb.TrainRequest(pull=pb.PullWork()))
-            self.take(pb.TrainRequest(survey=pb.Survey(shard=shard, epoch=self.epoch(shard), rows=1, features=1)))
+            self.take(
+                pb.TrainRequest(shard_stats=pb.ShardStats(shard=shard, term=self.term(shard), rows=1, features=1))
+            )
         self.take(pb.TrainRequest(pull=pb.PullWork()))
         tensors = [pb.Tensor(name="t", shape=[1])]
-        self.take(pb.TrainRequest(initial=pb.Initial(shard=0, epoch=self.epoch(0), tensors=tensors)), 0.0)
+        self.take(pb.TrainRequest(initial=pb.Initial(shard=0, term=self.term(0), tensors=tensors)), 0.0)
         self.take(pb.TrainRequest(pull=pb.PullWork()))
         self.read()
 
-    def epoch(self, shard: int) -> int:
-        return self.run.engine.shards[shard].epoch
+    def term(self, shard: int) -> int:
+        return self.run.engine.shards[shard].term
 
     def push(self, shards: range) -> None:
         """Push the first step of these shards in one message."""
-        pushes = [pb.Push(shard=s, epoch=self.epoch(s), samples=1, loss=0.5) for s in shards]
+        pushes = [pb.Push(shard=s, term=self.term(s), samples=1, loss=0.5) for s in shards]
         self.take(pb.TrainRequest(pushes=pb.Pushes(pushes=pushes)), *[1.0] * len(shards))
 
     def take(self, message: pb.TrainRequest, *values: float) -> None:

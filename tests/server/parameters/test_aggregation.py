@@ -25,7 +25,7 @@ from paramserver.server.parameters.aggregation import (
 from paramserver.wire.errors import JobError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout
-from paramserver.worker.compute import Gradient, GradientComputation, contribute
+from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
 
 SHARDS = 7
 #: Shards whose gradients are hostile.
@@ -93,7 +93,7 @@ def test_clipping_shortens_what_is_too_long_and_touches_nothing_else(stack: Arra
 @settings(max_examples=4, deadline=None)
 @given(seed=st.integers(0, 99), chunk=st.sampled_from([1000, 65536, 100_000, 200_000]))
 @pytest.mark.parametrize("how", ["multi_krum", "mean"])
-def test_how_contributions_are_cut_into_chunks_does_not_show_in_the_bits(how: str, seed: int, chunk: int) -> None:
+def test_how_gradients_are_cut_into_chunks_does_not_show_in_the_bits(how: str, seed: int, chunk: int) -> None:
     rows = np.random.default_rng(seed).normal(size=(5, 150_000)).astype(np.float32)
     train = make_job(aggregate=how, clip_shard_norm=100.0).train
     layout, samples = Layout([("a", (70_001,)), ("b", (79_999,))], "float32"), [1, 2, 3, 4, 5]
@@ -136,7 +136,7 @@ def attacked(factor: float) -> Any:
     async def compute(
         computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, _out: dict[str, Array]
     ) -> Gradient:
-        computed = contribute(computation, theta, shard, step)
+        computed = shard_gradient(computation, theta, shard, step)
         if shard not in HOSTILE:
             return computed
         arrays = {name: factor * g for name, g in computed.arrays.items()}
@@ -175,7 +175,7 @@ def test_robust_aggregation_comes_near_the_truth(train: dict[str, Any], factor: 
     assert distance_to_the_truth(factor, **train) < 0.4
 
 
-def test_clipping_each_contribution_bounds_what_a_large_one_does() -> None:
+def test_clipping_each_gradient_bounds_what_a_large_one_does() -> None:
     assert distance_to_the_truth(1e4, clip_shard_norm=0.5) < 0.4
 
 

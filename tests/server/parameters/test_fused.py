@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from paramserver.server.engine.events import Contribution
+from paramserver.server.engine.events import GradientHeader
 from paramserver.server.parameters.optimizers import Optimizer, StepInfo, fused, make_optimizer
 from paramserver.server.parameters.update import Updater
 from paramserver.wire.job import Job
@@ -103,7 +103,7 @@ def test_an_update_by_what_workers_sent_has_the_same_bits(
         theta = rng.normal(size=size).astype(dtype)
         for version in (1, 2, 3):
             sent = [of_bytes(rng.normal(size=size).astype(dtype), shift) for _ in range(workers)]
-            names = [Contribution("w", shard, 1, version - 1, version - 1, 7, 0.5) for shard in range(workers)]
+            names = [GradientHeader("w", shard, 1, version - 1, version - 1, 7, 0.5) for shard in range(workers)]
             if sums:
                 # What the others have to find, added up from first to last.
                 sent = [sum(sent[1:], sent[0])]

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.server.engine.events import Contribution
+from paramserver.server.engine.events import GradientHeader
 from paramserver.server.parameters.update import Updater
 from paramserver.wire.errors import JobError
 from paramserver.wire.job import Job
@@ -29,7 +29,7 @@ def job(**optimizer: Any) -> Job:
 def trained(described: Job, layout: Layout, gradients: list[Any], block: int, fuse: bool = False) -> Any:
     update = Updater(described, layout, block, 100, fuse)
     theta = np.linspace(-1, 1, layout.size)
-    one = (Contribution("w", 0, 1, 0, 0, 1, 0.0),)
+    one = (GradientHeader("w", 0, 1, 0, 0, 1, 0.0),)
     for version, gradient in enumerate(gradients, 1):
         blocks = [[gradient[start : start + block]] for start in range(0, layout.size, block)]
         update.apply(theta, blocks, version, version, one)
@@ -100,7 +100,7 @@ def test_a_robust_aggregate_is_that_of_the_averaged_values(aggregate: str) -> No
     values[1] = 1e9
     samples = (5, 6, 7)
     sent = [n * (theta - own) for n, own in zip(samples, values, strict=True)]
-    update.apply(theta, [sent], 1, 1, [Contribution("w", s, 1, 0, 0, n, 0.0) for s, n in enumerate(samples)])
+    update.apply(theta, [sent], 1, 1, [GradientHeader("w", s, 1, 0, 0, n, 0.0) for s, n in enumerate(samples)])
     np.testing.assert_allclose(theta, np.median(values, axis=0), rtol=1e-14)
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from compressors import METHODS
 from paramserver.data.user.user_code import load_object
-from paramserver.server.engine.events import Contribution
+from paramserver.server.engine.events import GradientHeader
 from paramserver.server.parameters.optimizers import StepInfo, make_optimizer, slice_state
 from paramserver.server.parameters.store import Store
 from paramserver.wire.errors import JobError
@@ -57,5 +57,5 @@ def test_the_examples_agree_with_optax_when_a_server_runs_them(case: str) -> Non
     store = Store(job, layout, [GOLDEN["theta"]], total_steps=100)
     for step, gradient in enumerate(GOLDEN["gradients"]):
         store.hold(0, store.cut(gradient))
-        store.apply(step + 1, step + 1, [Contribution("w", 0, 1, step, step, 1, 1.0)])
+        store.apply(step + 1, step + 1, [GradientHeader("w", 0, 1, step, step, 1, 1.0)])
     np.testing.assert_allclose(store.theta, GOLDEN[f"path/{case}"][-1], rtol=1e-10, atol=1e-12)

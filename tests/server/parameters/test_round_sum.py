@@ -1,4 +1,4 @@
-"""The reductions: the sum of a round has the bits of the in-order sum, however its contributions arrive."""
+"""The reductions: the sum of a round has the bits of the in-order sum, however its gradients arrive."""
 
 from __future__ import annotations
 
@@ -59,36 +59,36 @@ def test_another_order_would_show() -> None:
 
 
 @pytest.mark.parametrize("missing", [0, 1, 2])
-def test_a_round_with_a_contribution_missing_is_never_summed(missing: int) -> None:
+def test_a_round_with_a_gradient_missing_is_never_summed(missing: int) -> None:
     reduction = RoundSum(3, 4, 2, np.dtype("float64"))
     for shard in range(3):
         if shard != missing:
             reduction.hold(shard, pieces(np.ones(4), 2))
-    with pytest.raises(AssertionError, match="before all contributions were in"):
+    with pytest.raises(AssertionError, match="before all gradients were in"):
         reduction.take([0, 1, 2])
 
 
-def test_contributions_that_had_their_turn_are_let_go() -> None:
+def test_gradients_that_had_their_turn_are_let_go() -> None:
     shards = 1 + 3 * AT_ONCE + 1
     reduction = RoundSum(shards, 2, 2, np.dtype("float64"))
     held: list[ref[Array]] = []
     for shard in range(shards):
-        contribution = np.ones(2)
-        reduction.hold(shard, [contribution])
-        held.append(ref(contribution))
-        del contribution
+        gradient = np.ones(2)
+        reduction.hold(shard, [gradient])
+        held.append(ref(gradient))
+        del gradient
         assert sum(each() is not None for each in held) <= AT_ONCE
     assert [len(terms) for terms in reduction.take(range(shards))] == [2]
 
 
-def test_contributions_that_take_no_memory_are_added_up_at_last() -> None:
+def test_gradients_that_take_no_memory_are_added_up_at_last() -> None:
     reduction = RoundSum(4, 2, 2, np.dtype("float64"))
     for shard in range(4):
         reduction.hold(shard, pieces(np.ones(2), 2), is_lent=True)
     assert [len(terms) for terms in reduction.take([0, 1, 2, 3])] == [4]
 
 
-def test_separate_hands_out_each_contribution_alone() -> None:
+def test_separate_hands_out_each_gradient_alone() -> None:
     reduction = Separate()
     reduction.hold(0, pieces(np.array([2.0, 4.0]), 1))
     reduction.hold(1, pieces(np.array([1.0, 3.0]), 1))

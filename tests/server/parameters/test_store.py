@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.server.engine.events import Contribution
+from paramserver.server.engine.events import GradientHeader
 from paramserver.server.parameters.optimizers import make_optimizer
 from paramserver.server.parameters.optimizers.optimizer import StepInfo
 from paramserver.server.parameters.store import Store
@@ -20,8 +20,8 @@ def make_job(shards: int = 2, **tables: Any) -> Job:
     return Job.from_dict({"task": {"use": "m"}, "data": {"source": "d", "shards": shards}, **tables})
 
 
-def late(shard: int, step: int, version: int, samples: int = 2) -> Contribution:
-    return Contribution("w", shard, 1, step, version, samples, 1.0)
+def late(shard: int, step: int, version: int, samples: int = 2) -> GradientHeader:
+    return GradientHeader("w", shard, 1, step, version, samples, 1.0)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""What is not finite in a contribution is found, wherever it is; what updates remember does not stay subnormal."""
+"""What is not finite in a gradient is found, wherever it is; what updates remember does not stay subnormal."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.server.engine.events import Contribution
+from paramserver.server.engine.events import GradientHeader
 from paramserver.server.parameters.update import CHECKED_ALONE, SWEEPS_EVERY, Updater
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Layout
@@ -51,7 +51,7 @@ def update_of(optimizer: dict[str, Any], size: int, fuse: bool) -> Updater:
 def apply_nothing(update: Updater, theta: np.ndarray, version: int) -> None:
     """Updater θ by a gradient of zeros."""
     blocks = [[np.zeros(min(CHUNK, theta.size - start), np.float32)] for start in range(0, theta.size, CHUNK)]
-    update.apply(theta, blocks, version, version, [Contribution("w", 0, 1, 0, 0, 1, 0.5)])
+    update.apply(theta, blocks, version, version, [GradientHeader("w", 0, 1, 0, 0, 1, 0.5)])
 
 
 @pytest.mark.parametrize("fuse", [False, True])

@@ -34,11 +34,11 @@ def refuses(folder: Path, *words: str) -> None:
     assert listing(folder) == before
 
 
-def test_acknowledged_contributions_are_not_lost_with_the_first_snapshot(tmp_path: Path) -> None:
+def test_acknowledged_gradients_are_not_lost_with_the_first_snapshot(tmp_path: Path) -> None:
     folder = killed_early(tmp_path)
     newest = max(folder.glob("*.safetensors"))
     flip(newest)
-    refuses(folder, f"snapshot {newest} is damaged", "acknowledged contributions up to version")
+    refuses(folder, f"snapshot {newest} is damaged", "acknowledged gradients up to version")
     # What the message proposes starts the job from the beginning.
     for file in (newest, *logs(folder)):
         file.unlink()
@@ -48,7 +48,7 @@ def test_acknowledged_contributions_are_not_lost_with_the_first_snapshot(tmp_pat
 def test_a_log_without_the_snapshot_that_it_needs_is_noticed(tmp_path: Path) -> None:
     folder = killed_early(tmp_path)
     max(folder.glob("*.safetensors")).unlink()
-    refuses(folder, "acknowledged contributions up to version")
+    refuses(folder, "acknowledged gradients up to version")
 
 
 def test_a_damaged_first_snapshot_is_not_taken_for_an_absent_one(tmp_path: Path) -> None:
@@ -92,7 +92,7 @@ def test_after_a_switch_to_sync_the_snapshot_before_a_damaged_one_is_enough(tmp_
 
 
 def test_after_a_switch_from_sync_the_snapshot_before_a_damaged_one_is_refused(tmp_path: Path) -> None:
-    """The log begins with the damaged snapshot. Contributions after that were acknowledged."""
+    """The log begins with the damaged snapshot. Gradients after that were acknowledged."""
 
     class Killed(Changing):
         copy: Path | None = None

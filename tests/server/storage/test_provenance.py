@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.server.engine.events import Apply, Contribution
+from paramserver.server.engine.events import Apply, GradientHeader
 from paramserver.server.storage.provenance import FILE, Notes, Origins, Provenance, origin_of
 from paramserver.wire.errors import RequestError
 from server.storage.test_wal import job
 
 
 def update(version: int, worker: str = "w") -> Apply:
-    contributions = (Contribution(worker, shard, 9, version - 1, version - 1, 2, 0.5) for shard in (0, 1))
-    return Apply(version, version, tuple(contributions))
+    gradients = (GradientHeader(worker, shard, 9, version - 1, version - 1, 2, 0.5) for shard in (0, 1))
+    return Apply(version, version, tuple(gradients))
 
 
 def written(folder: Path, *versions: int, at: int = 0, job_id: str = "j", worker: str = "w") -> None:
@@ -32,7 +32,7 @@ def test_what_a_crash_took_back_is_forgotten_and_made_again(tmp_path: Path) -> N
     written(tmp_path, 3, at=2, worker="other")
     with closing(Origins(tmp_path)) as origins:
         assert origins.newest == 3
-        workers = [[c.worker for c in u.contributions] for u in origins.updates(0, 9)]
+        workers = [[c.worker for c in u.gradients] for u in origins.updates(0, 9)]
     assert workers == [["w", "w"], ["w", "w"], ["other", "other"]]
     with pytest.raises(RequestError, match="versions 1 to 3 are recorded"):
         origin_of(tmp_path, 4)
@@ -109,7 +109,7 @@ def test_the_file_of_a_long_run_keeps_the_newest_versions_and_says_so(
     monkeypatch.setattr("paramserver.server.storage.provenance.RECORDED", 100)
     written(tmp_path, *range(1, 51))
     with closing(Origins(tmp_path)) as origins:
-        assert (origins.oldest, origins.newest) == (1, 50), "100 contributions fit"
+        assert (origins.oldest, origins.newest) == (1, 50), "100 gradients fit"
     for start in range(50, 1000, 5):
         written(tmp_path, *range(start + 1, start + 6), at=start)
     provenance = Provenance(tmp_path, "j", job(), 1000, job().train)

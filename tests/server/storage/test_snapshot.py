@@ -11,14 +11,14 @@ import numpy as np
 from paramserver.server.engine.engine import Engine
 from paramserver.server.job.history import History
 from paramserver.server.job.run import Run
+from paramserver.server.parameters.embeddings.rows import Contents
+from paramserver.server.parameters.embeddings.tablestore import TableStore
 from paramserver.server.parameters.store import Store
-from paramserver.server.parameters.tables.rows import Contents
-from paramserver.server.parameters.tables.tablestore import TableStore
 from paramserver.server.storage.snapshot import Parameters, Snapshot, parse
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.embeddings import Table
 from paramserver.wire.layout import Layout
 from paramserver.wire.moments import Moments
-from paramserver.wire.tables import Table
 from server.storage.test_wal import job
 
 
@@ -37,7 +37,7 @@ def test_a_restored_job_does_not_keep_the_bytes_of_the_snapshot_in_memory() -> N
         submitted,
         engine.state(1.0),
         Parameters.of(store),
-        pb.Census(rows=3, features=2),
+        pb.DatasetStats(rows=3, features=2),
         Moments(3, np.ones(2), np.ones(2)),
         History().columns(),
     )

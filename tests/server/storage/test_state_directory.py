@@ -21,7 +21,7 @@ from safetensors.numpy import load_file
 import paramserver.server.storage.snapshot as snapshot_module
 from paramserver.server.engine.state import EngineState, ShardRecord
 from paramserver.server.storage.snapshot import Parameters, Snapshot
-from paramserver.server.storage.state_directory import EPOCHS_PER_START, KEPT_JOBS, StateDirectory
+from paramserver.server.storage.state_directory import KEPT_JOBS, TERMS_PER_START, StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import StateError
 from paramserver.wire.fingerprint import theta_sha256
@@ -61,7 +61,7 @@ def snapshot(version: int = 7, job_id: str = "j", job: Job = JOB, scale: float =
         job,
         engine,
         Parameters(layout, theta, {"mean": theta * 2, "square": theta * 3}),
-        pb.Census(rows=21, features=2, classes=3),
+        pb.DatasetStats(rows=21, features=2, classes=3),
         Moments(21, np.array([0.5, 1.5]), np.array([2.0, 3.0])),
         history,
     )
@@ -73,7 +73,7 @@ def plain(s: Snapshot) -> dict[str, Any]:
     return {
         "job": (s.job_id, s.job),
         "engine": None if s.engine is None else repr(s.engine),
-        "census": None if s.census is None else s.census.SerializeToString(),
+        "stats": None if s.stats is None else s.stats.SerializeToString(),
         "moments": None if s.moments is None else (s.moments.count, s.moments.to_flat().tobytes()),
         "theta": None if p is None else (p.layout.tensors, p.theta.dtype, p.theta.tobytes()),
         "optimizer": None if p is None else {name: a.tobytes() for name, a in p.optimizer_state.items()},
@@ -300,8 +300,8 @@ def test_every_start_has_epochs_of_its_own(tmp_path: Path) -> None:
     firsts = []
     for _ in range(3):
         with opened(tmp_path) as directory:
-            firsts.append(directory.first_epoch)
-    assert firsts == [0, EPOCHS_PER_START, 2 * EPOCHS_PER_START]
+            firsts.append(directory.first_term)
+    assert firsts == [0, TERMS_PER_START, 2 * TERMS_PER_START]
 
 
 def test_a_full_disk_is_an_error_and_costs_nothing_that_was_saved(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ def with_a_new_key(of: Job) -> str:
     return json.dumps(tables)
 
 
-def test_acknowledged_contributions_outlive_an_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_acknowledged_gradients_outlive_an_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder, _, safe = kept(tmp_path)
     # The first version tagged files with a hash of the job's text.
     tag = hashlib.sha256(json.dumps(["job", job(optimizer__name="sgd").to_json()]).encode()).hexdigest()[:8]

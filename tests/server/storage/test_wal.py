@@ -19,7 +19,7 @@ import pytest
 
 import paramserver.server.storage.wal as log_module
 from paramserver.client.local.in_process import Training, at_once
-from paramserver.server.engine.events import Apply, Contribution
+from paramserver.server.engine.events import Apply, GradientHeader
 from paramserver.server.job.checkpointer import Checkpointer
 from paramserver.server.job.recovery import replayed
 from paramserver.server.job.worker_session import Session
@@ -206,7 +206,7 @@ def test_history_and_end_come_back_too(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 def kept(tmp_path: Path, count: int = 9, snapshot_at: int = 4) -> tuple[Path, dict[int, dict[str, Any]], int]:
-    """Return a directory in which `count` contributions are safe, the states, and `count`."""
+    """Return a directory in which `count` gradients are safe, the states, and `count`."""
     training = Crashing(tmp_path / "state", job(optimizer__name="sgd"), snapshot_at)
     with pytest.MonkeyPatch.context() as patch:
         # On a slow disk, the job would else end before anything is safe.
@@ -343,7 +343,7 @@ def test_a_long_log_calls_for_a_snapshot(tmp_path: Path, monkeypatch: pytest.Mon
         return await at_once(*arguments)
 
     training.finish(after_the_disk)
-    # Nine contributions of 12 bytes are too long: the job, the first θ, two on the way, and the end.
+    # Nine gradients of 12 bytes are too long: the job, the first θ, two on the way, and the end.
     assert [int(file.name[:10]) for file in sorted(training.folder.glob("*.safetensors"))] == [4, 5]
 
 
@@ -372,7 +372,7 @@ def test_a_log_that_grows_too_long_during_a_snapshot_has_another(
     write = StateDirectory.save
     monkeypatch.setattr(StateDirectory, "save", save)
     training.finish(compute)
-    # The job, the first θ, one as soon as that was written, one nine contributions later, and the end.
+    # The job, the first θ, one as soon as that was written, one nine gradients later, and the end.
     assert [int(file.name[:10]) for file in sorted(training.folder.glob("*.safetensors"))] == [4, 5]
 
 
@@ -431,8 +431,8 @@ class Told:
         append, deliver = WriteAheadLog.append, Session.deliver
 
         def watched(log: WriteAheadLog, applied: Apply, elapsed_s: float, store: Store) -> None:
-            (contribution,) = applied.contributions
-            made[contribution.shard, contribution.step] = applied.version
+            (header,) = applied.gradients
+            made[header.shard, header.step] = applied.version
             append(log, applied, elapsed_s, store)
 
         def heard(session: Session, messages: Sequence[bytes]) -> None:
@@ -467,7 +467,7 @@ def test_work_is_handed_out_ahead_of_the_disk_up_to_the_bound(
         for _ in range(200):
             await asyncio.sleep(0)
         stopped_at, safe = training.run.engine.version, training.log.durable
-        # Each worker had one more contribution in hand when nothing was handed out any more.
+        # Each worker had one more gradient in hand when nothing was handed out any more.
         assert safe + ahead < stopped_at <= safe + ahead + 2
         assert told.versions == list(range(1, safe + 1))
         client = asyncio.create_task(training.log.until_durable())
@@ -490,7 +490,7 @@ def test_bytes_bound_how_far_training_is_ahead_too(tmp_path: Path, monkeypatch: 
     training = Held(tmp_path / "state", job())
     monkeypatch.setattr("os.fdatasync", training.sync)
     monkeypatch.setattr(log_module, "AHEAD_VERSIONS", 1000)
-    # A contribution has three float32, and two of them may be ahead.
+    # A gradient has three float32, and two of them may be ahead.
     monkeypatch.setattr(log_module, "AHEAD_BYTES", 35)
 
     async def scenario() -> None:
@@ -625,7 +625,7 @@ def test_a_segment_is_read_frame_by_frame(tmp_path: Path) -> None:
     with file.open("wb") as opened:
         for version in range(1, count + 1):
             values = [memoryview(bytes([version]) * size)]
-            record = Record(version, version, 0.0, Contribution("w", 0, 1, version, 0, 1, 0.5), values)
+            record = Record(version, version, 0.0, GradientHeader("w", 0, 1, version, 0, 1, 0.5), values)
             opened.write(b"".join(encode(mark, record, 0)))
             # Broken bytes are searched in chunks of 64 KiB; the end of the first cuts the next mark in two.
             opened.write((mark[:5] * 20_000)[:65_534] if version == 2 else b"")

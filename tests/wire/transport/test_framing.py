@@ -19,7 +19,7 @@ HEADERS = st.one_of(
     st.builds(
         lambda **fields: pb.TrainRequest(push=pb.Push(**fields)),
         shard=U32,
-        epoch=U64,
+        term=U64,
         step=U64,
         version=U64,
         samples=U64,
@@ -84,13 +84,13 @@ GOLDEN: list[tuple[str, Any, bytes, str]] = [
     ("first pull", pb.TrainRequest(pull=pb.PullWork(job_id="j")), b"", "1203" + "12016a"),
     (
         "push of two float32",
-        pb.TrainRequest(push=pb.Push(shard=1, epoch=2, step=3, version=3, samples=4, loss=0.5, pull=True)),
+        pb.TrainRequest(push=pb.Push(shard=1, term=2, step=3, version=3, samples=4, loss=0.5, pull=True)),
         np.array([1.0, -2.0], "<f4").tobytes(),
         "2a15080110021803200328" + "0431000000000000e03f4001" + "7a080000803f000000c0",
     ),
     (
         "work",
-        pb.TrainResponse(work=pb.Work(version=7, last=True, assignments=[pb.Assignment(shard=1, epoch=2, step=7)])),
+        pb.TrainResponse(work=pb.Work(version=7, last=True, assignments=[pb.Assignment(shard=1, term=2, step=7)])),
         np.array([0.5], "<f8").tobytes(),
         "2a0c0807180122061001180220" + "07" + "7a08000000000000e03f",
     ),

@@ -1,4 +1,4 @@
-"""A `SegmentWriter` takes no more memory than was written to it."""
+"""A `SharedVectorWriter` takes no more memory than was written to it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from paramserver.wire.transport import shared_memory as sharing
-from paramserver.wire.transport.shared_memory import Segment, SegmentWriter
+from paramserver.wire.transport.shared_memory import SharedVector, SharedVectorWriter
 
 SIZE = 100_000
 
@@ -25,7 +25,7 @@ def _available(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.usefixtures("_available")
 def test_a_segment_holds_what_was_written_to_its_draft() -> None:
     dtype, values = np.dtype("<f4"), np.arange(SIZE, dtype=np.float32)
-    draft = SegmentWriter(SIZE, dtype)
+    draft = SharedVectorWriter(SIZE, dtype)
     for begin in range(0, 70_000, 7_000):
         assert draft.written == begin
         draft.append(values[begin : begin + 7_000])
@@ -35,7 +35,7 @@ def test_a_segment_holds_what_was_written_to_its_draft() -> None:
     assert segment.sequence[0] == 0
     segment.values[:] = 1.0
     if segment.descriptor >= 0:
-        other = Segment.open(os.getpid(), segment.descriptor, SIZE, dtype)
+        other = SharedVector.open(os.getpid(), segment.descriptor, SIZE, dtype)
         assert (other.values == 1.0).all()
         with pytest.raises(ValueError, match="read-only"):
             other.values[0] = 2.0
@@ -44,7 +44,7 @@ def test_a_segment_holds_what_was_written_to_its_draft() -> None:
 @pytest.mark.skipif(not sharing.AVAILABLE, reason="this system has no anonymous memory files")
 def test_a_draft_takes_the_memory_of_what_was_written_however_much_was_announced() -> None:
     before = _segments()
-    draft = SegmentWriter(2**40, np.dtype("<f4"))
+    draft = SharedVectorWriter(2**40, np.dtype("<f4"))
     draft.append(np.ones(SIZE, np.float32))
     (own,) = _segments() - before
     # Files of this kind take memory in pages, which may be large ones.

@@ -12,7 +12,7 @@ LAYOUT = Layout.of({"w": np.zeros(5)}, "float64")
 
 
 @pytest.mark.parametrize("shares_memory", [False, True])
-def test_the_last_contribution_of_a_shard_is_found(shares_memory: bool) -> None:
+def test_the_last_gradient_of_a_shard_is_found(shares_memory: bool) -> None:
     buffers = SendBuffers(LAYOUT, shares_memory)
     buffers.rows(2)
     assert buffers.last(0) is None

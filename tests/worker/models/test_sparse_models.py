@@ -14,14 +14,14 @@ from paramserver.client.evaluate import evaluate
 from paramserver.client.local.in_process import Training, at_once
 from paramserver.data.encoding import Encoding
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.embeddings import initial_rows, tensor_names
 from paramserver.wire.errors import ModelError
 from paramserver.wire.job import Job
-from paramserver.wire.tables import initial_rows, tensor_names
 from paramserver.worker.compute import GradientComputation
 from paramserver.worker.models import load_model, metrics
+from paramserver.worker.models.embeddings import declared_tables, keys_of
 from paramserver.worker.models.model import loss_and_gradient
 from paramserver.worker.models.sparse import sum_rows
-from paramserver.worker.models.tables import declared_tables, keys_of
 from paramserver.worker.shards.batches import Batch
 from paramserver.worker.shards.shard import open_test
 
@@ -123,8 +123,8 @@ Slope = Callable[[dict[str, Any], tuple[Any, Any], float], dict[Any, Any]]
 def one_process(job: Job, slope: Slope) -> dict[str, Any]:
     """Descend the mean gradient of every round, with a row for each key; `slope` is that of one example."""
     computation = GradientComputation(job)
-    surveys = [computation.survey(shard) for shard in range(job.data.shards)]
-    computation.prepare(pb.Census(classes=max(survey.classes for survey in surveys)), None)
+    all_stats = [computation.shard_stats(shard) for shard in range(job.data.shards)]
+    computation.prepare(pb.DatasetStats(classes=max(shard_stats.classes for shard_stats in all_stats)), None)
     keys, dtype = np.arange(80), np.dtype(np.float64)
     rows: dict[str, Any] = {
         name: dict(enumerate(initial_rows(job.train.seed, name, table, keys, dtype)))
@@ -205,11 +205,11 @@ def train(use: str, options: dict[str, Any], data: dict[str, Any], **sections: A
     job = Job.from_dict({"task": {"use": use, "options": options}, "data": data, **sections})
     training = Training(job).finish(at_once, at_once)
     assert training.run.store.tables is not None
-    assert training.run.census is not None
+    assert training.run.stats is not None
     theta = training.theta
     for name, contents in training.run.store.tables.contents().items():
         theta |= dict(zip(tensor_names(name), contents.in_order(), strict=True))
-    batch = open_test(job, Encoding(job.data, training.run.census))
+    batch = open_test(job, Encoding(job.data, training.run.stats))
     return evaluate(job, theta, batch, Path()), theta
 
 

@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver.wire.embeddings import Table, initial_rows
 from paramserver.wire.errors import ModelError
-from paramserver.wire.tables import Table, initial_rows
-from paramserver.worker.models.tables import declared_tables, keys_of, with_rows
+from paramserver.worker.models.embeddings import declared_tables, keys_of, with_rows
 from paramserver.worker.shards.batches import Batch
 
 BATCH = Batch(np.zeros((2, 1)), np.zeros(2))

@@ -18,14 +18,14 @@ from paramserver.worker.shards.shard import Shard, open_test
 RNG = np.random.default_rng(0)
 X = RNG.normal(5, 3, (31, 4))
 Y = RNG.integers(0, 3, 31)
-THREE = pb.Census(rows=31, features=4, classes=3)
+THREE = pb.DatasetStats(rows=31, features=4, classes=3)
 
 PLAIN_DATA = DataSection(source="data")
 PLAIN = Encoding(PLAIN_DATA, THREE)
 
 
-def scored(job, census, base, standardizer=None):
-    return open_test(job, Encoding(job.data, census, standardizer), base)
+def scored(job, stats, base, standardizer=None):
+    return open_test(job, Encoding(job.data, stats, standardizer), base)
 
 
 def job(source, dtype="float32", **data):
@@ -57,19 +57,19 @@ def dense(x):
 def test_the_batches_of_all_shards_show_every_row_once_an_epoch_prepared(source, dtype, standardize):
     work = job(source, dtype, standardize=standardize)
     shards = [Shard.open(work, i) for i in range(4)]
-    surveys = [shard.survey() for shard in shards]
-    assert [survey.rows for survey in surveys] == [7, 8, 8, 8]
-    assert {survey.features for survey in surveys} == {4}
-    assert max(survey.classes for survey in surveys) == 3
+    all_stats = [shard.shard_stats() for shard in shards]
+    assert [shard_stats.rows for shard_stats in all_stats] == [7, 8, 8, 8]
+    assert {shard_stats.features for shard_stats in all_stats} == {4}
+    assert max(shard_stats.classes for shard_stats in all_stats) == 3
     expected = X
     standardizer = None
     if standardize:
-        standardizer = Standardizer.from_moments(combine([survey.moments for survey in surveys]))
+        standardizer = Standardizer.from_moments(combine([shard_stats.moments for shard_stats in all_stats]))
         expected = (X - X.mean(axis=0) * (not source.endswith("svm"))) / X.std(axis=0)
-    census = pb.Census(rows=31, features=4, classes=3, sparse=source.endswith("svm"))
+    stats = pb.DatasetStats(rows=31, features=4, classes=3, sparse=source.endswith("svm"))
     batches = []
     for shard in shards:
-        shard.prepare(Encoding(work.data, census, standardizer))
+        shard.prepare(Encoding(work.data, stats, standardizer))
         batches += [shard.batch(step) for step in range(3, 6)]
     assert {(batch.x.dtype, batch.y.dtype) for batch in batches} == {(np.dtype(dtype), np.dtype(dtype))}
     assert {batch.classes for batch in batches} == {3}
@@ -110,9 +110,9 @@ def test_a_worker_reads_nothing_of_other_shards(tmp_path):
     table = np.load(tmp_path / "data.npy", mmap_mode="r+")
     table[4:] = np.nan
     table.flush()
-    assert shard.survey().moments.mean.tolist() == [1]
+    assert shard.shard_stats().moments.mean.tolist() == [1]
     with pytest.raises(DataError):
-        Shard.open(work, 1, tmp_path).survey()
+        Shard.open(work, 1, tmp_path).shard_stats()
 
 
 def rows_of(shard):
@@ -144,7 +144,10 @@ def test_the_test_set_is_prepared_as_training_was(tmp_path):
     np.savez(tmp_path / "test.npz", x=X[:5], y=Y[:5])
     standardizer = Standardizer(np.full(4, 2.0), np.full(4, 4.0))
     batch = scored(
-        job("train.npz", test="test.npz", standardize=True), pb.Census(features=4, classes=3), tmp_path, standardizer
+        job("train.npz", test="test.npz", standardize=True),
+        pb.DatasetStats(features=4, classes=3),
+        tmp_path,
+        standardizer,
     )
     np.testing.assert_allclose(batch.x, (X[:5] - 2) / 4, rtol=1e-6)
     assert batch.x.dtype == batch.y.dtype == np.float32
@@ -163,9 +166,11 @@ def test_the_columns_of_the_test_set_are_those_of_training(tmp_path, name, train
     (tmp_path / name).write_text(train)
     (tmp_path / f"test-{name}").write_text(test)
     described = job(name, test=f"test-{name}", shards=1)
-    survey = Shard.open(described, 0, tmp_path).survey()
-    census = pb.Census(features=survey.features, classes=2, columns=survey.columns, label=survey.label)
-    batch = scored(described, census, tmp_path)
+    shard_stats = Shard.open(described, 0, tmp_path).shard_stats()
+    stats = pb.DatasetStats(
+        features=shard_stats.features, classes=2, columns=shard_stats.columns, label=shard_stats.label
+    )
+    batch = scored(described, stats, tmp_path)
     assert dense(batch.x)[0, expected].tolist() == [5, 6]
     assert batch.y.tolist() == [1]
 
@@ -173,7 +178,7 @@ def test_the_columns_of_the_test_set_are_those_of_training(tmp_path, name, train
 def test_a_sparse_test_set_takes_the_features_of_training(tmp_path):
     (tmp_path / "test.svm").write_text("1 1:1 3:3\n0 2:2\n")
     for features in (2, 3, 6):
-        batch = scored(job("train.svm", test="test.svm"), pb.Census(features=features, classes=2), tmp_path)
+        batch = scored(job("train.svm", test="test.svm"), pb.DatasetStats(features=features, classes=2), tmp_path)
         assert batch.x.shape == (2, features)
 
 
@@ -191,25 +196,29 @@ def test_a_test_set_that_does_not_fit_is_refused(tmp_path, test, label, features
     np.savez(tmp_path / "test.npz", x=X, y=Y)
     np.save(tmp_path / "test.npy", X)
     with pytest.raises(DataError, match=message):
-        scored(job("train.npz", test=test, label=label), pb.Census(features=features, classes=classes), tmp_path)
+        scored(job("train.npz", test=test, label=label), pb.DatasetStats(features=features, classes=classes), tmp_path)
 
 
 def test_a_label_file_of_training_is_not_taken_for_the_test_set(tmp_path):
     np.savez(tmp_path / "test.npz", x=X, y=Y)
-    assert scored(job("x.npy", test="test.npz", label="y.npy"), pb.Census(features=4, classes=3), tmp_path).n == 31
+    assert (
+        scored(job("x.npy", test="test.npz", label="y.npy"), pb.DatasetStats(features=4, classes=3), tmp_path).n == 31
+    )
 
 
 @pytest.mark.parametrize("name", ["mapped.npz", "packed.npz"])
-def test_a_shard_that_is_surveyed_again_gives_the_same_batches(tmp_path, name):
+def test_a_shard_that_is_shard_statsed_again_gives_the_same_batches(tmp_path, name):
     np.savez(tmp_path / "mapped.npz", x=X, y=Y)
     np.savez_compressed(tmp_path / "packed.npz", x=X, y=Y)
     computation = GradientComputation(job(str(tmp_path / name), standardize=True))
-    surveys = [computation.survey(shard) for shard in range(4)]
-    moments = combine([survey.moments for survey in surveys])
+    all_stats = [computation.shard_stats(shard) for shard in range(4)]
+    moments = combine([shard_stats.moments for shard_stats in all_stats])
     computation.prepare(THREE, moments)
     before = computation.batch(1, 2)
     # The job begins anew, as it does where nothing of it was kept, and the server says the same once more.
-    assert [computation.survey(shard).classes for shard in range(4)] == [survey.classes for survey in surveys]
+    assert [computation.shard_stats(shard).classes for shard in range(4)] == [
+        shard_stats.classes for shard_stats in all_stats
+    ]
     computation.prepare(THREE, moments)
     after = computation.batch(1, 2)
     assert (after.x.tobytes(), after.y.tobytes()) == (before.x.tobytes(), before.y.tobytes())
@@ -219,13 +228,13 @@ def test_whole_number_labels_stay_exact_for_modules_of_frameworks(tmp_path):
     y = np.array([2**24 + 1, -5, 2**53 + 1, 3000] * 2)
     np.savez(tmp_path / "data.npz", x=X[:8], y=y)
     shard = Shard.open(job("data.npz", shards=1, batch_size=0), 0, tmp_path)
-    survey = shard.survey(is_for_framework=True)
-    assert (survey.classes, survey.label_type, survey.notes) == (0, "whole", ())
-    shard.prepare(Encoding(PLAIN_DATA, pb.Census(rows=8, features=4, label_type="whole")))
+    shard_stats = shard.shard_stats(is_for_framework=True)
+    assert (shard_stats.classes, shard_stats.label_type, shard_stats.notes) == (0, "whole", ())
+    shard.prepare(Encoding(PLAIN_DATA, pb.DatasetStats(rows=8, features=4, label_type="whole")))
     assert shard.batch(0).whole_labels.tolist() == y.tolist()
     np.savez(tmp_path / "halves.npz", x=X[:8], y=y / 2)
-    survey = Shard.open(job("halves.npz", shards=1), 0, tmp_path).survey(is_for_framework=True)
-    assert (survey.classes, survey.label_type) == (0, "float")
+    shard_stats = Shard.open(job("halves.npz", shards=1), 0, tmp_path).shard_stats(is_for_framework=True)
+    assert (shard_stats.classes, shard_stats.label_type) == (0, "float")
 
 
 @pytest.mark.parametrize("kind", [np.asarray, csr_array])
@@ -235,18 +244,18 @@ def test_a_value_beyond_float32_is_refused(kind, wrong):
     (x if wrong == "x" else y)[3] = -1e39
     shard = Shard.open(job("data", shards=1), 0, source=ArraySource("data", kind(x), y))
     with pytest.raises(DataError, match=r"the value 1e\+39, which is too large for float32"):
-        shard.prepare(Encoding(PLAIN_DATA, pb.Census(rows=4, features=2, sparse=kind is csr_array)))
+        shard.prepare(Encoding(PLAIN_DATA, pb.DatasetStats(rows=4, features=2, sparse=kind is csr_array)))
 
 
 def test_more_features_than_can_be_standardised_are_refused(tmp_path):
     (tmp_path / "wide.svm").write_text("1 1:0.5 2000000:1\n0 2:1\n")
     with pytest.raises(DataError, match=r"2,000,000 features.*set data\.standardize = false"):
-        Shard.open(job("wide.svm", shards=1, standardize=True), 0, tmp_path).survey()
+        Shard.open(job("wide.svm", shards=1, standardize=True), 0, tmp_path).shard_stats()
 
 
 def test_a_model_finds_several_labels_a_row_as_they_came(tmp_path):
     both = np.column_stack([Y, Y / 2])
     np.savez(tmp_path / "two.npz", x=X, y=both)
     shard = Shard.open(job("two.npz", "float64", shards=1, batch_size=0), 0, tmp_path)
-    shard.prepare(Encoding(PLAIN_DATA, pb.Census()))
+    shard.prepare(Encoding(PLAIN_DATA, pb.DatasetStats()))
     np.testing.assert_array_equal(shard.batch(0).y, both)

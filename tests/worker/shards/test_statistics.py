@@ -8,8 +8,8 @@ from sklearn.preprocessing import StandardScaler
 from paramserver.data.standardize import Standardizer
 from paramserver.wire.errors import DataError
 from paramserver.wire.moments import combine
-from paramserver.worker.shards import statistics as module
-from paramserver.worker.shards.statistics import large_feature, moments
+from paramserver.worker.shards import feature_moments as module
+from paramserver.worker.shards.feature_moments import large_feature, moments
 
 
 def dense():

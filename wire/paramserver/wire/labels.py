@@ -20,7 +20,7 @@ MAX_CLASSES = 1 << 16
 #: Labels with more distinct integers than this may be values, such as minutes or prices, so the user must decide.
 MANY_CLASSES = 20
 
-#: Up to this many different texts of a column have a feature each, even if they occur only once.
+#: Up to this many different categories of a column have a feature each, even if they occur only once.
 FEW_TEXTS = 100
 #: Default and limit of `data.max_categories`.
 FEW_CATEGORIES, MAX_CATEGORIES = 1000, 100_000
@@ -39,13 +39,13 @@ def distinct_labels(y: NDArray[Any]) -> list[int]:
     return [int(label) for label in found] if found.size <= MAX_CLASSES else []
 
 
-def labels_of(described: pb.Survey | pb.Census) -> Sequence[int]:
-    """Return the distinct labels of a survey or census in ascending order."""
+def labels_of(described: pb.ShardStats | pb.DatasetStats) -> Sequence[int]:
+    """Return the distinct labels of a shard statistics or dataset statistics in ascending order."""
     return described.labels or range(described.classes)
 
 
 def to_send(labels: Sequence[int]) -> Sequence[int]:
-    """Return the field `labels` of a survey or census: empty if they are 0, 1, 2, …"""
+    """Return the field `labels` of a shard statistics or dataset statistics: empty if they are 0, 1, 2, …"""
     return () if len(labels) > 0 and (labels[0], labels[-1]) == (0, len(labels) - 1) else labels
 
 
@@ -64,7 +64,7 @@ def common_type(types: Collection[str]) -> str:
     return next(iter(types)) if len({*types}) == 1 else "float" if "float" in types else "integer"
 
 
-def kind_of_labels(described: pb.Survey | pb.Census) -> Literal["classes", "values", "unknown"]:
+def kind_of_labels(described: pb.ShardStats | pb.DatasetStats) -> Literal["classes", "values", "unknown"]:
     """Return what labels are for a model that learns classes and values; "unknown" if the user must say it.
 
     Two different whole numbers are always classes, since nobody predicts an amount that is either 0 or 1. The type

@@ -37,7 +37,7 @@ def check_size(message: pb.TrainRequest, nbytes: int) -> None:
         raise RequestError(f"the worker's message {kind!r} takes {_mib(nbytes)}; {_mib(MAX_BYTES)} are allowed{advice}")
 
 
-def check_statistics(found: pb.Survey | pb.Census, moments_nbytes: int) -> None:
+def check_statistics(found: pb.ShardStats | pb.DatasetStats, moments_nbytes: int) -> None:
     """Check the statistics of a shard or of all data, whose means and deviations take `moments_nbytes`.
 
     Raises:
@@ -45,23 +45,23 @@ def check_statistics(found: pb.Survey | pb.Census, moments_nbytes: int) -> None:
     """
     if found.ByteSize() + moments_nbytes <= MAX_BYTES - _MARGIN:
         return
-    if isinstance(found, pb.Survey):
+    if isinstance(found, pb.ShardStats):
         moments_nbytes += 8 * len(found.counts)
     parts = [
         (moments_nbytes, "the means and deviations of the features take", "use fewer features"),
         (_length(found.columns), "the names of the columns take", "use shorter names"),
-        (_length(found.names), f"the different texts of the label {found.label!r} take", "use shorter texts"),
+        (_length(found.names), f"the different categories of the label {found.label!r} take", "use shorter categories"),
     ]
-    for each in found.texts:
+    for each in found.categories:
         name = repr(found.columns[each.column]) if each.column < len(found.columns) else str(each.column)
         advice = f"leave the column out: ignore = [{name}]"
-        parts.append((_length(each.values), f"the different texts of column {name} take", advice))
+        parts.append((_length(each.values), f"the different categories of column {name} take", advice))
     nbytes, what, advice = max(parts)
     raise DataError(f"{what} {_mib(nbytes)}; {_mib(MAX_BYTES)} are allowed for all statistics of the data: {advice}")
 
 
-def _length(texts: Iterable[str]) -> int:
-    return sum(len(text.encode()) for text in texts)
+def _length(categories: Iterable[str]) -> int:
+    return sum(len(text.encode()) for text in categories)
 
 
 def _mib(nbytes: int) -> str:

@@ -12,10 +12,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.embeddings import Keys, mix
 from paramserver.wire.errors import ProtocolError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import GRID, Layout
-from paramserver.wire.tables import Keys, mix
 
 
 class Place(NamedTuple):

@@ -1,10 +1,13 @@
-"""Former names of job keys. They still work in this release, with a warning."""
+"""Former names of keys in jobs and in saved files. They still work in this release."""
 
 from __future__ import annotations
 
 import logging
 from typing import Any
 
+from google.protobuf.json_format import ParseDict
+
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError
 from paramserver.wire.logs import warn_once
 
@@ -32,3 +35,10 @@ def with_new_names(train: dict[str, Any], shards: Any) -> dict[str, Any]:
             train[new] = shards - value
         warn_once(log, f"{old} = {value} is deprecated: set {new} = {train[new]} instead")
     return train
+
+
+def stored_stats(record: dict[str, Any]) -> pb.DatasetStats:
+    """Return the dataset statistics in the JSON of a snapshot or a saved model, under either name."""
+    fields = dict(record["stats" if "stats" in record else "census"])
+    fields.setdefault("categories", fields.pop("texts", []))
+    return ParseDict(fields, pb.DatasetStats())

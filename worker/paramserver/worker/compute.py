@@ -23,15 +23,16 @@ from paramserver.data.examples import Examples
 from paramserver.data.source import Source
 from paramserver.data.standardize import Standardizer
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.embeddings import Keys, Table, check_job
 from paramserver.wire.errors import ModelError, NotFinite
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array
 from paramserver.wire.moments import Moments
 from paramserver.wire.privacy import expected_batch_size
-from paramserver.wire.tables import Keys, Table, check_job
 from paramserver.worker import privacy
 from paramserver.worker.methods import load_own_methods
 from paramserver.worker.models import Model, classifies, declared_tables, evaluate, load_model, reads_examples
+from paramserver.worker.models.embeddings import keys_of, with_tables_apart
 from paramserver.worker.models.loading import BUILT_IN
 from paramserver.worker.models.model import (
     check_predictions,
@@ -44,11 +45,10 @@ from paramserver.worker.models.model import (
 )
 from paramserver.worker.models.online import distinct
 from paramserver.worker.models.start import Start, open_start
-from paramserver.worker.models.tables import keys_of, with_tables_apart
 from paramserver.worker.shards.batches import Batch
 from paramserver.worker.shards.example_shard import ExampleShard, open_examples
 from paramserver.worker.shards.shard import Shard, open_data, open_test
-from paramserver.worker.shards.survey import Survey
+from paramserver.worker.shards.shard_stats import ShardStats
 from paramserver.worker.versions import check_code, check_data, check_source
 
 
@@ -113,7 +113,7 @@ class GradientComputation:
             if self.job.train.uses_local_steps and not hasattr(self.model, "learn"):
                 raise ModelError(
                     f"train.local_update = 'difference' needs a model with the method 'learn', which "
-                    f"{type(self.model).__name__} lacks; see docs/tables.md"
+                    f"{type(self.model).__name__} lacks; see docs/embeddings.md"
                 )
         return tables
 
@@ -157,32 +157,32 @@ class GradientComputation:
     def _reader(self) -> ThreadPoolExecutor:
         return ThreadPoolExecutor(1, "read-ahead")
 
-    def prepare(self, census: pb.Census, moments: Moments | None) -> None:
+    def prepare(self, stats: pb.DatasetStats, moments: Moments | None) -> None:
         """Take in the data statistics of all shards. The server repeats them on every stream."""
         if self._encoding is not None:
             return
         if self.job.privacy is not None:
-            privacy.check_delta(self.job.privacy.delta, census.rows)
+            privacy.check_delta(self.job.privacy.delta, stats.rows)
         scaling = None if moments is None else Standardizer.from_moments(moments)
-        self._encoding = Encoding(self.job.data, census, scaling)
-        # These shards were opened for the survey, before the statistics were known.
+        self._encoding = Encoding(self.job.data, stats, scaling)
+        # These shards were opened for the shard statistics, before the statistics were known.
         for shard in self._shards.values():
             shard.prepare(self._encoding)
 
-    def survey(self, shard: int) -> Survey:
+    def shard_stats(self, shard: int) -> ShardStats:
         """Read a shard and return its statistics. Also load the model, to find errors in it before training."""
         _ = self.tables
         opened = self._shards[shard] = self._open(shard)
-        found = opened.survey(reads_examples(self.model)) if isinstance(opened, Shard) else opened.survey()
-        survey = replace(found, source_version=self._source_version)
+        found = opened.shard_stats(reads_examples(self.model)) if isinstance(opened, Shard) else opened.shard_stats()
+        shard_stats = replace(found, source_version=self._source_version)
         if self.job.privacy is not None:
-            survey = privacy.public_survey(self.job, survey, self.model)
+            shard_stats = privacy.public_shard_stats(self.job, shard_stats, self.model)
         if self._start is not None:
-            survey = self._start.survey(survey, self.model)
+            shard_stats = self._start.shard_stats(shard_stats, self.model)
         if self._encoding is not None:
             # The job has started again, and `prepare` ignores repeated statistics.
             opened.prepare(self._encoding)
-        return survey
+        return shard_stats
 
     @cached_property
     def validation(self) -> Batch:
@@ -227,7 +227,7 @@ class GradientComputation:
         except ModelError as error:
             if self._start is None or self._encoding is None:
                 raise
-            raise ModelError(f"{error}{self._start.describe_new(self._encoding.census)}") from None
+            raise ModelError(f"{error}{self._start.describe_new(self._encoding.stats)}") from None
         server = self.job.server
         if (server.table_max_rows or server.table_max_age) and (whole := sorted(initial.keys() & self.tables.keys())):
             key = "table_max_rows" if server.table_max_rows else "table_max_age"
@@ -251,7 +251,7 @@ class GradientComputation:
                 )
         if not self.tables:
             check_predictions(self.model, initial, batch)
-        names = self._encoding.census.names if self._encoding else ()
+        names = self._encoding.stats.names if self._encoding else ()
         if names and self.job.task.use in BUILT_IN and not classifies(self.model, batch):
             raise ModelError(
                 f"{self.job.task.use} predicts numbers, but the label is text, such as {names[0]!r}: use "
@@ -259,7 +259,7 @@ class GradientComputation:
             )
         if self._start is not None:
             assert self._encoding is not None
-            initial = self._start.parameters(self.job, self.model, batch, self._encoding.census, initial)
+            initial = self._start.parameters(self.job, self.model, batch, self._encoding.stats, initial)
         return with_tables_apart(self.tables, initial)
 
     def has_read(self, shard: int) -> bool:
@@ -279,7 +279,7 @@ class GradientComputation:
     def _shard(self, shard: int) -> Shard | ExampleShard:
         if shard not in self._shards:
             opened = self._open(shard)
-            opened.prepare(self._encoding or Encoding(self.job.data, pb.Census()))
+            opened.prepare(self._encoding or Encoding(self.job.data, pb.DatasetStats()))
             self._shards[shard] = opened
         # A loop of your own computes its gradients itself.
         self._check_file(shard)
@@ -287,13 +287,13 @@ class GradientComputation:
 
     @cached_property
     def _source(self) -> Source | Examples:
-        known = "" if self._encoding is None else self._encoding.census.source_version
+        known = "" if self._encoding is None else self._encoding.stats.source_version
         self._source_version = check_source(self.job, self._base, known)
         examples = open_examples(self.job, self.job.data.source, self.model, self._base)
         if examples is not None:
             return examples
         earlier = None if self._start is None else self._start.encoding
-        return open_data(self.job, self._base, None if earlier is None else earlier.census)
+        return open_data(self.job, self._base, None if earlier is None else earlier.stats)
 
     @cached_property
     def _start(self) -> Start | None:
@@ -330,7 +330,7 @@ class GradientComputation:
     def private_gradient(self, theta: dict[str, Array], shard: int, step: int, clip: float) -> Gradient:
         """Return the clipped gradient of a secret batch, with a loss of 0 and the expected number of samples."""
         assert self._encoding is not None
-        opened, all_rows = self._shard(shard), self._encoding.census.rows
+        opened, all_rows = self._shard(shard), self._encoding.stats.rows
         rate = expected_batch_size(self.job.data.batch_size, all_rows) / all_rows
         rows = privacy.poisson_sample(self.sampling_key, shard, step, opened.rows, rate)
         samples = max(1, round(rate * opened.rows))
@@ -376,7 +376,7 @@ class GradientComputation:
         return self._indexed_batch(shard, step) if shard in self._shards else None
 
 
-def contribute(
+def shard_gradient(
     computation: GradientComputation,
     theta: dict[str, Array],
     shard: int,
@@ -385,7 +385,7 @@ def contribute(
 ) -> Gradient:
     """Return the gradient that (shard, step) contributes, as the job defines it; `out` as in `gradient`.
 
-    Every computation of a contribution must use this function: another order of operations changes the last bits.
+    Every computation of a gradient must use this function: another order of operations changes the last bits.
     """
     if computation.job.privacy is not None:
         return computation.private_gradient(theta, shard, step, computation.job.privacy.clip)
@@ -408,10 +408,10 @@ def contribute(
 
 
 def _local_steps(computation: GradientComputation, theta: dict[str, Array], shard: int, step: int) -> Gradient:
-    """Take the job's `local_steps` = H steps of gradient descent on a local copy of θ, and return the contribution.
+    """Take the job's `local_steps` = H steps of gradient descent on a local copy of θ, and return the gradient.
 
     The steps use the batches H·step … H·step + H − 1 of the shard and `local_learning_rate`, or the optimizer's rate if
-    that is not set. `local_update` defines the contribution:
+    that is not set. `local_update` defines the gradient:
 
         gradient      the mean gradient over the samples of all batches, each at the local θ of its step
         difference    θ before the steps minus the local θ after them, which the server's optimizer uses as a gradient
@@ -458,7 +458,7 @@ def _local_steps(computation: GradientComputation, theta: dict[str, Array], shar
             gradients[name] += batch.n * gradient
             local[name] -= gradient if name in averaged else rate * gradient
     differs = theta.keys() if train.local_update == "difference" else averaged
-    contribution = {
+    pushed = {
         name: theta[name] - local[name] if name in differs else total / samples for name, total in gradients.items()
     }
-    return Gradient(loss_sum / samples, contribution, samples)
+    return Gradient(loss_sum / samples, pushed, samples)

@@ -20,7 +20,7 @@ from paramserver.worker.models.losses import Layer
 from paramserver.worker.models.mlp import Mlp
 from paramserver.worker.models.model import Model, Params, call, loss_and_gradient
 from paramserver.worker.shards.batches import Batch
-from paramserver.worker.shards.survey import Survey
+from paramserver.worker.shards.shard_stats import ShardStats
 
 #: Maximum number of gradient values of single examples that are in memory at once.
 _BLOCK_VALUES = 1 << 22
@@ -110,55 +110,55 @@ def check_delta(delta: float, rows: int) -> None:
         )
 
 
-def public_survey(job: Job, survey: Survey, model: Model) -> Survey:
+def public_shard_stats(job: Job, shard_stats: ShardStats, model: Model) -> ShardStats:
     """Return the statistics of a shard with the classes of the job instead of the labels that occur.
 
     Raises:
         DataError: if the shape of the model would depend on the values in the data.
     """
     assert job.privacy is not None
-    for texts in survey.texts:
-        column = survey.columns[texts.column] if survey.columns else texts.column
+    for categories in shard_stats.categories:
+        column = shard_stats.columns[categories.column] if shard_stats.columns else categories.column
         raise DataError(
             f"column {column!r} has categories, which cannot be combined with privacy: the model would reveal which of "
             "them occur. Leave it out, or use pandas.get_dummies with a fixed list of categories; see docs/privacy.md"
         )
     # The columns of an array are called 0, 1, 2, …
-    if any(NUMBER.fullmatch(name) and name != str(place) for place, name in enumerate(survey.columns)):
+    if any(NUMBER.fullmatch(name) and name != str(place) for place, name in enumerate(shard_stats.columns)):
         raise DataError(
             "a column name is a number, so the header may be a private row, which the model would reveal: give every "
             "column a name with letters"
         )
-    if survey.weight:
+    if shard_stats.weight:
         raise DataError("row weights cannot be combined with privacy, because they are divided by their exact sum")
-    if survey.sparse:
+    if shard_stats.sparse:
         raise DataError("sparse data cannot be combined with privacy: use dense rows with a fixed list of columns")
     if reads_examples(model):
-        if survey.names:
+        if shard_stats.names:
             raise DataError("text targets cannot be combined with privacy: number the classes yourself, from 0")
-        return survey
+        return shard_stats
     classes = job.privacy.classes
     if not classes:
-        if survey.names or _may_classify(model, survey):
+        if shard_stats.names or _may_classify(model, shard_stats):
             values = ', or set the option output = "value" to predict numbers' * isinstance(model, Mlp)
             raise DataError(
                 "a private job cannot read its classes from the data: list all possible labels in privacy.classes, "
                 f"such as [0, 1] or ['no', 'yes']{values}"
             )
-        return replace(survey, classes=0, labels=(), label_type="float")
-    found = survey.names or survey.labels or range(survey.classes)
+        return replace(shard_stats, classes=0, labels=(), label_type="float")
+    found = shard_stats.names or shard_stats.labels or range(shard_stats.classes)
     if not found or not {*found} <= {*classes}:
         raise DataError(
             f"the data have a label that is not in privacy.classes ({listed(classes)}): list all possible labels, as "
-            f"{'strings' if survey.names else 'whole numbers'}, exactly as they are in the data"
+            f"{'strings' if shard_stats.names else 'whole numbers'}, exactly as they are in the data"
         )
-    if survey.names:
-        return replace(survey, classes=len(classes), names=classes)
+    if shard_stats.names:
+        return replace(shard_stats, classes=len(classes), names=classes)
     label_type = "bool" if isinstance(classes[0], bool) else "whole"
-    return replace(survey, classes=len(classes), labels=to_send([*map(int, classes)]), label_type=label_type)
+    return replace(shard_stats, classes=len(classes), labels=to_send([*map(int, classes)]), label_type=label_type)
 
 
-def _may_classify(model: Model, survey: Survey) -> bool:
+def _may_classify(model: Model, shard_stats: ShardStats) -> bool:
     if isinstance(model, Mlp):
-        return model.loss == "squared" and model.output != "value" and survey.classes > 0
+        return model.loss == "squared" and model.output != "value" and shard_stats.classes > 0
     return isinstance(model, LogisticRegression | SoftmaxRegression)

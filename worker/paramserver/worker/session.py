@@ -22,21 +22,21 @@ import numpy as np
 
 from paramserver.data.user.user_code import explain
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.embeddings import Keys, Table, tables_from_proto, tables_to_proto, tensor_names
 from paramserver.wire.errors import ModelError, ParamserverError, PeerGone, ProtocolError, Unreachable, failure_kind
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout, pack
 from paramserver.wire.message_size import MAX_REASON, check_statistics
 from paramserver.wire.moments import Moments
 from paramserver.wire.partitioning import parts_of
-from paramserver.wire.tables import Keys, Table, tables_from_proto, tables_to_proto, tensor_names
 from paramserver.wire.transport.malloc import release_free_memory
 from paramserver.worker import user_warnings
-from paramserver.worker.compute import Gradient, GradientComputation, contribute
+from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
+from paramserver.worker.exchange.embedding_rows import Aside, RowExchange, RowExchanges, Wanted, WorkGivenUp, count_rows
 from paramserver.worker.exchange.other_servers import OtherServers, in_chunks, prove
 from paramserver.worker.exchange.parameters import LocalParameters
 from paramserver.worker.exchange.pushes import PackedGradient, Pushes
 from paramserver.worker.exchange.stream import Stream
-from paramserver.worker.exchange.table_rows import Aside, RowExchange, RowExchanges, Wanted, WorkGivenUp, count_rows
 from paramserver.worker.heartbeats import Heartbeats
 from paramserver.worker.identity import Identity
 
@@ -98,7 +98,7 @@ class WorkerSession:
         self._others = OtherServers()
         #: Maximum number of tensor bytes in a message on a gRPC stream.
         self._chunk_bytes = 0
-        #: Epoch and step of the last push of each shard on this stream, unless it was refused.
+        #: Term and step of the last push of each shard on this stream, unless it was refused.
         self._pushed: dict[int, tuple[int, int]] = {}
         #: The pushes whose outcome a user may be waiting for, by shard and step.
         self._unacknowledged: dict[tuple[int, int], Future[bool]] = {}
@@ -175,9 +175,9 @@ class WorkerSession:
                 with self._keeping_fault():
                     self._start(message.job)
                 await self._stream.send(pb.TrainRequest(pull=pb.PullWork(job_id=self._job_id)))
-            case "census":
+            case "stats":
                 with self._keeping_fault():
-                    await self._take_census(message.census, payload)
+                    await self._take_stats(message.stats, payload)
             case "layout":
                 with self._keeping_fault():
                     await self._take_layout(message.layout)
@@ -261,14 +261,14 @@ class WorkerSession:
             raise ProtocolError("the server sent work without a job")
         return self._computation
 
-    async def _take_census(self, census: pb.Census, payload: memoryview) -> None:
+    async def _take_stats(self, stats: pb.DatasetStats, payload: memoryview) -> None:
         moments = None
         if payload.nbytes:
-            moments = Moments.from_flat(census.rows, np.frombuffer(payload, dtype="<f8"))
+            moments = Moments.from_flat(stats.rows, np.frombuffer(payload, dtype="<f8"))
         # Before this, the server cannot keep warnings.
         user_warnings.collect(is_shown=self.logs_failures)
         if self._computation is not None:
-            await self.run_in_thread(self._computation.prepare, census, moments)
+            await self.run_in_thread(self._computation.prepare, stats, moments)
 
     async def _take_layout(self, layout: pb.Layout) -> None:
         self._parameters = self._pushes = self._rows = None
@@ -328,7 +328,7 @@ class WorkerSession:
                 except WorkGivenUp:
                     return
             work.version = version
-        repeated = [a for a in work.assignments if self._pushed.get(a.shard) == (a.epoch, a.step)]
+        repeated = [a for a in work.assignments if self._pushed.get(a.shard) == (a.term, a.step)]
         if repeated:
             # Computing again would overwrite a gradient that the server may be reading.
             log.info("%d of %d assignments were already done", len(repeated), len(work.assignments))
@@ -368,8 +368,8 @@ class WorkerSession:
                     assert pushes is not None
                     await pushes.send(gradient, is_last, work.in_step)
                     continue
-                case pb.Assignment.KIND_SURVEY:
-                    await self._send_survey(assignment)
+                case pb.Assignment.KIND_STATISTICS:
+                    await self._send_shard_stats(assignment)
                 case pb.Assignment.KIND_INITIAL:
                     await self._send_initial(assignment)
                 case pb.Assignment.KIND_VALIDATION:
@@ -390,12 +390,12 @@ class WorkerSession:
             del self._last_steps[shard]
             self._current.forget(shard)
 
-    async def _send_survey(self, assignment: pb.Assignment) -> None:
-        survey = await self.run_in_thread(self._current.survey, assignment.shard)
-        message = survey.to_proto(assignment.shard, assignment.epoch)
-        flat = None if survey.moments is None else survey.moments.to_flat()
+    async def _send_shard_stats(self, assignment: pb.Assignment) -> None:
+        shard_stats = await self.run_in_thread(self._current.shard_stats, assignment.shard)
+        message = shard_stats.to_proto(assignment.shard, assignment.term)
+        flat = None if shard_stats.moments is None else shard_stats.moments.to_flat()
         check_statistics(message, 0 if flat is None else flat.nbytes)
-        await self._stream.send(pb.TrainRequest(survey=message), flat)
+        await self._stream.send(pb.TrainRequest(shard_stats=message), flat)
 
     async def _send_initial(self, assignment: pb.Assignment) -> None:
         arrays = await self.run_in_thread(self._current.initial, assignment.shard)
@@ -410,7 +410,7 @@ class WorkerSession:
         coordinator, *others = zip(streams, parts, count_rows(rows, len(streams)), strict=True)
         for stream, part, count in (*others, coordinator):
             for start, chunk in in_chunks(part.part_of(flat), self._chunk_bytes):
-                message = pb.Initial(shard=assignment.shard, epoch=assignment.epoch, offset=start)
+                message = pb.Initial(shard=assignment.shard, term=assignment.term, offset=start)
                 if start == 0:
                     message.MergeFrom(pb.Initial(tensors=layout.to_proto(), tables=tables_to_proto(tables), rows=count))
                 await stream.send(pb.TrainRequest(initial=message), chunk)
@@ -430,7 +430,7 @@ class WorkerSession:
             theta, wanted = await self._with_rows(assignment, theta, keys)
         gradient = await self._compute(computation, theta, shard, step, buffer.views)
         await self._send_warnings()
-        self._pushed[shard] = (assignment.epoch, step)
+        self._pushed[shard] = (assignment.term, step)
         return await pushes.prepare(assignment, version, gradient, buffer, wanted)
 
     async def _send_scores(self, assignment: pb.Assignment, version: int) -> None:
@@ -445,7 +445,7 @@ class WorkerSession:
         await self._send_warnings()
         scores = pb.Scores(
             shard=assignment.shard,
-            epoch=assignment.epoch,
+            term=assignment.term,
             step=assignment.step,
             version=version,
             loss=loss,
@@ -473,7 +473,7 @@ class WorkerSession:
 
     def _timed_step(self, *arguments: Any) -> Gradient:
         started = time.perf_counter()
-        gradient = contribute(*arguments)
+        gradient = shard_gradient(*arguments)
         self._last_step_s = time.perf_counter() - started
         return gradient
 

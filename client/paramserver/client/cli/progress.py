@@ -38,15 +38,15 @@ class _WithNotes(ShowsNotes):
 
     def __init__(self, show: Progress) -> None:
         self._show = show
-        #: Number of notes in the census, and the lines that were printed.
+        #: Number of notes in the dataset statistics, and the lines that were printed.
         self._notes = -1
         self._printed: set[str] = set()
 
     def __call__(self, update: Update) -> None:
         """Show an update."""
-        census = update.status.census
-        if update.status.HasField("census") and len(census.notes) > self._notes:
-            self._notes = len(census.notes)
+        stats = update.status.stats
+        if update.status.HasField("stats") and len(stats.notes) > self._notes:
+            self._notes = len(stats.notes)
             data = TrainingData.of(update.status)
             for line in (str(data), *(f"warning: {note}" for note in data.notes)):
                 if line not in self._printed:

@@ -45,10 +45,10 @@ def log_(
     as_json: AsJson = False,
 ) -> None:
     """Show which gradients made a version of the parameters."""
-    from paramserver.client.selftest.replay import contributions, hash_of
+    from paramserver.client.selftest.replay import gradients, hash_of
 
     if run is not None:
-        origin = contributions(run, version)
+        origin = gradients(run, version)
         if recompute and not origin.theta_sha256:
             origin = origin._replace(theta_sha256=hash_of(run, version))
     else:
@@ -57,11 +57,11 @@ def log_(
         with Client(server, timeout) as client:
             origin = client.origin(version)
     if as_json:
-        rows = [contribution._asdict() for contribution in origin.contributions]
-        print_json({"version": version, "theta_sha256": origin.theta_sha256 or None, "contributions": rows})
+        rows = [header._asdict() for header in origin.gradients]
+        print_json({"version": version, "theta_sha256": origin.theta_sha256 or None, "gradients": rows})
         return
-    print(f"version {version}: {len(origin.contributions)} contributions")
-    for c in origin.contributions:
+    print(f"version {version}: {len(origin.gradients)} gradients")
+    for c in origin.gradients:
         print(
             f"  shard {c.shard}, step {c.step} by {c.worker}: {c.samples} samples, loss {c.loss:.6g}, "
             f"computed at version {c.computed_at}"

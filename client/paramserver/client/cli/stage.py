@@ -96,7 +96,7 @@ def _now(frame: Frame, name: str) -> str:
     status = frame.status
     if name in frame.died:
         return "killed"
-    if status.state in ("survey", "initialise"):
+    if status.state in ("statistics", "initialise"):
         return "reads its data"
     worker = next((worker for worker in status.workers if worker.name == name), None)
     if worker is None or not worker.activity:

@@ -86,7 +86,7 @@ def summary(status: pb.StatusResponse) -> dict[str, Any]:
                 "shard": shard.shard,
                 "clock": shard.clock,
                 "worker": shard.worker or None,
-                "epoch": shard.epoch,
+                "term": shard.term,
                 "rows": shard.rows,
             }
             for shard in status.shards
@@ -129,7 +129,7 @@ def privacy(status: pb.StatusResponse) -> Privacy | str | None:
         return None
     if not status.total_steps:
         return "ε is known once the workers have counted the rows"
-    rows = status.census.rows or sum(shard.rows for shard in status.shards)
+    rows = status.stats.rows or sum(shard.rows for shard in status.shards)
     try:
         return privacy_of(Job.from_json(status.job_json), rows)
     except RequestError as error:

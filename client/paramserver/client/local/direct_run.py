@@ -16,7 +16,7 @@ from paramserver.server.job.run import Run
 from paramserver.server.job.worker_session import Session
 from paramserver.wire.layout import Array, is_finite, pack
 from paramserver.worker import user_warnings
-from paramserver.worker.compute import Gradient, GradientComputation, contribute
+from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
 
 
 class DirectRun(Run):
@@ -45,7 +45,7 @@ class DirectRun(Run):
         """Compute a gradient for the worker session, and the next ones without it."""
         if self._is_plain and not computation.tables:
             self._computation = computation
-        return contribute(computation, theta, shard, step)
+        return shard_gradient(computation, theta, shard, step)
 
     def has_work(self, session: Session) -> bool:
         """Return whether `work` is next. Messages that wait for the worker come first."""
@@ -67,18 +67,18 @@ class DirectRun(Run):
         store, computation = self.store, self._computation
         assert store is not None
         assert computation is not None
-        _, shard, epoch, step = assignment
+        _, shard, term, step = assignment
         if not self._theta:
             readonly = store.theta.view()
             readonly.flags.writeable = False
             self._theta = store.layout.views(readonly)
-        gradient = contribute(computation, self._theta, shard, step)
+        gradient = shard_gradient(computation, self._theta, shard, step)
         flat = np.empty(store.layout.size, store.layout.dtype)
         pack(gradient.arrays, store.layout.views(flat), scale=gradient.samples)
         if not is_finite(flat):
             raise ValueError("the worker session says which value is not finite")
-        contribution = ev.Contribution(grant.worker, shard, epoch, step, grant.version, gradient.samples, gradient.loss)
-        return Received(contribution, store.cut(flat), is_lent=False, rows=None)
+        header = ev.GradientHeader(grant.worker, shard, term, step, grant.version, gradient.samples, gradient.loss)
+        return Received(header, store.cut(flat), is_lent=False, rows=None)
 
     def _send_work(self, session: Session, grant: ev.Grant) -> None:
         is_direct = all(assignment.kind is ev.Kind.GRADIENT for assignment in grant.assignments)

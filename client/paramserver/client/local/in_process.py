@@ -37,7 +37,7 @@ from paramserver.wire.transport.framing import (
     whole,
 )
 from paramserver.worker.blas_threads import shared_limit
-from paramserver.worker.compute import Gradient, GradientComputation, contribute
+from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
 from paramserver.worker.identity import Identity
 from paramserver.worker.session import Compute, WorkerSession
 
@@ -55,7 +55,7 @@ async def at_once(
     computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, _out: dict[str, Array]
 ) -> Gradient:
     """Compute the gradient that the job asks for. Nothing depends on how long it takes."""
-    return contribute(computation, theta, shard, step)
+    return shard_gradient(computation, theta, shard, step)
 
 
 class Training:
@@ -86,7 +86,7 @@ class Training:
         self.is_awaited: Callable[[], bool] = lambda: False
         self.sessions: dict[str, Session] = {}
         job = job if isinstance(job, Job) else Job.from_dict(job)
-        self.run = run("job", job, self.sessions, clock=clock, epoch=0)
+        self.run = run("job", job, self.sessions, clock=clock, term=0)
         self._base = base
         self._shares_memory = shares_memory
         self._executor = executor or _CallingThread()
@@ -339,7 +339,7 @@ class InProcessClient:
             steps_per_epoch=engine.steps_per_epoch,
             validation=run.last_validation,
             best=run.best_validation,
-            census=run.census,
+            stats=run.stats,
             moments=b"" if run.moments is None else run.moments.to_flat().tobytes(),
         )
 

@@ -127,7 +127,7 @@ def _draw_timelines(
         first = begin(result.timeline)
         axes.set_xlim(window or ((0, seconds) if first < seconds else (first, first + seconds)))
         seconds_in_all = max(result.seconds, *(span.end for span in result.timeline))
-        title = f"{name}: {sum(result.contributions.values())} gradients in {seconds_in_all:.3g} s"
+        title = f"{name}: {sum(result.gradient_counts.values())} gradients in {seconds_in_all:.3g} s"
         _draw_workers(axes, result.timeline, colours[name], title)
     if len({axes.get_xlim() for axes in panels}) == 1:
         for axes in panels[:-1]:

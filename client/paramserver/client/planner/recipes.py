@@ -17,11 +17,11 @@ Changes: TypeAlias = Mapping[str, Any]
 
 def changed(job: Job, changes: Changes) -> Job:
     """Return the job with these changes."""
-    tables = job.model_dump()
+    sections = job.model_dump()
     for name, value in changes.items():
         section, _, key = name.partition(".")
-        tables[section][key] = value
-    return Job.from_dict(tables).in_folder(job.folder)
+        sections[section][key] = value
+    return Job.from_dict(sections).in_folder(job.folder)
 
 
 def without_waiting(job: Job) -> Changes:

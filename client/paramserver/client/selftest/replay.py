@@ -15,14 +15,14 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.client.client import AppliedContribution, Origin, check_version
+from paramserver.client.client import AppliedGradient, Origin, check_version
 from paramserver.client.local.in_process import initialise
 from paramserver.client.privacy import refuse_repeats
 from paramserver.client.run_directory import own_record
 from paramserver.data.user.access import Access, restricted
-from paramserver.server.engine.events import Apply, Contribution
+from paramserver.server.engine.events import Apply, GradientHeader
 from paramserver.server.job.run import Run
-from paramserver.server.parameters.tables.tablestore import TableStore
+from paramserver.server.parameters.embeddings.tablestore import TableStore
 from paramserver.server.storage.provenance import Origins, origin_of
 from paramserver.server.storage.snapshot import Snapshot, hash_parameters
 from paramserver.server.storage.state_directory import read_snapshots
@@ -30,8 +30,8 @@ from paramserver.wire.errors import ParamserverError, RequestError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, pack
 from paramserver.worker.blas_threads import single_threaded_blas
-from paramserver.worker.compute import GradientComputation, contribute
-from paramserver.worker.exchange.table_rows import Wanted
+from paramserver.worker.compute import GradientComputation, shard_gradient
+from paramserver.worker.exchange.embedding_rows import Wanted
 from paramserver.worker.methods import load_own_methods
 
 
@@ -136,10 +136,10 @@ class _Recomputation:
                 f"{', '.join(sorted(modes))}: in other modes the record lacks the versions of pulled rows"
             )
         if start:
-            run = Run("job", self._policy(start), {}, time.monotonic, epoch=0)
+            run = Run("job", self._policy(start), {}, time.monotonic, term=0)
             run.restore(_snapshot(folder, start))
-            assert run.census is not None
-            self._computation.prepare(run.census, run.moments)
+            assert run.stats is not None
+            self._computation.prepare(run.stats, run.moments)
         else:
             run, self._computation = initialise(self._policy(0), base)
         assert run.store is not None
@@ -160,7 +160,7 @@ class _Recomputation:
         for update in () if fault else self._updates(to):
             version = update.version
             fault = self._make(update)
-            losses += len(update.contributions)
+            losses += len(update.gradients)
             if not fault and version in hashes:
                 compared, fault = compared + 1, self._hash_fault(hashes[version])
             if fault:
@@ -194,7 +194,7 @@ class _Recomputation:
 
     def _make(self, update: Apply) -> str:
         """Compute the gradients of an update and apply them. Describe the first wrong loss, if there is one."""
-        for c in update.contributions:
+        for c in update.gradients:
             loss, flat = self._compute(c)
             if loss != c.loss:
                 return (
@@ -202,27 +202,27 @@ class _Recomputation:
                     f"recorded is {c.loss!r}"
                 )
             self._store.replay(c.shard, flat)
-        self._store.apply(update.version, update.step, update.contributions)
+        self._store.apply(update.version, update.step, update.gradients)
         return ""
 
-    def _compute(self, c: Contribution) -> tuple[float, Array]:
+    def _compute(self, c: GradientHeader) -> tuple[float, Array]:
         theta = self._layout.views(self._theta_at(c.version))
         flat = np.empty(self._layout.size, self._layout.dtype)
         views = self._layout.views(flat)
         if self._store.tables is not None:
             return self._compute_with_rows(self._store.tables, c, theta, flat)
-        gradient = contribute(self._computation, theta, c.shard, c.step, views)
+        gradient = shard_gradient(self._computation, theta, c.shard, c.step, views)
         pack(gradient.arrays, views, scale=gradient.samples)
         return gradient.loss, flat
 
     def _compute_with_rows(
-        self, tables: TableStore, c: Contribution, theta: dict[str, Array], flat: Array
+        self, tables: TableStore, c: GradientHeader, theta: dict[str, Array], flat: Array
     ) -> tuple[float, Array]:
         """Compute a gradient of a job with tables, and hold its rows for the update."""
         views = self._layout.views(flat)
         wanted = [(name, Wanted.of(keys)) for name, keys in self._computation.keys(c.shard, c.step).items()]
         rows = {name: w.spread(tables.rows_of(number, w.keys)) for number, (name, w) in enumerate(wanted)}
-        gradient = contribute(self._computation, theta | rows, c.shard, c.step, views)
+        gradient = shard_gradient(self._computation, theta | rows, c.shard, c.step, views)
         arrays, scale = gradient.arrays, gradient.samples
         pack(arrays, views, scale=scale)
         tables.hold(c.shard, {n: (w.keys, w.gather(arrays[name], scale)) for n, (name, w) in enumerate(wanted)})
@@ -274,7 +274,7 @@ def _named(snapshots: dict[int, Snapshot]) -> str:
     return ", ".join(map(str, sorted(snapshots))) or "none"
 
 
-def contributions(run: str | Path, version: int) -> Origin:
+def gradients(run: str | Path, version: int) -> Origin:
     """Return the gradients that made a version, by shard, and the hash of its θ if it was recorded.
 
     Raises:
@@ -282,7 +282,7 @@ def contributions(run: str | Path, version: int) -> Origin:
     """
     check_version(version)
     update, theta_hash = origin_of(state_of(Path(run)), version)
-    made = [AppliedContribution(c.shard, c.step, c.worker, c.samples, c.loss, c.version) for c in update.contributions]
+    made = [AppliedGradient(c.shard, c.step, c.worker, c.samples, c.loss, c.version) for c in update.gradients]
     return Origin(version, made, theta_hash)
 
 

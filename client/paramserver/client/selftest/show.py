@@ -154,7 +154,7 @@ def _train(client: Client, job: Job, check: Callable[[], None], seconds: float) 
     """Train a job and yield what happens, several times a second; `seconds` is how long it will probably take."""
     client.submit(job)
     for update in client.watch(check):
-        is_training = update.status.state not in ("survey", "initialise")
+        is_training = update.status.state not in ("statistics", "initialise")
         theta = client.pull()[0] if is_training else {}
         yield Frame.of(update, client.timeline(), theta, seconds)
     if update.status.state != "done":

@@ -58,7 +58,7 @@ def save(folder: Path, blocks: Iterable[Rows], describe: Callable[[Rows], ArrayS
             npy_format.write_array_header_1_0(file, headers[name])
     assert first is not None
     source = describe(first)
-    about = {each: getattr(source, each) for each in ABOUT} | {"texts": {**source.texts}}
+    about = {each: getattr(source, each) for each in ABOUT} | {"categories": {**source.categories}}
     (folder / DESCRIPTION).write_text(json.dumps({"features": source.features, "about": about}))
 
 
@@ -84,7 +84,7 @@ def open_saved(name: str, folder: Path, choice: Choice) -> ArraySource:
         for each in ABOUT:
             value = saved["about"][each]
             setattr(source, each, tuple(value) if isinstance(value, list) else value)
-        source.texts = {int(column): texts for column, texts in source.texts.items()}
+        source.categories = {int(column): categories for column, categories in source.categories.items()}
     except (OSError, LookupError, ValueError, TypeError, AttributeError, ArithmeticError, RecursionError) as error:
         raise DataError(f"{name}: {DESCRIPTION} or an array is damaged: {error}") from None
     return source

@@ -30,7 +30,7 @@ _DECIMAL, _FEW_NUMBERS = re.compile(r"-?\d+[.,]\d+"), 10
 def describe_labels(source: ArraySource, column: Column) -> None:
     """Record the categories or the type of the labels in a source."""
     if column.kind == "category":
-        source.label_texts = [*column.texts]
+        source.label_categories = [*column.categories]
     elif column.label_types:
         source.label_type = common_type(column.label_types)
 
@@ -114,7 +114,7 @@ class TableReader:
         options: dict[str, Any] = {"weights": rows.weights, "allow_missing": self._allow_missing, "place": self._place}
         source = ArraySource(self._origin, rows.x, rows.y, self.columns, self.label, **options)
         kinds = [column.kind for column in self._features]
-        source.texts = {n: [*self._features[n].texts] for n, kind in enumerate(kinds) if kind == "category"}
+        source.categories = {n: [*self._features[n].categories] for n, kind in enumerate(kinds) if kind == "category"}
         source.whole = [number for number in self._hashed if self._features[number].is_whole]
         source.dates = [number for number, kind in enumerate(kinds) if kind == "date"]
         if self._label is not None:
@@ -123,16 +123,16 @@ class TableReader:
         return source
 
     def _keys(self, column: Column, cells: Any) -> NDArray[np.int64]:
-        """Return the keys of a hashed column, and remember its first texts, for people."""
-        # All texts may need too much memory.
+        """Return the keys of a hashed column, and remember its first categories, for people."""
+        # All categories may need too much memory.
         block = Column(self._origin, column.name, "category")
         codes = block.read(cells, self._place)
         column.is_whole &= column.holds_whole_numbers(cells)
-        if len(column.texts) <= MAX_CATEGORIES:
+        if len(column.categories) <= MAX_CATEGORIES:
             # Missing values have a key too.
             empty = [""] * bool(np.isnan(codes).any())
-            column.texts |= dict.fromkeys([*empty, *block.texts][: MAX_CATEGORIES + 1], 0)
-        return hashed(column.name, [*block.texts], np.where(np.isnan(codes), -1, codes).astype(np.int64))
+            column.categories |= dict.fromkeys([*empty, *block.categories][: MAX_CATEGORIES + 1], 0)
+        return hashed(column.name, [*block.categories], np.where(np.isnan(codes), -1, codes).astype(np.int64))
 
     def _with_keys(self, x: NDArray[np.float64], table: Mapping[str, Any]) -> Features:
         """Return x as csr. The hashed columns come first, in the order of `hash`, and have keys as column numbers."""
@@ -159,17 +159,17 @@ class TableReader:
                 "is a feature, give it a name, in pandas with df.reset_index()"
             )
         for column in (each for number, each in enumerate(self._features) if number not in self._hashed):
-            if column.kind == "category" and _are_dates(column.texts):
+            if column.kind == "category" and _are_dates(column.categories):
                 yield (
                     f"{origin}: column {column.name!r} holds dates as text, so each one is a category. Convert it "
                     f"first, in pandas: df[{column.name!r}] = pandas.to_datetime(df[{column.name!r}])"
                 )
-            elif column.kind == "category" and _are_measured(column.texts):
+            elif column.kind == "category" and _are_measured(column.categories):
                 yield (
                     f"{origin}: column {column.name!r} holds numbers as text, so each one is a category. Convert it "
                     f"first, in pandas: df[{column.name!r}] = pandas.to_numeric(df[{column.name!r}], errors='coerce')"
                 )
-            elif column.kind == "category" and rows >= _FEW_ROWS and len(column.texts) > _MOSTLY * rows:
+            elif column.kind == "category" and rows >= _FEW_ROWS and len(column.categories) > _MOSTLY * rows:
                 yield (
                     f"{origin}: column {column.name!r} has another text in almost every row, from which nothing can be "
                     f"learnt: leave it out, with ignore = [{column.name!r}], or make features of it first"
@@ -181,13 +181,13 @@ class TableReader:
                 )
 
 
-def _are_measured(texts: Iterable[str]) -> bool:
-    """Return whether most of the first texts of a column are numbers with decimals, unlike codes and versions."""
-    first = [text for text in islice(texts, 50) if text]
+def _are_measured(categories: Iterable[str]) -> bool:
+    """Return whether most of the first categories of a column are numbers with decimals, unlike codes and versions."""
+    first = [text for text in islice(categories, 50) if text]
     return len(first) >= _FEW_NUMBERS and sum(map(bool, map(_DECIMAL.fullmatch, first))) > len(first) / 2
 
 
-def _are_dates(texts: Iterable[str]) -> bool:
-    """Return whether the first texts of a column are dates."""
-    first = [text for text in islice(texts, 20) if text]
+def _are_dates(categories: Iterable[str]) -> bool:
+    """Return whether the first categories of a column are dates."""
+    first = [text for text in islice(categories, 20) if text]
     return bool(first) and all(re.match(LOOKS["date"], text) for text in first)

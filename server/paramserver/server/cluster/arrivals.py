@@ -1,4 +1,4 @@
-"""Which contributions have arrived on which servers. A contribution counts only when all servers have it.
+"""Which gradients have arrived on which servers. A gradient counts only when all servers have it.
 
 This module imports no grpc, no threading, no time and no random.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Generic, NamedTuple, TypeVar
 
-from paramserver.server.engine.events import Contribution
+from paramserver.server.engine.events import GradientHeader
 
 T = TypeVar("T")
 
@@ -17,59 +17,59 @@ class Name(NamedTuple):
     """The name of one computation of a step. Two with the same name have the same values."""
 
     shard: int
-    epoch: int
+    term: int
     step: int
     version: int
 
     @classmethod
-    def of(cls, c: Contribution) -> Name:
-        """Return the name of a contribution."""
-        return cls(c.shard, c.epoch, c.step, c.version)
+    def of(cls, c: GradientHeader) -> Name:
+        """Return the name of a gradient."""
+        return cls(c.shard, c.term, c.step, c.version)
 
 
 class Arrivals(Generic[T]):
-    """Tracks the arrival of contributions on `partitions` servers, of which this one is number 0."""
+    """Tracks the arrival of gradients on `partitions` servers, of which this one is number 0."""
 
     def __init__(self, partitions: int) -> None:
         self._all = frozenset(range(partitions))
-        #: The servers that have each contribution, by shard.
+        #: The servers that have each gradient, by shard.
         self._where: dict[int, dict[Name, set[int]]] = {}
-        #: Worker and values of the contributions that are here and not yet everywhere. Disjoint from `_complete`.
+        #: Worker and values of the gradients that are here and not yet everywhere. Disjoint from `_complete`.
         self._here: dict[Name, tuple[str, T]] = {}
-        #: Number of contributions in `_here` by worker, without zeros.
+        #: Number of gradients in `_here` by worker, without zeros.
         self._missing: Counter[str] = Counter()
-        #: Workers whose last contribution was removed from `_here`, see `take_released`.
+        #: Workers whose last gradient was removed from `_here`, see `take_released`.
         self._released: set[str] = set()
-        #: Contributions that have arrived everywhere and are not decided on. Late duplicates of them are ignored.
+        #: Gradients that have arrived everywhere and are not decided on. Late duplicates of them are ignored.
         self._complete: set[Name] = set()
 
-    def arrived(self, contribution: Contribution, values: T) -> T | None:
-        """Note that a contribution has arrived here; return its values if all servers have it now."""
-        name = Name.of(contribution)
+    def arrived(self, header: GradientHeader, values: T) -> T | None:
+        """Note that a gradient has arrived here; return its values if all servers have it now."""
+        name = Name.of(header)
         if name not in self._complete:
             if name not in self._here:
-                self._missing[contribution.worker] += 1
-            self._here[name] = contribution.worker, values
+                self._missing[header.worker] += 1
+            self._here[name] = header.worker, values
         return self._note(name, 0)
 
     def reported(self, name: Name, partition: int) -> T | None:
-        """Note that a contribution has arrived on a follower; return its values if all servers have it now."""
+        """Note that a gradient has arrived on a follower; return its values if all servers have it now."""
         return self._note(name, partition)
 
     def is_here(self, name: Name) -> bool:
-        """Return whether a contribution has arrived here and not yet everywhere."""
+        """Return whether a gradient has arrived here and not yet everywhere."""
         return name in self._here
 
     def is_complete(self, name: Name) -> bool:
-        """Return whether a contribution has arrived everywhere and is not decided on."""
+        """Return whether a gradient has arrived everywhere and is not decided on."""
         return name in self._complete
 
-    def decided(self, contribution: Contribution) -> None:
-        """Note that the engine has decided. If it has refused the contribution, the same name may arrive again."""
-        self._complete.discard(Name.of(contribution))
+    def decided(self, header: GradientHeader) -> None:
+        """Note that the engine has decided. If it has refused the gradient, the same name may arrive again."""
+        self._complete.discard(Name.of(header))
 
     def is_waited_for(self, worker: str) -> bool:
-        """Return whether a contribution of the worker has arrived here and not yet everywhere."""
+        """Return whether a gradient of the worker has arrived here and not yet everywhere."""
         return worker in self._missing
 
     def take_released(self) -> set[str]:
@@ -77,9 +77,9 @@ class Arrivals(Generic[T]):
         released, self._released = self._released, set()
         return {worker for worker in released if worker not in self._missing}
 
-    def forget(self, shard: int, epoch: int, step: int | None = None) -> None:
-        """Forget a shard's contributions of leases up to this epoch, or one step of them."""
-        for name in [n for n in self._where.get(shard, ()) if n.epoch <= epoch and step in (None, n.step)]:
+    def forget(self, shard: int, term: int, step: int | None = None) -> None:
+        """Forget a shard's gradients of leases up to this term, or one step of them."""
+        for name in [n for n in self._where.get(shard, ()) if n.term <= term and step in (None, n.step)]:
             self._drop(name)
 
     def _note(self, name: Name, partition: int) -> T | None:

@@ -43,11 +43,11 @@ class CoordinatorRun(Run):
         job: Job,
         sessions: Mapping[str, Session],
         clock: Callable[[], float],
-        epoch: int,
+        term: int,
         clients: Sequence[FollowerClient],
         moved: Callable[[], None],
     ) -> None:
-        super().__init__(job_id, job, sessions, clock, epoch)
+        super().__init__(job_id, job, sessions, clock, term)
         self._clients = clients
         self._moved = moved
         #: Actions in order. Each begins when the one before it is complete.
@@ -200,8 +200,8 @@ class CoordinatorRun(Run):
                 self._initial = event
                 self._check_initialised()
                 return
-            case ev.Pushed((contribution,)):
-                self._actions.put_nowait(partial(self._refuse, contribution))
+            case ev.Pushed((header,)):
+                self._actions.put_nowait(partial(self._refuse, header))
                 return
             case ev.Tick():
                 self.has_queued_tick = True
@@ -242,28 +242,28 @@ class CoordinatorRun(Run):
             self._is_ending = True
             self._actions.put_nowait(confirm)
 
-    async def _refuse(self, c: ev.Contribution) -> None:
-        """Refuse a contribution before it is complete."""
-        if self.engine.check_contribution(c) is not None:
+    async def _refuse(self, c: ev.GradientHeader) -> None:
+        """Refuse a gradient before it is complete."""
+        if self.engine.check_gradient(c) is not None:
             await self._handle(ev.Pushed((c,)))
             return
         reason = f"step {c.step} of shard {c.shard} came before it was expected: compute it again"
         self._carry_out(ev.Refuse(c.worker, c.shard, c.step, ev.Code.STALE, reason))
 
     def count(self, received: Sequence[Received], pull: bool) -> None:
-        """Let the engine decide on complete contributions once the followers have them too."""
+        """Let the engine decide on complete gradients once the followers have them too."""
         for each in received:
-            contribution, name = each.contribution, Name.of(each.contribution)
+            header, name = each.header, Name.of(each.header)
             if self._arrivals.is_complete(name):
                 # A duplicate of one that the engine is about to decide on.
                 continue
-            if self.engine.check_contribution(contribution) is None:
-                self._decide_if_complete(self._arrivals.arrived(contribution, each))
+            if self.engine.check_gradient(header) is None:
+                self._decide_if_complete(self._arrivals.arrived(header, each))
             else:
-                self._forget(name.shard, name.epoch, name.step)
-                self.feed(ev.Pushed((contribution,)))
+                self._forget(name.shard, name.term, name.step)
+                self.feed(ev.Pushed((header,)))
         if pull:
-            self.feed(ev.Pulled(received[0].contribution.worker))
+            self.feed(ev.Pulled(received[0].header.worker))
 
     def _decide_if_complete(self, complete: Received | None) -> None:
         if complete is not None:
@@ -271,12 +271,12 @@ class CoordinatorRun(Run):
             self._release_pulls()
 
     async def _decide(self, received: Received) -> None:
-        """Let the engine decide on a contribution that all servers have."""
-        contribution = received.contribution
-        self._received[contribution.shard, contribution.step] = received
-        await self._handle(ev.Pushed((contribution,)))
+        """Let the engine decide on a gradient that all servers have."""
+        header = received.header
+        self._received[header.shard, header.step] = received
+        await self._handle(ev.Pushed((header,)))
         self._received.clear()
-        self._arrivals.decided(contribution)
+        self._arrivals.decided(header)
 
     def _waits_for(self, worker: str) -> bool:
         is_initial = self._initial is not None and self._initial.worker == worker
@@ -306,10 +306,10 @@ class CoordinatorRun(Run):
             case "held":
                 held = report.held
                 shards = self.engine.shards
-                name = Name(held.shard, held.epoch, held.step, held.version)
-                if held.shard >= len(shards) or held.epoch != shards[held.shard].epoch:
+                name = Name(held.shard, held.term, held.step, held.version)
+                if held.shard >= len(shards) or held.term != shards[held.shard].term:
                     return
-                # A contribution that was refused here, for example by a round that closed without it, does not count.
+                # A gradient that was refused here, for example by a round that closed without it, does not count.
                 if held.step >= self.engine.clocks[held.shard] or self._arrivals.is_here(name):
                     self._decide_if_complete(self._arrivals.reported(name, client.partition))
             case "logged":
@@ -322,23 +322,23 @@ class CoordinatorRun(Run):
             case "bad":
                 bad = report.bad
                 if bad.shard < len(self.engine.shards):
-                    self._forget(bad.shard, self.engine.shards[bad.shard].epoch, bad.step)
+                    self._forget(bad.shard, self.engine.shards[bad.shard].term, bad.step)
                 self.feed(ev.Misbehaved(bad.worker, bad.shard, bad.step, f"{client.name}: {bad.reason}"))
             case "broken":
                 self.feed(ev.Broken(f"{client.name}: {report.broken.reason}"))
             case other:
                 raise ProtocolError(f"{client.name} sent {other or 'an empty report'}, which is not allowed here")
 
-    def _forget(self, shard: int, epoch: int, step: int | None = None) -> None:
-        """Stop waiting for a shard's contributions of leases up to `epoch`, or for one step of them."""
-        self._arrivals.forget(shard, epoch, step)
+    def _forget(self, shard: int, term: int, step: int | None = None) -> None:
+        """Stop waiting for a shard's gradients of leases up to `term`, or for one step of them."""
+        self._arrivals.forget(shard, term, step)
         self._release_pulls()
 
     async def _carry_out_everywhere(self, effect: ev.Effect) -> ev.Event | None:
         match effect:
             case ev.Apply():
                 effect = await self._apply_on_followers(effect)
-            case ev.CombineSurveys():
+            case ev.CombineStats():
                 broken = self._carry_out(effect)
                 if broken is None:
                     prepare = pb.Prepare(total_steps=self.engine.total_steps)
@@ -356,12 +356,12 @@ class CoordinatorRun(Run):
                         if answer.checked.fault:
                             return ev.Unusable(answer.checked.fault, NotFinite.__name__)
                 await self._command(pb.FollowRequest(over=pb.Over(reason=reason)))
-            case ev.Revoke(worker, shard, epoch):
-                if self._initial is not None and (self._initial.shard, self._initial.epoch) == (shard, epoch):
+            case ev.Revoke(worker, shard, term):
+                if self._initial is not None and (self._initial.shard, self._initial.term) == (shard, term):
                     # Followers may never get their part of these parameters.
                     self._initial = None
                     self._release_pulls(worker)
-                self._forget(shard, epoch)
+                self._forget(shard, term)
         return self._carry_out(effect)
 
     async def _ask_all(self, kind: str, command: pb.FollowRequest) -> list[pb.FollowResponse]:
@@ -374,20 +374,20 @@ class CoordinatorRun(Run):
     async def _apply_on_followers(self, update: ev.Apply) -> ev.Apply:
         """Command an update; return it with the norm that this server needs to apply it too."""
         command = pb.Apply(version=update.version, step=update.step)
-        for c in update.contributions:
-            command.contributions.add(shard=c.shard, epoch=c.epoch, step=c.step, version=c.version, samples=c.samples)
+        for c in update.gradients:
+            command.gradients.add(shard=c.shard, term=c.term, step=c.step, version=c.version, samples=c.samples)
         if self._clients and needs_norm(self.job):
-            command.squares = await self._sum_of_squares(command, update.contributions)
+            command.squares = await self._sum_of_squares(command, update.gradients)
             update = update._replace(squares=command.squares)
         await self._command(pb.FollowRequest(apply=command))
         return update
 
-    async def _sum_of_squares(self, command: pb.Apply, contributions: Sequence[ev.Contribution]) -> float:
+    async def _sum_of_squares(self, command: pb.Apply, gradients: Sequence[ev.GradientHeader]) -> float:
         """Return the squared norm of an update's gradient over all servers, with the bits of a single server."""
         assert self.store is not None
         request = pb.FollowRequest(sum_up=pb.SumUp(apply=command))
         answers = [await client.begin_to_ask("sums", request) for client in self._clients]
-        own, rows = self.store.measure(contributions)
+        own, rows = self.store.measure(gradients)
         parts = [own]
         for answer in answers:
             sums = (await answer).sums
@@ -406,7 +406,7 @@ class CoordinatorRun(Run):
             job_id=self.job_id,
             job_json=self.submitted.to_json(),
             version=version,
-            epoch=self.engine.epoch,
+            term=self.engine.term,
             train_json=self.job.train.to_json(),
         )
         reports = await self._ask_all("begun", pb.FollowRequest(begin=begin))

@@ -39,7 +39,7 @@ class Follower:
         self._send: Send = lambda _: None
         self._end_lead: Callable[[], None] = lambda: None
         self._directory = directory
-        #: None if contributions are not logged.
+        #: None if gradients are not logged.
         self._wal: WriteAheadLog | None = None
         if directory is not None:
             # The coordinator says which snapshot is needed. Until then none stays in memory.
@@ -57,7 +57,7 @@ class Follower:
 
         Raises:
             ProtocolError: if it expects another partition here.
-            StateError: if acknowledged contributions can no longer be read.
+            StateError: if acknowledged gradients can no longer be read.
         """
         if Place(lead.partition, lead.partitions) != self.place:
             raise ProtocolError(
@@ -135,7 +135,7 @@ class Follower:
         await self._close_wal()
         job = Job.from_json(begin.job_json)
         keeps = self._directory if job.server.durability != "none" else None
-        run = FollowerRun(begin.job_id, job, self.sessions, self.place.partition, self._send, self._save, begin.epoch)
+        run = FollowerRun(begin.job_id, job, self.sessions, self.place.partition, self._send, self._save, begin.term)
         loop, cluster = asyncio.get_running_loop(), self.cluster
         if begin.HasField("version"):
             run.go_back(self._directory, begin.version)
@@ -156,7 +156,7 @@ class Follower:
         return 0 if run.store is None or run.store.best is None else run.store.best.version
 
     async def _start_wal(self, run: FollowerRun, directory: StateDirectory) -> None:
-        """Log contributions from now on, without delay: only the coordinator knows whether a worker waits for them."""
+        """Log gradients from now on, without delay: only the coordinator knows whether a worker waits for them."""
         send, wal = self._send, WriteAheadLog(run, directory, linger_s=0.0)
         self._wal = run.wal = wal
         wal.moved = lambda: send(pb.FollowResponse(logged=pb.Logged(safe=wal.durable, error=wal.error)))
@@ -251,7 +251,7 @@ class Follower:
 
 def read_apply(apply: pb.Apply) -> ev.Apply:
     """Return the command to update θ. Only the coordinator knows workers and losses."""
-    contributions = tuple(
-        ev.Contribution("", c.shard, c.epoch, c.step, c.version, c.samples, 0.0) for c in apply.contributions
+    gradients = tuple(
+        ev.GradientHeader("", c.shard, c.term, c.step, c.version, c.samples, 0.0) for c in apply.gradients
     )
-    return ev.Apply(apply.version, apply.step, contributions, apply.squares if apply.HasField("squares") else None)
+    return ev.Apply(apply.version, apply.step, gradients, apply.squares if apply.HasField("squares") else None)

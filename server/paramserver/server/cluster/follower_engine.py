@@ -1,7 +1,7 @@
-"""The engine of a follower: holds contributions until the coordinator commands the update that they belong to.
+"""The engine of a follower: holds gradients until the coordinator commands the update that they belong to.
 
-The coordinator's engine alone gives leases, counts and decides. A follower knows a lease by the epoch that a worker
-shows, and a higher epoch fences off a lower one. It carries out commands in their order, so every server goes through
+The coordinator's engine alone gives leases, counts and decides. A follower knows a lease by the term that a worker
+shows, and a higher term fences off a lower one. It carries out commands in their order, so every server goes through
 the same versions.
 
 This module imports no grpc, no threading, no time and no random.
@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from paramserver.server.cluster.arrivals import Name
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.events import Code, Contribution
+from paramserver.server.engine.events import Code, GradientHeader
 from paramserver.server.engine.leases import ShardState
 from paramserver.server.engine.state import EngineState, ShardRecord
 from paramserver.v1 import paramserver_pb2 as pb
@@ -50,19 +50,19 @@ Effect = Command | ev.Accept | ev.Refuse | SendParameters
 
 
 class FollowerEngine:
-    """The state machine of one job on a follower; its leases have epochs above `epoch`."""
+    """The state machine of one job on a follower; its leases have terms above `term`."""
 
-    def __init__(self, job: Job, epoch: int = 0) -> None:
-        #: survey, initialise, train or done.
-        self.phase = "survey"
+    def __init__(self, job: Job, term: int = 0) -> None:
+        #: shard statistics, initialise, train or done.
+        self.phase = "statistics"
         self.reason = ""
         self.version = 0
         self.total_steps = 0
         self.clocks = [0] * job.data.shards
-        #: Lowest valid lease epoch of each shard.
-        self._fences = [epoch + 1] * job.data.shards
-        #: The newest contribution of each shard that is not applied. No update names an older one.
-        self._held: dict[int, Contribution] = {}
+        #: Lowest valid lease term of each shard.
+        self._fences = [term + 1] * job.data.shards
+        #: The newest gradient of each shard that is not applied. No update names an older one.
+        self._held: dict[int, GradientHeader] = {}
         self._commands: deque[Command] = deque()
         #: Workers that wait for a later version.
         self._fetches: dict[str, Fetch] = {}
@@ -89,18 +89,18 @@ class FollowerEngine:
         self.total_steps, self.phase = total_steps, "initialise"
 
     def start_training(self) -> list[Effect]:
-        """Accept contributions, since the first parameters have arrived."""
+        """Accept gradients, since the first parameters have arrived."""
         self.phase = "train"
         return self._proceed()
 
-    def push(self, c: Contribution) -> list[Effect]:
-        """Hold a contribution that has arrived, or refuse it."""
-        refusal = self.check_contribution(c)
+    def push(self, c: GradientHeader) -> list[Effect]:
+        """Hold a gradient that has arrived, or refuse it."""
+        refusal = self.check_gradient(c)
         if refusal is not None:
             return [refusal]
         # A newer computation of the same step replaces the older one. In rounds both have the same bits; otherwise the
         # coordinator names the newer one.
-        self._fences[c.shard] = c.epoch
+        self._fences[c.shard] = c.term
         self._held[c.shard] = c
         return [ev.Accept(c.shard, c.step), *self._proceed()]
 
@@ -117,15 +117,15 @@ class FollowerEngine:
         self._fetches.pop(worker, None)
 
     def command(self, command: Command) -> list[Effect]:
-        """Carry out a command once its turn has come and its contributions have arrived."""
+        """Carry out a command once its turn has come and its gradients have arrived."""
         self._commands.append(command)
         return self._proceed()
 
-    def replay(self, c: Contribution) -> None:
-        """Hold a contribution of the write-ahead log, which is applied next."""
+    def replay(self, c: GradientHeader) -> None:
+        """Hold a gradient of the write-ahead log, which is applied next."""
         self._held[c.shard] = c
 
-    def check(self, worker: str, shard: int, epoch: int, step: int) -> ev.Refuse | None:
+    def check(self, worker: str, shard: int, term: int, step: int) -> ev.Refuse | None:
         """Return why a message about (shard, step) is refused; None if it is accepted. Changes nothing."""
         if not 0 <= shard < len(self._fences):
             reason = f"shard {shard} does not exist; the job has {len(self._fences)}"
@@ -133,17 +133,17 @@ class FollowerEngine:
         if self.phase == "done":
             return ev.Refuse(worker, shard, step, Code.FENCED, f"the job is over: {self.reason}")
         fence, clock = self._fences[shard], self.clocks[shard]
-        if epoch < fence:
-            reason = f"the lease on shard {shard} with epoch {epoch} has ended; epoch {fence} is the newest"
+        if term < fence:
+            reason = f"the lease on shard {shard} with term {term} has ended; term {fence} is the newest"
             return ev.Refuse(worker, shard, step, Code.FENCED, reason)
         if step < clock:
             reason = f"step {step} of shard {shard} was already counted; step {clock} is expected"
             return ev.Refuse(worker, shard, step, Code.DUPLICATE, reason)
         return None
 
-    def check_contribution(self, c: Contribution) -> ev.Refuse | None:
-        """Return why a contribution is refused; None if it may be held. Changes nothing."""
-        refusal = self.check(c.worker, c.shard, c.epoch, c.step)
+    def check_gradient(self, c: GradientHeader) -> ev.Refuse | None:
+        """Return why a gradient is refused; None if it may be held. Changes nothing."""
+        refusal = self.check(c.worker, c.shard, c.term, c.step)
         if refusal is not None:
             return refusal
         if self.phase != "train":
@@ -155,15 +155,15 @@ class FollowerEngine:
         return ev.Refuse(c.worker, c.shard, c.step, Code.INVALID, reason)
 
     def _proceed(self) -> list[Effect]:
-        """Carry out commands up to the first update that misses a contribution, and answer the workers that waited."""
+        """Carry out commands up to the first update that misses a gradient, and answer the workers that waited."""
         effects: list[Effect] = []
         while self._commands and self._is_complete(self._commands[0]):
             command = self._commands.popleft()
             effects.append(command)
             match command:
-                case ev.Apply(version, _, contributions):
+                case ev.Apply(version, _, gradients):
                     self.version = version
-                    for c in contributions:
+                    for c in gradients:
                         del self._held[c.shard]
                         self.clocks[c.shard] = c.step + 1
                 case ev.End(_status, reason):
@@ -175,9 +175,9 @@ class FollowerEngine:
         return effects
 
     def _is_complete(self, command: Command) -> bool:
-        """Return whether all contributions that a command names have arrived."""
+        """Return whether all gradients that a command names have arrived."""
         if isinstance(command, Measure):
             command = command.update
         if not isinstance(command, ev.Apply):
             return True
-        return all(c.shard in self._held and Name.of(c) == Name.of(self._held[c.shard]) for c in command.contributions)
+        return all(c.shard in self._held and Name.of(c) == Name.of(self._held[c.shard]) for c in command.gradients)

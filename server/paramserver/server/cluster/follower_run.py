@@ -47,16 +47,16 @@ class FollowerRun:
         partition: int,
         send: Send,
         save: Callable[[Snapshot, int | None], None],
-        epoch: int,
+        term: int,
     ) -> None:
         self.job_id = job_id
         #: The job as submitted; `job` has the current policy.
         self.submitted = job
         self.job = job
-        self.engine = FollowerEngine(job, epoch)
+        self.engine = FollowerEngine(job, term)
         #: None before the first parameters.
         self.store: Store | None = None
-        #: None if contributions are not logged.
+        #: None if gradients are not logged.
         self.wal: WriteAheadLog | None = None
         self._sessions = sessions
         self._partition = partition
@@ -90,8 +90,8 @@ class FollowerRun:
         for record, train in records(snapshot.version, segments(directory.path, directory.tag), version):
             self.switch_policy(train)
             hold_logged(self.store, record, len(self.engine.clocks))
-            self.engine.replay(record.contribution)
-            self.command(ev.Apply(record.version, record.step, (record.contribution,), record.squares))
+            self.engine.replay(record.header)
+            self.command(ev.Apply(record.version, record.step, (record.header,), record.squares))
             check_replayed(record, self.store, self.engine)
         if self.engine.version != version:
             raise NotReady(f"the log leads to version {self.engine.version} of job {self.job_id}, not to {version}")
@@ -159,7 +159,7 @@ class FollowerRun:
                 self._take_pushes(session, split_pushes(session.name, message.pushes.pushes, payload))
             case "pull_rows":
                 rows = message.pull_rows
-                if refusal := self.engine.check(session.name, rows.shard, rows.epoch, rows.step):
+                if refusal := self.engine.check(session.name, rows.shard, rows.term, rows.step):
                     self._refuse(refusal)
                 else:
                     self._feed(delivery.send_rows(session, rows, payload, self.store))
@@ -187,13 +187,13 @@ class FollowerRun:
         for push, payload in pushes:
             received = receive_push(session, push, payload, self.engine, self.store, self.job)
             if isinstance(received, Received):
-                self._carry_out(self.engine.push(received.contribution), received)
+                self._carry_out(self.engine.push(received.header), received)
             else:
                 self._feed(received)
 
     def _take_initial(self, session: Session, initial: pb.Initial, payload: memoryview) -> None:
         if self.engine.phase == "initialise":
-            if self.engine.check(session.name, initial.shard, initial.epoch, 0) is not None:
+            if self.engine.check(session.name, initial.shard, initial.term, 0) is not None:
                 return
             job, total_steps = self.job, self.engine.total_steps
             received = receive_parameters(session, initial, payload, job, self._partition, total_steps)
@@ -207,11 +207,11 @@ class FollowerRun:
             self._send(pb.FollowResponse(initialised=pb.Initialised()))
 
     def _feed(self, event: ev.Event | None) -> None:
-        """Handle the outcome of a message that completed no contribution."""
+        """Handle the outcome of a message that completed no gradient."""
         match event:
-            case ev.Pushed((contribution,)):
-                # A contribution that is refused before it is complete.
-                self._carry_out(self.engine.push(contribution))
+            case ev.Pushed((header,)):
+                # A gradient that is refused before it is complete.
+                self._carry_out(self.engine.push(header))
             case ev.Misbehaved(worker, shard, step, reason):
                 self._refuse(ev.Refuse(worker, shard, step, ev.Code.INVALID, reason))
             case ev.Failed(worker, reason):
@@ -259,15 +259,15 @@ class FollowerRun:
             case ev.Accept(shard, step):
                 assert received is not None
                 store.hold(shard, received.blocks, received.is_lent, received.rows)
-                epoch, version = received.contribution.epoch, received.contribution.version
-                self._send(pb.FollowResponse(held=pb.Held(shard=shard, epoch=epoch, step=step, version=version)))
+                term, version = received.header.term, received.header.version
+                self._send(pb.FollowResponse(held=pb.Held(shard=shard, term=term, step=step, version=version)))
             case Measure(update):
-                part, rows = store.measure(update.contributions)
+                part, rows = store.measure(update.gradients)
                 self._send(pb.FollowResponse(sums=pb.Sums(values=part.tobytes(), rows=rows)))
-            case ev.Apply(version, step, contributions, squares):
+            case ev.Apply(version, step, gradients, squares):
                 if self.wal is not None:
                     self.wal.append(effect, 0.0, store)
-                store.apply(version, step, contributions, squares)
+                store.apply(version, step, gradients, squares)
             case SendParameters(worker):
                 session = self._sessions.get(worker)
                 if session is not None:
@@ -287,8 +287,8 @@ class FollowerRun:
         if self.wal is not None:
             self.wal.pause()
         if self.store is not None:
-            # Unlike the coordinator's, contributions that are held here may still be part of an update.
-            self.store.switch_policy(self.job, keeps_contributions=True)
+            # Unlike the coordinator's, gradients that are held here may still be part of an update.
+            self.store.switch_policy(self.job, keeps_gradients=True)
             for session in self._sessions.values():
                 session.knows_layout = False
 

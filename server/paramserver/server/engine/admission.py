@@ -1,4 +1,4 @@
-"""Which contributions and other messages about a shard are accepted.
+"""Which gradients and other messages about a shard are accepted.
 
 Pure functions of leases, clocks and the policy. This module imports no grpc, no threading, no time and no random.
 """
@@ -7,20 +7,20 @@ from __future__ import annotations
 
 import math
 
-from paramserver.server.engine.events import Code, Contribution, Refuse
+from paramserver.server.engine.events import Code, GradientHeader, Refuse
 from paramserver.server.engine.leases import ShardState
 from paramserver.server.engine.policies import Policy
 
 
 def check_step(
-    worker: str, shard: int, epoch: int, step: int, state: ShardState, clock: int, in_round: bool, policy: Policy
+    worker: str, shard: int, term: int, step: int, state: ShardState, clock: int, in_round: bool, policy: Policy
 ) -> Refuse | None:
     """Return why a message about (shard, step) is refused; None if it is accepted.
 
     Args:
-        epoch: the lease epoch under which the worker sends.
+        term: the lease term under which the worker sends.
         clock: the next step expected of the shard.
-        in_round: whether the open round holds a contribution of the shard.
+        in_round: whether the open round holds a gradient of the shard.
     """
     applied = clock - in_round
     if applied - state.missed <= step < applied:
@@ -29,10 +29,10 @@ def check_step(
     if step < clock:
         reason = f"step {step} of shard {shard} was already counted; step {clock} is expected"
         return Refuse(worker, shard, step, Code.DUPLICATE, reason)
-    if state.holder != worker or state.epoch != epoch:
+    if state.holder != worker or state.term != term:
         reason = (
-            f"the lease on shard {shard} with epoch {epoch} has ended; "
-            f"epoch {state.epoch} belongs to {state.holder or 'no worker'}"
+            f"the lease on shard {shard} with term {term} has ended; "
+            f"term {state.term} belongs to {state.holder or 'no worker'}"
         )
         return Refuse(worker, shard, step, Code.FENCED, reason)
     if step > clock:
@@ -49,8 +49,8 @@ def check_step(
     return None
 
 
-def check_numbers(c: Contribution, version: int, max_samples: int, policy: Policy) -> Refuse | None:
-    """Return why a contribution to a step that was accepted is refused; None if it counts.
+def check_numbers(c: GradientHeader, version: int, max_samples: int, policy: Policy) -> Refuse | None:
+    """Return why a gradient to a step that was accepted is refused; None if it counts.
 
     Args:
         version: the current version of θ.
@@ -64,6 +64,6 @@ def check_numbers(c: Contribution, version: int, max_samples: int, policy: Polic
         return Refuse(c.worker, c.shard, c.step, Code.INVALID, reason, "numbers")
     delay, limit = version - c.version, policy.max_delay
     if 0 < limit < delay:
-        reason = f"the contribution of shard {c.shard} is {delay} versions old, max_delay is {limit}: compute it again"
+        reason = f"the gradient of shard {c.shard} is {delay} versions old, max_delay is {limit}: compute it again"
         return Refuse(c.worker, c.shard, c.step, Code.STALE, reason)
     return None

@@ -1,9 +1,9 @@
-"""The consistency engine: assigns work, decides which contributions count, when θ changes and when the job ends.
+"""The consistency engine: assigns work, decides which gradients count, when θ changes and when the job ends.
 
 `handle` is the only method that changes state. It returns effects, which the caller carries out in order. The engine
-never sees gradients or parameters: a contribution is its name (shard, step) and a few numbers.
+never sees gradients or parameters: a gradient is its name (shard, step) and a few numbers.
 
-The vector clock does three jobs. `clocks[s]`, the next step expected of shard s, finds duplicates, bounds how far
+The step counters does three jobs. `clocks[s]`, the next step expected of shard s, finds duplicates, bounds how far
 shards drift apart (staleness), and is all that recovery needs.
 
 This module imports no grpc, no threading, no time and no random. The rules themselves are functions beside it:
@@ -22,7 +22,7 @@ from typing import Self
 from paramserver.server.engine import admission, policies
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.deadlines import CHECK_EVERY_S, Deadlines
-from paramserver.server.engine.events import Assignment, Code, Contribution, Effect, Kind
+from paramserver.server.engine.events import Assignment, Code, Effect, GradientHeader, Kind
 from paramserver.server.engine.leases import Leases, ShardState, WorkerState
 from paramserver.server.engine.no_progress import MAX_DEATHS, explain_deaths, why_give_up
 from paramserver.server.engine.state import EngineState, ShardRecord
@@ -42,10 +42,10 @@ _OF_ONE_WORKER = (ev.Pushed, ev.Pulled, ev.Heartbeat)
 class Engine:
     """The state machine of one job.
 
-    `epoch` is the last lease epoch that the server has given, so that leases of earlier jobs are fenced too.
+    `term` is the last lease term that the server has given, so that leases of earlier jobs are fenced too.
     """
 
-    def __init__(self, job: Job, epoch: int = 0) -> None:
+    def __init__(self, job: Job, term: int = 0) -> None:
         self._job = job
         self.policy = policies.make_policy(job.train, job.data.shards)
         self._stop_rule = StopRule(job.stop)
@@ -53,20 +53,20 @@ class Engine:
         self._deadlines = Deadlines(job.server)
         #: Interval of heartbeats for a worker that joins.
         self.longest_heartbeat_s = self._deadlines.longest_heartbeat_s
-        #: survey, initialise, train, done, failed or stopped.
-        self.phase = "survey"
+        #: shard statistics, initialise, train, done, failed or stopped.
+        self.phase = "statistics"
         #: Why the job has ended, or, in phase train, why it will once the last θ is validated.
         self.reason = ""
         #: Kind of the failure that ended the job, one of `paramserver.wire.errors.FAILURES`, or empty.
         self.failure = ""
         self.version = 0
         self.clocks = [0] * job.data.shards
-        self.leases = Leases(job.data.shards, epoch)
+        self.leases = Leases(job.data.shards, term)
         #: The shards by number and the workers by name, which `leases` changes in place.
         self.shards: list[ShardState] = self.leases.shards
         self.workers: dict[str, WorkerState] = self.leases.workers
         self.total_steps = 0
-        #: 0 until the survey is complete.
+        #: 0 until the shard statistics is complete.
         self.steps_per_epoch = 0.0
         self.validation = Validation(job, math.inf)
         self.staleness: Counter[int] = Counter()
@@ -74,8 +74,8 @@ class Engine:
         self.loss = math.nan
         self.train_started = math.nan
         self.ended_at = math.nan
-        #: sync: the contributions of the open round, by shard.
-        self._round: dict[int, Contribution] = {}
+        #: sync: the gradients of the open round, by shard.
+        self._round: dict[int, GradientHeader] = {}
         #: `min(clocks)` when pulls were last answered.
         self._slowest = -1
         self._finished_steps = 0
@@ -87,7 +87,7 @@ class Engine:
         """
         if self.phase not in ("train", "done", "stopped"):
             return None
-        # Contributions of the open round are not in θ. Their shards repeat the step.
+        # Gradients of the open round are not in θ. Their shards repeat the step.
         open_round = self._round
         staleness = self.staleness - Counter(self.version - c.version for c in open_round.values())
         return EngineState(
@@ -109,12 +109,12 @@ class Engine:
         )
 
     @classmethod
-    def restored(cls, job: Job, state: EngineState, epoch: int, now: float) -> Self:
+    def restored(cls, job: Job, state: EngineState, term: int, now: float) -> Self:
         """Return an engine that continues from `state`, without workers.
 
-        `epoch` must not be below any lease epoch given before.
+        `term` must not be below any lease term given before.
         """
-        engine = cls(job, epoch)
+        engine = cls(job, term)
         engine.phase, engine.reason, engine.total_steps = state.phase, state.reason, state.total_steps
         engine.version, engine._finished_steps = state.version, state.finished_steps
         engine.clocks = [shard.clock for shard in state.shards]
@@ -128,9 +128,9 @@ class Engine:
         return engine
 
     @property
-    def epoch(self) -> int:
-        """The last lease epoch that was given."""
-        return self.leases.epoch
+    def term(self) -> int:
+        """The last lease term that was given."""
+        return self.leases.term
 
     @property
     def ended(self) -> bool:
@@ -149,10 +149,10 @@ class Engine:
             return self._handle_after_end(event)
         match event:
             case ev.Pushed():
-                worker = event.contributions[0].worker
+                worker = event.gradients[0].worker
                 self.leases.mark_seen(worker, now)
-                for contribution in event.contributions:
-                    self._push(contribution, effects, now)
+                for header in event.gradients:
+                    self._push(header, effects, now)
                 if event.pull:
                     self._pull(worker, now)
             case ev.Joined():
@@ -166,19 +166,19 @@ class Engine:
             case ev.Pulled(worker):
                 self.leases.mark_seen(worker, now)
                 self._pull(worker, now)
-            case ev.Surveyed(worker, shard, epoch) | ev.Initialised(worker, shard, epoch):
+            case ev.StatsReceived(worker, shard, term) | ev.Initialised(worker, shard, term):
                 self.leases.mark_seen(worker, now)
-                if refusal := self.check(worker, shard, epoch, 0):
+                if refusal := self.check(worker, shard, term, 0):
                     effects.append(refusal)
-                elif isinstance(event, ev.Surveyed) and self.phase == "survey":
-                    self._survey(shard, event.rows, effects)
+                elif isinstance(event, ev.StatsReceived) and self.phase == "statistics":
+                    self._count_rows(shard, event.rows, effects)
                 elif isinstance(event, ev.Initialised) and self.phase == "initialise":
                     self._start_training(now)
             case ev.Scored():
                 self.leases.mark_seen(event.worker, now)
                 self._score(event, effects, now)
-            case ev.Replayed(contribution):
-                self._count(contribution, effects, now)
+            case ev.Replayed(header):
+                self._count(header, effects, now)
             case ev.Misbehaved():
                 self.leases.mark_seen(event.worker, now)
                 refusal = ev.Refuse(event.worker, event.shard, event.step, Code.INVALID, event.reason, event.fault)
@@ -211,7 +211,7 @@ class Engine:
                 self._answer_pull(name, effects, now)
         return effects
 
-    def check(self, worker: str, shard: int, epoch: int, step: int) -> ev.Refuse | None:
+    def check(self, worker: str, shard: int, term: int, step: int) -> ev.Refuse | None:
         """Return why a message about (shard, step) is refused; None if it is accepted. Changes nothing."""
         if not 0 <= shard < len(self.shards):
             reason = f"shard {shard} does not exist; the job has {len(self.shards)}"
@@ -219,12 +219,12 @@ class Engine:
         if self.phase in _ENDED:
             return ev.Refuse(worker, shard, step, Code.FENCED, f"the job is over: {self.reason}")
         return admission.check_step(
-            worker, shard, epoch, step, self.shards[shard], self.clocks[shard], shard in self._round, self.policy
+            worker, shard, term, step, self.shards[shard], self.clocks[shard], shard in self._round, self.policy
         )
 
-    def check_contribution(self, c: Contribution) -> ev.Refuse | None:
-        """Return why a contribution is refused, by its name and numbers; None if it counts. Changes nothing."""
-        refusal = self.check(c.worker, c.shard, c.epoch, c.step)
+    def check_gradient(self, c: GradientHeader) -> ev.Refuse | None:
+        """Return why a gradient is refused, by its name and numbers; None if it counts. Changes nothing."""
+        refusal = self.check(c.worker, c.shard, c.term, c.step)
         if refusal is not None:
             return refusal
         if self.is_finishing:
@@ -252,14 +252,14 @@ class Engine:
             return []
         late, what = late_shards(self.phase, self.shards, self.clocks, self.is_finishing)
         if self.phase == "train" and self.policy.enough and not self.is_finishing:
-            what += f" ({len(self._round)} contributions have arrived, {self.policy.enough} close the round)"
+            what += f" ({len(self._round)} gradients have arrived, {self.policy.enough} close the round)"
         absent_s = self._job.server.absent_s
         chosen = longest_waits(self.leases, late)
         return [explain(self.leases, self._deadlines, shard, what, absent_s, now) for shard in chosen]
 
     def _handle_after_end(self, event: ev.Event) -> list[Effect]:
         if isinstance(event, ev.Pushed):
-            refusals = (self.check(c.worker, c.shard, c.epoch, c.step) for c in event.contributions)
+            refusals = (self.check(c.worker, c.shard, c.term, c.step) for c in event.gradients)
             return [refusal for refusal in refusals if refusal]
         if isinstance(event, ev.Left):
             self.leases.leave(event.worker, event.reason, [], self.ended_at)
@@ -284,7 +284,7 @@ class Engine:
         for shard in state.shards:
             self.shards[shard].busy = False
 
-    def _survey(self, shard: int, rows: int, effects: list[Effect]) -> None:
+    def _count_rows(self, shard: int, rows: int, effects: list[Effect]) -> None:
         state = self.shards[shard]
         state.busy, state.is_loaded, state.rows, state.deaths = False, True, rows, 0
         if all(shard.rows for shard in self.shards):
@@ -293,7 +293,7 @@ class Engine:
             self.steps_per_epoch = steps_per_epoch(self._job, sizes)
             self.validation = Validation(self._job, self.steps_per_epoch)
             self._begin("initialise")
-            effects.append(ev.CombineSurveys())
+            effects.append(ev.CombineStats())
 
     def _start_training(self, now: float) -> None:
         self._begin("train")
@@ -307,8 +307,8 @@ class Engine:
         for worker in self.workers.values():
             worker.step_s, worker.assigned = 0.0, 0
 
-    def _push(self, c: Contribution, effects: list[Effect], now: float) -> None:
-        refusal = self.check_contribution(c)
+    def _push(self, c: GradientHeader, effects: list[Effect], now: float) -> None:
+        refusal = self.check_gradient(c)
         if refusal is not None:
             self._refuse(refusal, effects, now)
             return
@@ -316,7 +316,7 @@ class Engine:
         self.workers[c.worker].pushes += 1
         self._count(c, effects, now)
 
-    def _count(self, c: Contribution, effects: list[Effect], now: float) -> None:
+    def _count(self, c: GradientHeader, effects: list[Effect], now: float) -> None:
         shard = self.shards[c.shard]
         shard.busy, shard.is_loaded, shard.since, shard.loss, shard.samples = False, True, now, c.loss, c.samples
         shard.deaths = 0
@@ -340,14 +340,14 @@ class Engine:
                 self.clocks[s] += 1
                 shard.missed, shard.loss, shard.samples, shard.deaths = shard.missed + 1, math.nan, 0, 0
         # In shard order, so that the bits do not depend on the order of arrival.
-        contributions = tuple(map(self._round.__getitem__, sorted(self._round)))
+        gradients = tuple(map(self._round.__getitem__, sorted(self._round)))
         self._round.clear()
-        self._apply(contributions, effects)
+        self._apply(gradients, effects)
 
     def _change_policy(self, train: TrainSection, effects: list[Effect]) -> None:
         """Continue under another policy from the current θ.
 
-        Contributions of the open round and those being computed do not count. So a switch never changes θ itself, and
+        Gradients of the open round and those being computed do not count. So a switch never changes θ itself, and
         costs each shard at most one step.
         """
         self._job = self._job.model_copy(update={"train": train})
@@ -363,14 +363,14 @@ class Engine:
             shard.recalled = shard.busy and self.phase == "train"
         effects.append(ev.SwitchPolicy(train))
 
-    def _apply(self, contributions: tuple[Contribution, ...], effects: list[Effect]) -> None:
+    def _apply(self, gradients: tuple[GradientHeader, ...], effects: list[Effect]) -> None:
         self.version += 1
-        # Not when a contribution arrives: if its round is taken back, the shard has still missed the steps before.
-        for c in contributions:
+        # Not when a gradient arrives: if its round is taken back, the shard has still missed the steps before.
+        for c in gradients:
             self.shards[c.shard].missed = 0
         # With rounds this is the version. Without, as many updates as there are shards make one step.
         step = 1 + (sum(self.clocks) - 1) // len(self.shards)
-        effects.append(ev.Apply(self.version, step, contributions))
+        effects.append(ev.Apply(self.version, step, gradients))
 
     def _finish_step(self, effects: list[Effect], now: float) -> None:
         """Report that every shard has completed one more step, and end the job if it was the last."""
@@ -407,7 +407,7 @@ class Engine:
     def _refuse(self, refusal: ev.Refuse, effects: list[Effect], now: float) -> None:
         effects.append(refusal)
         state = self.workers.get(refusal.worker)
-        # An earlier contribution in the same message may have ended the job.
+        # An earlier gradient in the same message may have ended the job.
         if state is None or self.ended:
             return
         state.rejected[refusal.fault or refusal.code.value] += 1
@@ -510,8 +510,8 @@ class Engine:
         assignments = self._next_work(worker)
         worker.validates = self._must_validate(worker, assignments)
         if worker.validates:
-            epoch, step = self.shards[VALIDATING_SHARD].epoch, self.clocks[VALIDATING_SHARD]
-            assignments.insert(0, Assignment(Kind.VALIDATION, VALIDATING_SHARD, epoch, step))
+            term, step = self.shards[VALIDATING_SHARD].term, self.clocks[VALIDATING_SHARD]
+            assignments.insert(0, Assignment(Kind.VALIDATION, VALIDATING_SHARD, term, step))
         if not assignments:
             return
         worker.parked, worker.assigned_at, worker.assigned = False, now, len(assignments)
@@ -527,11 +527,11 @@ class Engine:
     def _next_work(self, worker: WorkerState) -> list[Assignment]:
         """Return the next work of a worker, one assignment or more; empty if it has to wait."""
         shards = self.shards
-        if self.phase == "survey":
+        if self.phase == "statistics":
             unknown = [s for s in sorted(worker.shards) if not shards[s].rows]
-            return [Assignment(Kind.SURVEY, s, shards[s].epoch, 0) for s in unknown[:1]]
+            return [Assignment(Kind.STATISTICS, s, shards[s].term, 0) for s in unknown[:1]]
         if self.phase == "initialise":
-            return [Assignment(Kind.INITIAL, 0, shards[0].epoch, 0)] if 0 in worker.shards else []
+            return [Assignment(Kind.INITIAL, 0, shards[0].term, 0)] if 0 in worker.shards else []
         ready = [(self.clocks[s], s) for s in worker.shards if self._may_start(s)]
         if not ready:
             return []
@@ -542,7 +542,7 @@ class Engine:
         elif unloaded := [s for _, s in ready if not shards[s].is_loaded]:
             # Loading can take long. Shards that are not loaded yet can still move to a worker that joins meanwhile.
             ready = [(clock, s) for clock, s in ready if shards[s].is_loaded or s == unloaded[0]]
-        return [Assignment(Kind.GRADIENT, s, shards[s].epoch, clock) for clock, s in ready]
+        return [Assignment(Kind.GRADIENT, s, shards[s].term, clock) for clock, s in ready]
 
     def _must_validate(self, worker: WorkerState, assignments: list[Assignment]) -> bool:
         """Return whether a worker scores θ before these assignments."""

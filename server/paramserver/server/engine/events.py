@@ -12,7 +12,7 @@ class Kind(enum.IntEnum):
     """What a worker computes for a shard. Integers, because the hash of other enumerations is slow."""
 
     GRADIENT = 1
-    SURVEY = 2
+    STATISTICS = 2
     INITIAL = 3
     VALIDATION = 4
 
@@ -31,20 +31,20 @@ class Code(enum.Enum):
 
 
 class Assignment(NamedTuple):
-    """Work on one shard, valid while the lease with this epoch lasts."""
+    """Work on one shard, valid while the lease with this term lasts."""
 
     kind: Kind
     shard: int
-    epoch: int
+    term: int
     step: int
 
 
-class Contribution(NamedTuple):
+class GradientHeader(NamedTuple):
     """The gradient of (shard, step) without its values, which the engine never sees."""
 
     worker: str
     shard: int
-    epoch: int
+    term: int
     step: int
     #: The version of θ at which it was computed.
     version: int
@@ -84,12 +84,12 @@ class Pulled(NamedTuple):
     worker: str
 
 
-class Surveyed(NamedTuple):
-    """A worker has surveyed a shard."""
+class StatsReceived(NamedTuple):
+    """A worker has described a shard."""
 
     worker: str
     shard: int
-    epoch: int
+    term: int
     rows: int
 
 
@@ -98,7 +98,7 @@ class Initialised(NamedTuple):
 
     worker: str
     shard: int
-    epoch: int
+    term: int
 
 
 class Scored(NamedTuple):
@@ -106,7 +106,7 @@ class Scored(NamedTuple):
 
     worker: str
     shard: int
-    epoch: int
+    term: int
     step: int
     #: The version of θ that was scored.
     version: int
@@ -116,16 +116,16 @@ class Scored(NamedTuple):
 
 
 class Pushed(NamedTuple):
-    """Contributions of one worker have arrived completely; with `pull` it asks for work at the same time."""
+    """Gradients of one worker have arrived completely; with `pull` it asks for work at the same time."""
 
-    contributions: tuple[Contribution, ...]
+    gradients: tuple[GradientHeader, ...]
     pull: bool = False
 
 
 class Replayed(NamedTuple):
-    """After a restart, a contribution from the write-ahead log is counted again, in its old place."""
+    """After a restart, a gradient from the write-ahead log is counted again, in its old place."""
 
-    contribution: Contribution
+    header: GradientHeader
 
 
 class Misbehaved(NamedTuple):
@@ -198,7 +198,7 @@ Event = (
     | Left
     | Heartbeat
     | Pulled
-    | Surveyed
+    | StatsReceived
     | Initialised
     | Scored
     | Pushed
@@ -216,22 +216,22 @@ Event = (
 
 
 class Accept(NamedTuple):
-    """The contribution of (shard, step) counts. Hold its values until an `Apply` names it."""
+    """The gradient of (shard, step) counts. Hold its values until an `Apply` names it."""
 
     shard: int
     step: int
 
 
 class Apply(NamedTuple):
-    """Sum these contributions in this order and update θ to `version`.
+    """Sum these gradients in this order and update θ to `version`.
 
     `step` numbers the update in the learning-rate schedule, from 1. With backup workers, timing decides which
-    contributions take part, and this is the only record of them.
+    gradients take part, and this is the only record of them.
     """
 
     version: int
     step: int
-    contributions: tuple[Contribution, ...]
+    gradients: tuple[GradientHeader, ...]
     #: Sum of squares of the whole gradient, if several servers share θ and the update needs its norm.
     squares: float | None = None
 
@@ -269,7 +269,7 @@ class Revoke(NamedTuple):
 
     worker: str
     shard: int
-    epoch: int
+    term: int
     reason: str
 
 
@@ -301,13 +301,13 @@ class Validated(NamedTuple):
 
 
 class SwitchPolicy(NamedTuple):
-    """The policy has changed. Discard all contributions that are not applied; their steps are computed again."""
+    """The policy has changed. Discard all gradients that are not applied; their steps are computed again."""
 
     train: TrainSection
 
 
-class CombineSurveys(NamedTuple):
-    """All shards are surveyed. Combine the surveys in shard order."""
+class CombineStats(NamedTuple):
+    """All shards are described. Combine the shard statistics in shard order."""
 
 
 class End(NamedTuple):
@@ -318,16 +318,5 @@ class End(NamedTuple):
 
 
 Effect = (
-    Accept
-    | Apply
-    | Settle
-    | Grant
-    | Refuse
-    | Revoke
-    | Progress
-    | Keep
-    | Validated
-    | SwitchPolicy
-    | CombineSurveys
-    | End
+    Accept | Apply | Settle | Grant | Refuse | Revoke | Progress | Keep | Validated | SwitchPolicy | CombineStats | End
 )

@@ -24,24 +24,24 @@ class ShardState:
 
     #: Name of the worker that holds the lease, or None.
     holder: str | None = None
-    #: Increases with every new lease. A message with a lower epoch comes from a former holder.
-    epoch: int = 0
+    #: Increases with every new lease. A message with a lower term comes from a former holder.
+    term: int = 0
     #: The holder has an assignment that it has neither pushed nor given up.
     busy: bool = False
-    #: The holder has loaded the data: it has surveyed the shard or pushed a step.
+    #: The holder has loaded the data: it has described the shard or pushed a step.
     is_loaded: bool = False
     #: Step of the last assignment. No other step may be pushed.
     assigned_step: int = -1
-    #: 0 until surveyed.
+    #: 0 until described.
     rows: int = 0
     #: The only worker that can read the shard, if one has claimed it.
     pinned_to: str | None = None
-    #: Loss and samples of the last contribution; NaN and 0 before the first, and after a round without the shard.
+    #: Loss and samples of the last gradient; NaN and 0 before the first, and after a round without the shard.
     loss: float = math.nan
     samples: int = 0
-    #: The policy has changed since the assignment, so its contribution will not count.
+    #: The policy has changed since the assignment, so its gradient will not count.
     recalled: bool = False
-    #: Number of rounds that have closed without the shard since its last contribution.
+    #: Number of rounds that have closed without the shard since its last gradient.
     missed: int = 0
     #: When its clock last moved or its lease last changed hands.
     since: float = 0.0
@@ -101,10 +101,10 @@ class WorkerState:
 
 
 class Leases:
-    """The shards and workers of a job; `epoch` is the last lease epoch that the server has ever given."""
+    """The shards and workers of a job; `term` is the last lease term that the server has ever given."""
 
-    def __init__(self, shards: int, epoch: int) -> None:
-        self.epoch = epoch
+    def __init__(self, shards: int, term: int) -> None:
+        self.term = term
         self.shards = [ShardState() for _ in range(shards)]
         #: Connected workers, by name.
         self.workers: dict[str, WorkerState] = {}
@@ -204,7 +204,7 @@ class Leases:
         state = self.shards[shard]
         if state.holder is not None:
             self.workers[state.holder].shards.discard(shard)
-            effects.append(ev.Revoke(state.holder, shard, state.epoch, reason))
+            effects.append(ev.Revoke(state.holder, shard, state.term, reason))
         state.holder, state.busy, state.since = None, False, now
         self._freed.add(shard)
         self.unbalanced = True
@@ -269,7 +269,7 @@ class Leases:
         return len(state.shards), state.order
 
     def _lease(self, shard: int, worker: str, now: float) -> None:
-        self.epoch += 1
+        self.term += 1
         state = self.shards[shard]
-        state.holder, state.epoch, state.busy, state.is_loaded, state.since = worker, self.epoch, False, False, now
+        state.holder, state.term, state.busy, state.is_loaded, state.since = worker, self.term, False, False, now
         self.workers[worker].shards.add(shard)

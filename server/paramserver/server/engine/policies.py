@@ -1,4 +1,4 @@
-"""The consistency policies: when a shard may start its next step, which contributions count, and when a round closes.
+"""The consistency policies: when a shard may start its next step, which gradients count, and when a round closes.
 
 This module imports no grpc, no threading and no time. Its functions only decide; the engine acts.
 """
@@ -13,16 +13,16 @@ from paramserver.wire.methods import is_own, lets_start, new
 
 
 class Policy(NamedTuple):
-    """A consistency policy over the vector clock, in which `clocks[s]` is the next step expected of shard `s`."""
+    """A consistency policy over the step counters, in which `clocks[s]` is the next step expected of shard `s`."""
 
     name: str
     #: `may_start(shard, clocks, slowest)` decides whether a shard gets θ for its next step; `slowest` is `min(clocks)`.
     may_start: Callable[[int, Sequence[int], int], bool]
-    #: Whether the contributions of all shards to one step are applied together.
+    #: Whether the gradients of all shards to one step are applied together.
     rounds: bool
-    #: Contributions that close a round; later ones are superseded. 0: one of every shard.
+    #: Gradients that close a round; later ones are superseded. 0: one of every shard.
     enough: int = 0
-    #: A contribution that is more versions old than this is refused; 0 is no bound.
+    #: A gradient that is more versions old than this is refused; 0 is no bound.
     max_delay: int = 0
     #: Why a shard waits, in words; empty if only a round or nothing holds it up.
     bound: str = ""
@@ -35,13 +35,13 @@ def make_policy(train: TrainSection, shards: int) -> Policy:
 
     sync: rounds of all shards (Valiant, "A Bridging Model for Parallel Computation", 1990). Warning: a round takes as
     long as its slowest shard. Backup workers are not waited for (Chen et al., "Revisiting Distributed
-    Synchronous SGD", 2016). Warning: timing decides which contributions count. A shard that is always late hardly ever
+    Synchronous SGD", 2016). Warning: timing decides which gradients count. A shard that is always late hardly ever
     counts, which biases θ if the shards differ.
 
     ssp: stale synchronous parallel (Ho et al., "More Effective Distributed ML via a Stale Synchronous Parallel
     Parameter Server", 2013, section 2). Warning: a worker that stays slow slows all others down to its speed.
 
-    async: every contribution is applied when it arrives (Dean et al., "Large Scale Distributed Deep Networks", 2012,
+    async: every gradient is applied when it arrives (Dean et al., "Large Scale Distributed Deep Networks", 2012,
     section 4.1), unless it is older than `max_delay` (Maranjyan, Tyurin & Richtárik, "Ringmaster ASGD", 2025,
     algorithm 4, with a threshold of max_delay + 1). Warning: old gradients need smaller learning rates. A bound below
     a shard's usual delay excludes the shard.
@@ -64,9 +64,9 @@ def make_policy(train: TrainSection, shards: int) -> Policy:
             return Policy("async", lambda _shard, _clocks, _slowest: True, rounds=False, max_delay=train.max_delay)
 
 
-def closes_round(policy: Policy, clocks: Sequence[int], step: int, contributions: int) -> bool:
-    """Return whether the round of `step` closes: no shard is missing, or enough contributions have arrived."""
-    return step not in clocks or 0 < policy.enough <= contributions
+def closes_round(policy: Policy, clocks: Sequence[int], step: int, gradients: int) -> bool:
+    """Return whether the round of `step` closes: no shard is missing, or enough gradients have arrived."""
+    return step not in clocks or 0 < policy.enough <= gradients
 
 
 def slowest_shards(clocks: Sequence[int]) -> list[int]:

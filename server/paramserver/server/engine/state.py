@@ -1,6 +1,6 @@
 """The part of the engine's state that outlives the process: plain numbers, in the snapshot with the θ they belong to.
 
-Workers and leases are not part of it. Workers join again, and a restarted server continues with higher lease epochs.
+Workers and leases are not part of it. Workers join again, and a restarted server continues with higher lease terms.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class ShardRecord(BaseModel):
 class EngineState(BaseModel):
     """The engine's state at one version of θ; `Engine.state` writes it and `Engine.restored` reads it.
 
-    It leaves out the open round, whose contributions are computed again with the same bits.
+    It leaves out the open round, whose gradients are computed again with the same bits.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="strings")

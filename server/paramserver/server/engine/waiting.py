@@ -49,7 +49,7 @@ def late_shards(
         return [VALIDATING_SHARD], what
     if phase == "train":
         return slowest_shards(clocks), what
-    if phase == "survey":
+    if phase == "statistics":
         return [s for s, state in enumerate(shards) if not state.rows], what
     return [0], what
 
@@ -60,7 +60,7 @@ def name_of_work(phase: str, step: int, is_finishing: bool, validates: bool = Fa
         return "the last validation"
     if phase == "train":
         return f"the validation before step {step}" if validates else f"step {step}"
-    return "the survey" if phase == "survey" else "the first θ"
+    return "the shard statistics" if phase == "statistics" else "the first θ"
 
 
 def longest_waits(leases: Leases, late: Sequence[int]) -> list[int]:

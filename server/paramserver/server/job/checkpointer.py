@@ -159,7 +159,7 @@ class Checkpointer:
                 f"snapshots have failed for {since_s:.0f} s: {self.error}; the newest is of version {newest}; "
                 f"the next is tried within {self._run.job.server.snapshot_every_s:g} s"
             )
-        logged = "" if self._wal is None else f"log of every contribution up to version {self._wal.durable}, "
+        logged = "" if self._wal is None else f"log of every gradient up to version {self._wal.durable}, "
         if self._last is None:
             return f"{logged}snapshot of version {self._first}"
         saved, at = self._last

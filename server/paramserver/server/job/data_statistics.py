@@ -1,4 +1,4 @@
-"""Statistics of the data before training: workers survey their shards, and the server combines the surveys."""
+"""Statistics of the data before training: workers shard statistics their shards, and the server combines the shard statistics."""
 
 from __future__ import annotations
 
@@ -35,41 +35,43 @@ EXAMPLE = " (for example "
 
 
 class _Held(NamedTuple):
-    survey: pb.Survey
+    shard_stats: pb.ShardStats
     moments: Moments | None
     worker: str
 
     def __str__(self) -> str:
-        return f"shard {self.survey.shard}" + (f" (worker {self.worker})" if self.worker else "")
+        return f"shard {self.shard_stats.shard}" + (f" (worker {self.worker})" if self.worker else "")
 
 
-class Surveys:
-    """The surveys of all shards. The last one of each shard counts."""
+class CollectedStats:
+    """The shard statistics of all shards. The last one of each shard counts."""
 
     def __init__(self) -> None:
         self._all: dict[int, _Held] = {}
 
-    def hold(self, survey: pb.Survey, moments: Moments | None, worker: str = "") -> None:
-        """Hold the survey of a shard, the moments that `moments_of` returned, and the name of its worker."""
-        self._all[survey.shard] = _Held(survey, moments, worker)
+    def hold(self, shard_stats: pb.ShardStats, moments: Moments | None, worker: str = "") -> None:
+        """Hold the shard statistics of a shard, the moments that `moments_of` returned, and the name of its worker."""
+        self._all[shard_stats.shard] = _Held(shard_stats, moments, worker)
 
     def receive(
-        self, worker: str, survey: pb.Survey, payload: memoryview, needs_moments: bool, is_expected: bool
+        self, worker: str, shard_stats: pb.ShardStats, payload: memoryview, needs_moments: bool, is_expected: bool
     ) -> ev.Event:
-        """Check the survey that a worker sent, hold it if it is expected, and return the event for the engine."""
+        """Check the shard statistics that a worker sent, hold it if it is expected, and return the event for the engine."""
         try:
-            moments = moments_of(survey, payload)
+            moments = moments_of(shard_stats, payload)
             if moments is not None and not needs_moments:
                 raise TensorError("it holds means and deviations, but the job does not need them")
         except ParamserverError as error:
-            reason = f"survey of worker {worker}, shard {survey.shard}: {error}"
-            return ev.Misbehaved(worker, survey.shard, 0, reason)
+            reason = f"shard statistics of worker {worker}, shard {shard_stats.shard}: {error}"
+            return ev.Misbehaved(worker, shard_stats.shard, 0, reason)
         if is_expected:
-            self.hold(survey, moments, worker)
-        return ev.Surveyed(worker, survey.shard, survey.epoch, survey.rows)
+            self.hold(shard_stats, moments, worker)
+        return ev.StatsReceived(worker, shard_stats.shard, shard_stats.term, shard_stats.rows)
 
-    def combine(self, needs_moments: bool, max_categories: int = FEW_CATEGORIES) -> tuple[pb.Census, Moments | None]:
-        """Return the census and the moments of all shards, and forget the surveys; for `max_categories` see `Job.data`.
+    def combine(
+        self, needs_moments: bool, max_categories: int = FEW_CATEGORIES
+    ) -> tuple[pb.DatasetStats, Moments | None]:
+        """Return the dataset statistics and the moments of all shards, and forget the shard statistics; for `max_categories` see `Job.data`.
 
         Raises:
             DataError: if the shards are not parts of the same data, if moments are missing, or if the result is too
@@ -78,74 +80,78 @@ class Surveys:
         # In shard order, since the bits of the moments depend on it.
         held = [self._all[shard] for shard in sorted(self._all)]
         self._all.clear()
-        held = [held[0], *(_reordered(each, held[0].survey.columns) for each in held[1:])]
+        held = [held[0], *(_reordered(each, held[0].shard_stats.columns) for each in held[1:])]
         for other in held[1:]:
             _check_alike(held[0], other)
-        census = _census([each.survey for each in held], max_categories)
-        moments = _moments(held, census) if needs_moments else None
+        stats = _dataset_stats([each.shard_stats for each in held], max_categories)
+        moments = _moments(held, stats) if needs_moments else None
         # The statistics of each shard may be small enough to send, but not those of all shards together.
-        check_statistics(census, 0 if moments is None else moments.to_flat().nbytes)
-        return census, moments
+        check_statistics(stats, 0 if moments is None else moments.to_flat().nbytes)
+        return stats, moments
 
 
-def with_warnings(census: pb.Census, warnings: Sequence[str]) -> pb.Census:
-    """Return a census that also has the warnings of a worker; the same one if there is nothing new, or no room."""
-    notes = [*census.notes]
+def with_warnings(stats: pb.DatasetStats, warnings: Sequence[str]) -> pb.DatasetStats:
+    """Return a dataset statistics that also has the warnings of a worker; the same one if there is nothing new, or no room."""
+    notes = [*stats.notes]
     known = {kind_of(note) for note in notes}
     for warning in (each[:MAX_WARNING] for each in warnings[:MAX_WARNINGS]):
         if kind_of(warning) not in known and len(notes) < MAX_NOTES + MAX_WARNINGS:
             known.add(kind_of(warning))
             notes.append(warning)
-    if len(notes) == len(census.notes):
-        return census
-    longer = pb.Census()
-    longer.CopyFrom(census)
+    if len(notes) == len(stats.notes):
+        return stats
+    longer = pb.DatasetStats()
+    longer.CopyFrom(stats)
     longer.notes[:] = notes
     return longer
 
 
-def moments_of(survey: pb.Survey, payload: memoryview) -> Moments | None:
-    """Check a survey and return the moments in its payload: 2 · features float64 values, or none.
+def moments_of(shard_stats: pb.ShardStats, payload: memoryview) -> Moments | None:
+    """Check a shard statistics and return the moments in its payload: 2 · features float64 values, or none.
 
     Raises:
         TensorError: if its numbers or the length of the payload are impossible.
         DataError: if the payload holds invalid moments.
     """
     if (
-        not survey.rows
-        or survey.rows > MAX_ROWS
-        or survey.features > MAX_FEATURES
-        or payload.nbytes not in (0, 16 * _scaled(survey))
+        not shard_stats.rows
+        or shard_stats.rows > MAX_ROWS
+        or shard_stats.features > MAX_FEATURES
+        or payload.nbytes not in (0, 16 * _scaled(shard_stats))
     ):
         raise TensorError(
-            f"{survey.rows} rows, {survey.features} features and {payload.nbytes} bytes of moments; "
+            f"{shard_stats.rows} rows, {shard_stats.features} features and {payload.nbytes} bytes of moments; "
             f"1 to {MAX_ROWS} rows, up to {MAX_FEATURES} features, and none or 16 bytes for each feature are expected"
         )
-    if survey.classes > MAX_CLASSES or len(survey.labels) not in (0, survey.classes):
+    if shard_stats.classes > MAX_CLASSES or len(shard_stats.labels) not in (0, shard_stats.classes):
         raise TensorError(
-            f"{survey.classes} classes with {len(survey.labels)} labels; up to {MAX_CLASSES} classes are expected, "
+            f"{shard_stats.classes} classes with {len(shard_stats.labels)} labels; up to {MAX_CLASSES} classes are expected, "
             "with no labels or one for each"
         )
-    counts = np.array(survey.counts)
-    if len(counts) not in (0, _scaled(survey)) or not 0 <= survey.weight < math.inf or not (counts >= 0).all():
+    counts = np.array(shard_stats.counts)
+    if (
+        len(counts) not in (0, _scaled(shard_stats))
+        or not 0 <= shard_stats.weight < math.inf
+        or not (counts >= 0).all()
+    ):
         raise TensorError(
-            f"{len(counts)} counts for {survey.features} features, and the weight {survey.weight:g}; numbers of 0 or "
+            f"{len(counts)} counts for {shard_stats.features} features, and the weight {shard_stats.weight:g}; numbers of 0 or "
             "more are expected, and no counts or one for each feature"
         )
     if not payload.nbytes:
         return None
-    moments = Moments.from_flat(survey.rows, np.frombuffer(payload, dtype="<f8"))
+    moments = Moments.from_flat(shard_stats.rows, np.frombuffer(payload, dtype="<f8"))
     return replace(moments, count=counts) if len(counts) else moments
 
 
-def _scaled(described: pb.Survey | pb.Census) -> int:
+def _scaled(described: pb.ShardStats | pb.DatasetStats) -> int:
     """Return how many columns have a mean and a deviation: the features, or with `hash` all columns."""
     return described.features or len(described.columns)
 
 
 def _check_alike(one: _Held, other: _Held) -> None:
     """Refuse shards of different data, for example if every worker has its own file."""
-    a, b = one.survey, other.survey
+    a, b = one.shard_stats, other.shard_stats
     if a.columns and b.columns and a.columns != b.columns:
         raise DataError(f"the shards differ in their columns: {_difference(one, other)}")
     if a.label and b.label and a.label != b.label:
@@ -156,7 +162,7 @@ def _check_alike(one: _Held, other: _Held) -> None:
     if differ := {*_kinds(a).items()} ^ {*_kinds(b).items()}:
         column = min(differ)[0]
         title = repr(a.columns[column]) if column < len(a.columns) else str(column)
-        kinds = [_kinds(survey).get(column, "numbers") for survey in (a, b)]
+        kinds = [_kinds(shard_stats).get(column, "numbers") for shard_stats in (a, b)]
         raise DataError(f"the shards differ in column {title}: it holds {kinds[0]} in {one} and {kinds[1]} in {other}")
     # Sparse rows do not show features beyond their last.
     if a.features != b.features and not (a.sparse and b.sparse):
@@ -178,30 +184,30 @@ def _check_alike(one: _Held, other: _Held) -> None:
 
 def _reordered(held: _Held, titles: Sequence[str]) -> _Held:
     """Return statistics with the columns in the order of `titles`. Sites may have the same columns in another order."""
-    survey, moments = held.survey, held.moments
-    if survey.columns == titles or sorted(survey.columns) != sorted(titles) or len({*titles}) < len(titles):
+    shard_stats, moments = held.shard_stats, held.moments
+    if shard_stats.columns == titles or sorted(shard_stats.columns) != sorted(titles) or len({*titles}) < len(titles):
         return held
-    order = [list(survey.columns).index(title) for title in titles]
+    order = [list(shard_stats.columns).index(title) for title in titles]
     place = {old: new for new, old in enumerate(order)}
-    new = pb.Survey()
-    new.CopyFrom(survey)
-    new.columns[:], new.dates[:] = titles, sorted(place[column] for column in survey.dates)
-    for each in new.texts:
+    new = pb.ShardStats()
+    new.CopyFrom(shard_stats)
+    new.columns[:], new.dates[:] = titles, sorted(place[column] for column in shard_stats.dates)
+    for each in new.categories:
         each.column = place[each.column]
-    new.texts.sort(key=lambda each: each.column)
+    new.categories.sort(key=lambda each: each.column)
     if moments is not None:
         count = moments.count if isinstance(moments.count, int) else moments.count[order]
         moments = Moments(count, moments.mean[order], moments.m2[order])
-    return held._replace(survey=new, moments=moments)
+    return held._replace(shard_stats=new, moments=moments)
 
 
-def _kinds(survey: pb.Survey) -> dict[int, str]:
+def _kinds(shard_stats: pb.ShardStats) -> dict[int, str]:
     """Return what the columns hold that are no numbers."""
-    return {each.column: "text" for each in survey.texts} | dict.fromkeys(survey.dates, "dates")
+    return {each.column: "text" for each in shard_stats.categories} | dict.fromkeys(shard_stats.dates, "dates")
 
 
 def _difference(one: _Held, other: _Held) -> str:
-    a, b = list(one.survey.columns), list(other.survey.columns)
+    a, b = list(one.shard_stats.columns), list(other.shard_stats.columns)
     for has, lacks, titles in ((one, other, [t for t in a if t not in b]), (other, one, [t for t in b if t not in a])):
         if titles:
             more = f" and {len(titles) - 3} more" if len(titles) > 3 else ""
@@ -214,39 +220,43 @@ def _at(titles: list[str], place: int) -> str:
     return repr(titles[place]) if place < len(titles) else "missing"
 
 
-def _census(surveys: list[pb.Survey], max_categories: int) -> pb.Census:
-    names = sorted({name for survey in surveys for name in survey.names})
-    labels = () if names else combined(map(labels_of, surveys))
-    notes = {note.partition(EXAMPLE)[0]: note for survey in reversed(surveys) for note in reversed(survey.notes)}
-    return pb.Census(
-        rows=sum(survey.rows for survey in surveys),
-        features=max(survey.features for survey in surveys),
+def _dataset_stats(all_stats: list[pb.ShardStats], max_categories: int) -> pb.DatasetStats:
+    names = sorted({name for shard_stats in all_stats for name in shard_stats.names})
+    labels = () if names else combined(map(labels_of, all_stats))
+    notes = {
+        note.partition(EXAMPLE)[0]: note for shard_stats in reversed(all_stats) for note in reversed(shard_stats.notes)
+    }
+    return pb.DatasetStats(
+        rows=sum(shard_stats.rows for shard_stats in all_stats),
+        features=max(shard_stats.features for shard_stats in all_stats),
         classes=len(names or labels),
-        columns=next((survey.columns for survey in surveys if survey.columns), ()),
-        label=next((survey.label for survey in surveys if survey.label), ""),
+        columns=next((shard_stats.columns for shard_stats in all_stats if shard_stats.columns), ()),
+        label=next((shard_stats.label for shard_stats in all_stats if shard_stats.label), ""),
         notes=[*reversed(notes.values())][:MAX_NOTES],
         labels=to_send(labels),
-        sparse=any(survey.sparse for survey in surveys),
+        sparse=any(shard_stats.sparse for shard_stats in all_stats),
         names=names,
-        texts=[_texts(each.column, surveys, max_categories) for each in surveys[0].texts],
-        weight=sum(survey.weight for survey in surveys),
-        dates=surveys[0].dates,
-        label_type=common_type([survey.label_type for survey in surveys]),
-        source_version=next((survey.source_version for survey in surveys if survey.source_version), ""),
+        categories=[_categories(each.column, all_stats, max_categories) for each in all_stats[0].categories],
+        weight=sum(shard_stats.weight for shard_stats in all_stats),
+        dates=all_stats[0].dates,
+        label_type=common_type([shard_stats.label_type for shard_stats in all_stats]),
+        source_version=next(
+            (shard_stats.source_version for shard_stats in all_stats if shard_stats.source_version), ""
+        ),
     )
 
 
-def _texts(column: int, surveys: list[pb.Survey], max_categories: int) -> pb.Texts:
-    """Return the texts of a column in all shards. Of many texts, the frequent ones have a feature."""
-    found = [each for survey in surveys for each in survey.texts if each.column == column]
-    if not surveys[0].features:
+def _categories(column: int, all_stats: list[pb.ShardStats], max_categories: int) -> pb.Categories:
+    """Return the categories of a column in all shards. Of many categories, the frequent ones have a feature."""
+    found = [each for shard_stats in all_stats for each in shard_stats.categories if each.column == column]
+    if not all_stats[0].features:
         values = {value for each in found for value in each.values}
         if len(values) > max_categories or any(each.many for each in found):
-            return pb.Texts(column=column, many=True)
-        return pb.Texts(column=column, values=sorted(values), whole=all(each.whole for each in found))
+            return pb.Categories(column=column, many=True)
+        return pb.Categories(column=column, values=sorted(values), whole=all(each.whole for each in found))
     counts = Counter[str]()
     for each in found:
-        # Without counts, the texts are those of earlier data.
+        # Without counts, the categories are those of earlier data.
         counts.update(dict(zip(each.values, each.counts or [2] * len(each.values), strict=True)))
     rest = any(each.rest for each in found)
     if len(counts) > min(FEW_TEXTS, max_categories) and (not rest or any(each.counts for each in found)):
@@ -255,21 +265,21 @@ def _texts(column: int, surveys: list[pb.Survey], max_categories: int) -> pb.Tex
         chosen = sorted((-count, text) for text, count in counts.items() if count >= least)[:max_categories]
         rest |= len(chosen) < len(counts)
         counts = Counter({text: -count for count, text in chosen})
-    return pb.Texts(column=column, values=sorted(counts), rest=rest)
+    return pb.Categories(column=column, values=sorted(counts), rest=rest)
 
 
-def _moments(held: list[_Held], census: pb.Census) -> Moments:
+def _moments(held: list[_Held], stats: pb.DatasetStats) -> Moments:
     """Return the moments of all rows. A row without a value has the mean."""
-    parts, features = [], _scaled(census)
+    parts, features = [], _scaled(stats)
     for each in held:
         if each.moments is None:
             raise DataError(f"the job needs the means of {each}, which sent none")
         # Features beyond the last of a sparse shard are zero in all its rows.
-        missing = np.zeros(features - _scaled(each.survey))
+        missing = np.zeros(features - _scaled(each.shard_stats))
         mean, m2 = (np.concatenate([part, missing]) for part in (each.moments.mean, each.moments.m2))
         count = each.moments.count
         if not isinstance(count, int):
-            count = np.concatenate([count, missing + (each.survey.weight or each.survey.rows)])
+            count = np.concatenate([count, missing + (each.shard_stats.weight or each.shard_stats.rows)])
         parts.append(Moments(count, mean, m2))
     total = combine(parts)
     if not isinstance(total.count, int):
@@ -277,12 +287,12 @@ def _moments(held: list[_Held], census: pb.Census) -> Moments:
             raise DataError("the weights of all rows are 0, or all cells are empty, so there is nothing to learn")
         if (total.count == 0).any():
             column = int(np.argmin(total.count))
-            title = repr(census.columns[column]) if column < len(census.columns) else str(column)
+            title = repr(stats.columns[column]) if column < len(stats.columns) else str(column)
             raise DataError(f"column {title} has no value in any row. Leave it out: ignore = [{title}]")
-        total = Moments(census.rows, total.mean, total.m2 * (census.rows / (census.weight or census.rows)))
+        total = Moments(stats.rows, total.mean, total.m2 * (stats.rows / (stats.weight or stats.rows)))
     if total.overflown.size:
         number = int(total.overflown[0])
-        titles = next((each.survey.columns for each in held if each.survey.columns), ())
+        titles = next((each.shard_stats.columns for each in held if each.shard_stats.columns), ())
         what = f"feature {titles[number]!r}" if number < len(titles) else f"feature {number}"
         largest = max((part.mean[number] for part in parts), key=abs)
         raise DataError(

@@ -20,9 +20,9 @@ def send_refusal(session: Session, refusal: ev.Refuse) -> None:
     session.send(encode(pb.TrainResponse(refusal=message)))
 
 
-def send_acknowledgement(session: Session, c: ev.Contribution) -> None:
-    """Tell a worker that its contribution is in θ, once that is durable."""
-    acknowledged = pb.Acknowledged(shard=c.shard, epoch=c.epoch, step=c.step)
+def send_acknowledgement(session: Session, c: ev.GradientHeader) -> None:
+    """Tell a worker that its gradient is in θ, once that is durable."""
+    acknowledged = pb.Acknowledged(shard=c.shard, term=c.term, step=c.step)
     session.send(encode(pb.TrainResponse(acknowledged=acknowledged)), durable=True)
 
 
@@ -39,9 +39,9 @@ def work_message(grant: ev.Grant, in_step: bool) -> pb.TrainResponse:
     work.version, work.last, work.in_step = grant.version, True, in_step
     if grant.heartbeat_s is not None:
         work.heartbeat_s = grant.heartbeat_s
-    for kind, shard, epoch, step in grant.assignments:
+    for kind, shard, term, step in grant.assignments:
         assigned = work.assignments.add()
-        assigned.kind, assigned.shard, assigned.epoch, assigned.step = _KINDS[kind], shard, epoch, step
+        assigned.kind, assigned.shard, assigned.term, assigned.step = _KINDS[kind], shard, term, step
     return message
 
 

@@ -8,13 +8,13 @@ from typing import NamedTuple, Self
 
 import numpy as np
 
+from paramserver.server.parameters.embeddings.rows import Contents
 from paramserver.server.parameters.store import Store
-from paramserver.server.parameters.tables.rows import Contents
 from paramserver.server.parameters.update import BLOCK_BYTES
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.embeddings import Keys
 from paramserver.wire.errors import ProtocolError
 from paramserver.wire.layout import Array
-from paramserver.wire.tables import Keys
 
 
 class Copied(NamedTuple):

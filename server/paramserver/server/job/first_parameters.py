@@ -9,15 +9,15 @@ import numpy as np
 from paramserver.server.engine import events as ev
 from paramserver.server.job.intake import describe_not_finite
 from paramserver.server.job.worker_session import InitialInProgress, Session
+from paramserver.server.parameters.embeddings.arriving import read_rows
+from paramserver.server.parameters.embeddings.tablestore import TableStore
 from paramserver.server.parameters.store import Store, draft_of
-from paramserver.server.parameters.tables.arriving import read_rows
-from paramserver.server.parameters.tables.tablestore import TableStore
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.embeddings import tables_from_proto
 from paramserver.wire.errors import JobError, ModelError, TensorError, failure_kind
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Layout, is_finite, read_values
 from paramserver.wire.partitioning import parts_of
-from paramserver.wire.tables import tables_from_proto
 
 log = logging.getLogger(__name__)
 

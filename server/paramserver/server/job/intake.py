@@ -1,4 +1,4 @@
-"""Intake of pushes: the bytes that a worker sends become a checked contribution, or the event that refuses it.
+"""Intake of pushes: the bytes that a worker sends become a checked gradient, or the event that refuses it.
 
 The functions here return events for the engine and feed none themselves.
 """
@@ -13,20 +13,20 @@ import numpy as np
 
 from paramserver.server.engine import events as ev
 from paramserver.server.job.worker_session import PushInProgress, Session
+from paramserver.server.parameters.embeddings.arriving import Parts
 from paramserver.server.parameters.global_norms import partial_squares, sum_of_squares
 from paramserver.server.parameters.store import Store
-from paramserver.server.parameters.tables.arriving import Parts
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError, TensorError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout, is_finite, read_values
-from paramserver.wire.transport.shared_memory import Segment
+from paramserver.wire.transport.shared_memory import SharedVector
 
 
 class Received(NamedTuple):
-    """A complete contribution with valid values."""
+    """A complete gradient with valid values."""
 
-    contribution: ev.Contribution
+    header: ev.GradientHeader
     blocks: list[Array]
     #: The blocks are in memory that the worker shares.
     is_lent: bool
@@ -37,47 +37,47 @@ class Received(NamedTuple):
 class Admission(Protocol):
     """The engine's answers, see `Engine`."""
 
-    def check(self, worker: str, shard: int, epoch: int, step: int) -> ev.Refuse | None:
+    def check(self, worker: str, shard: int, term: int, step: int) -> ev.Refuse | None:
         """Return why a message about (shard, step) is refused; None if it is accepted."""
 
-    def check_contribution(self, c: ev.Contribution) -> ev.Refuse | None:
-        """Return why a contribution is refused; None if it counts."""
+    def check_gradient(self, c: ev.GradientHeader) -> ev.Refuse | None:
+        """Return why a gradient is refused; None if it counts."""
 
 
 def split_pushes(worker: str, pushes: Sequence[pb.Push], payload: memoryview) -> list[tuple[pb.Push, memoryview]]:
-    """Return the contributions of one message, each with its part of the payload.
+    """Return the gradients of one message, each with its part of the payload.
 
     Raises:
         ProtocolError: if there are none, two are for one shard, or the payload has a wrong length.
     """
     share, rest = divmod(payload.nbytes, len(pushes)) if pushes else (0, 1)
     if rest:
-        raise ProtocolError(f"worker {worker} sent {payload.nbytes} bytes for {len(pushes)} contributions")
+        raise ProtocolError(f"worker {worker} sent {payload.nbytes} bytes for {len(pushes)} gradients")
     if len({push.shard for push in pushes}) < len(pushes):
-        raise ProtocolError(f"worker {worker} sent two contributions for one shard in one message")
+        raise ProtocolError(f"worker {worker} sent two gradients for one shard in one message")
     return [(push, payload[index * share : (index + 1) * share]) for index, push in enumerate(pushes)]
 
 
 def receive_push(
     session: Session, push: pb.Push, payload: memoryview, engine: Admission, store: Store | None, job: Job
 ) -> Received | ev.Event | None:
-    """Receive a contribution, or one chunk of it.
+    """Receive a gradient, or one chunk of it.
 
     Returns:
-        The contribution once it is complete; before that, or if something is wrong, the event for the engine; None if
+        The gradient once it is complete; before that, or if something is wrong, the event for the engine; None if
         the chunk is ignored.
     """
     session.received += payload.nbytes
-    c = ev.Contribution(session.name, push.shard, push.epoch, push.step, push.version, push.samples, push.loss)
-    name = (c.shard, c.epoch, c.step)
+    c = ev.GradientHeader(session.name, push.shard, push.term, push.step, push.version, push.samples, push.loss)
+    name = (c.shard, c.term, c.step)
     if push.offset == 0:
         session.discarding, session.push = None, PushInProgress(c)
         if store is not None and store.tables is not None:
             session.push.rows = session.rows.claim(push)
-        # A contribution in one message is checked once, when it is complete. Otherwise the first chunk decides whether
+        # A gradient in one message is checked once, when it is complete. Otherwise the first chunk decides whether
         # the others are discarded.
         is_complete = push.shared or (store is not None and payload.nbytes == _nbytes(store, c.step))
-        if not is_complete and engine.check_contribution(c) is not None:
+        if not is_complete and engine.check_gradient(c) is not None:
             session.discarding, session.push = name, None
             # The engine repeats the check and counts the refusal.
             return ev.Pushed((c,))
@@ -88,7 +88,7 @@ def receive_push(
         # A duplicate chunk.
         return None
     if push.offset and current is None and engine.check(c.worker, *name) is not None:
-        # A late chunk of a contribution that was counted or refused before.
+        # A late chunk of a gradient that was counted or refused before.
         session.discarding = name
         return ev.Pushed((c,))
     try:
@@ -110,7 +110,7 @@ def _nbytes(store: Store, step: int) -> int:
 def _receive_values(
     session: Session, push: pb.Push, payload: memoryview, engine: Admission, store: Store | None, job: Job
 ) -> Received | None:
-    """Receive the values of a chunk. Return the contribution if this was its last chunk.
+    """Receive the values of a chunk. Return the gradient if this was its last chunk.
 
     Raises:
         TensorError: if this is not the chunk that comes next.
@@ -118,12 +118,12 @@ def _receive_values(
     current = session.push
     if store is None:
         raise TensorError("a push came before the parameters were initialised")
-    if current is None or (push.offset and current.name != (push.shard, push.epoch, push.step)):
+    if current is None or (push.offset and current.name != (push.shard, push.term, push.step)):
         raise TensorError(f"a push must begin at offset 0, this one came with offset {push.offset}")
     if push.rows and store.tables is None:
         raise TensorError(f"the push comes with {push.rows} rows of tables, but the job has no tables")
     # The numbers that were checked are those of the first chunk.
-    c, is_lent = current.contribution, False
+    c, is_lent = current.header, False
     if push.shared:
         # The worker could change shared memory before the write-ahead log has it on disk.
         is_lent = job.server.durability != "log"
@@ -136,14 +136,14 @@ def _receive_values(
         _check_norm(store.layout, current, job.train.refuse_norm)
     rows: Parts | None = None
     if current.rows is not None:
-        # If the engine is about to refuse the contribution, its rows were discarded, and are not what is wrong with it.
-        rows = {} if engine.check_contribution(c) is not None else current.rows.parts(push.rows)
+        # If the engine is about to refuse the gradient, its rows were discarded, and are not what is wrong with it.
+        rows = {} if engine.check_gradient(c) is not None else current.rows.parts(push.rows)
     return Received(c, current.chunks, is_lent, rows)
 
 
 def _receive_chunk(current: PushInProgress, offset: int, payload: memoryview, store: Store, chunk: int) -> bool:
-    """Receive a chunk of a contribution; return whether it was the last."""
-    size, decoder, step = store.layout.size, store.decoder, current.contribution.step
+    """Receive a chunk of a gradient; return whether it was the last."""
+    size, decoder, step = store.layout.size, store.decoder, current.header.step
     if decoder is None:
         values = read_values(payload, store.layout.dtype, offset, size)
         if not values.flags.aligned:
@@ -167,29 +167,29 @@ def _receive_chunk(current: PushInProgress, offset: int, payload: memoryview, st
     if current.next_offset < size:
         return False
     if decoder is not None:
-        current.chunks = decoder.whole(current.chunks, current.contribution.shard, step)
+        current.chunks = decoder.whole(current.chunks, current.header.shard, step)
     current.chunks = [block for values in current.chunks for block in store.cut(values)]
     return True
 
 
 def _read_shared(session: Session, shard: int, store: Store, copies: bool) -> list[Array]:
-    """Return the contribution in the worker's slot for a shard, in blocks."""
+    """Return the gradient in the worker's slot for a shard, in blocks."""
     if shard not in session.slots:
-        raise TensorError(f"the contribution is in a slot for shard {shard}, but the worker has offered none")
-    contribution = store.layout.part_of(session.slots[shard].values)
+        raise TensorError(f"the gradient is in a slot for shard {shard}, but the worker has offered none")
+    header = store.layout.part_of(session.slots[shard].values)
     if copies:
-        contribution = contribution.copy()
-    offset = store.update.first_not_finite(contribution)
+        header = header.copy()
+    offset = store.update.first_not_finite(header)
     if offset is not None:
-        where = describe_not_finite(store.layout.whole, store.layout.start + offset, contribution[offset:])
+        where = describe_not_finite(store.layout.whole, store.layout.start + offset, header[offset:])
         raise TensorError(where, "not_finite")
-    return store.cut(contribution)
+    return store.cut(header)
 
 
 def _check_norm(layout: Layout, push: PushInProgress, refuse_norm: float) -> None:
     whole = np.concatenate([np.empty(0, layout.dtype), *push.chunks])
     squares = sum_of_squares(layout, [partial_squares(layout, whole)])
-    norm = math.sqrt(squares) / max(1, push.contribution.samples)
+    norm = math.sqrt(squares) / max(1, push.header.samples)
     if norm > refuse_norm:
         raise TensorError(f"the mean gradient has norm {norm:.6g}, refuse_norm is {refuse_norm:g}", "norm")
 
@@ -199,7 +199,7 @@ def receive_rows(
 ) -> ev.Event | None:
     """Receive gradients of table rows, which travel ahead of their push; return the event for the engine."""
     session.received += payload.nbytes
-    if engine.check(session.name, push.shard, push.epoch, push.step) is not None:
+    if engine.check(session.name, push.shard, push.term, push.step) is not None:
         # The push that follows is refused with the reason.
         return None
     if store is None or store.tables is None:
@@ -211,7 +211,7 @@ def receive_rows(
 
 
 def open_slot(session: Session, slot: pb.Slot, store: Store | None) -> None:
-    """Map the shared memory in which a worker writes its contributions for a shard.
+    """Map the shared memory in which a worker writes its gradients for a shard.
 
     Raises:
         ProtocolError: if the worker does not share memory with this server.
@@ -219,7 +219,7 @@ def open_slot(session: Session, slot: pb.Slot, store: Store | None) -> None:
     if not session.shares_memory or store is None:
         raise ProtocolError(f"worker {session.name} offers a slot without sharing memory with this server")
     layout, memory = store.layout.whole, slot.memory
-    session.slots[slot.shard] = Segment.open(memory.pid, memory.descriptor, layout.size, layout.dtype)
+    session.slots[slot.shard] = SharedVector.open(memory.pid, memory.descriptor, layout.size, layout.dtype)
 
 
 def describe_not_finite(layout: Layout, offset: int, values: Array) -> str:

@@ -244,7 +244,7 @@ class JobManager:
         return await self._checkpointer.save()
 
     async def origin(self, version: int) -> tuple[ev.Apply, str]:
-        """Return the contributions that made a version, and the hash of its θ; empty if it was not recorded.
+        """Return the gradients that made a version, and the hash of its θ; empty if it was not recorded.
 
         Raises:
             NotReady: if no job was submitted.
@@ -254,7 +254,7 @@ class JobManager:
             raise NotReady("no job was submitted")
         provenance = self.run.provenance
         if self._checkpointer is None or self._directory is None or provenance is None:
-            raise RequestError("the server does not record which contributions make the versions of this job")
+            raise RequestError("the server does not record which gradients make the versions of this job")
         if self.run.wal is not None:
             await self.run.wal.until_durable()
         await self._checkpointer.noted()
@@ -290,9 +290,9 @@ class JobManager:
             await checkpointer.close()
 
     def _new_run(self, job_id: str, job: Job) -> Run:
-        first = 0 if self._directory is None else self._directory.first_epoch
-        epoch = first if self.run is None else self.run.engine.epoch
-        return Run(job_id, job, self.sessions, time.monotonic, epoch)
+        first = 0 if self._directory is None else self._directory.first_term
+        term = first if self.run is None else self.run.engine.term
+        return Run(job_id, job, self.sessions, time.monotonic, term)
 
     def _begin(self, run: Run, recovered: Sequence[ev.Apply] = ()) -> None:
         self.run = run

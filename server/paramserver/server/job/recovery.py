@@ -1,4 +1,4 @@
-"""Recovery from a snapshot and the write-ahead log, whose contributions are applied again in the same order."""
+"""Recovery from a snapshot and the write-ahead log, whose gradients are applied again in the same order."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 def replayed(
     directory: StateDirectory, snapshot: Snapshot, until: int | None = None
 ) -> tuple[Snapshot, list[ev.Apply]]:
-    """Apply the later contributions in the log to a snapshot; return the result and their updates in order.
+    """Apply the later gradients in the log to a snapshot; return the result and their updates in order.
 
     The bits are those that were acknowledged. For `until` see `records`.
 
@@ -40,15 +40,15 @@ def replayed(
         now = record.elapsed_s
         run.replay(record, train)
         check_replayed(record, run.store, run.engine)
-        updates.append(ev.Apply(record.version, record.step, (record.contribution,)))
+        updates.append(ev.Apply(record.version, record.step, (record.header,)))
     if not updates:
         return snapshot, []
-    log.info("replayed %d contributions of the log, up to version %d", len(updates), run.engine.version)
+    log.info("replayed %d gradients of the log, up to version %d", len(updates), run.engine.version)
     return run.snapshot(), updates
 
 
 def check_replayed(record: Record, store: Store | None, engine: LoggedEngine) -> None:
-    """Make sure that a replayed contribution has made the same version as before.
+    """Make sure that a replayed gradient has made the same version as before.
 
     Raises:
         StateError: if it has not.
@@ -56,6 +56,6 @@ def check_replayed(record: Record, store: Store | None, engine: LoggedEngine) ->
     made = None if store is None else store.version
     if made != record.version or engine.version != record.version or engine.phase == "failed":
         raise StateError(
-            f"the contribution that made version {record.version} of θ made version {engine.version} when it "
+            f"the gradient that made version {record.version} of θ made version {engine.version} when it "
             f"was replayed: {engine.reason or 'it is not the next one'}"
         )

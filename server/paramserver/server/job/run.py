@@ -12,7 +12,7 @@ import numpy as np
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.job import delivery
-from paramserver.server.job.data_statistics import Surveys, with_warnings
+from paramserver.server.job.data_statistics import CollectedStats, with_warnings
 from paramserver.server.job.export import Captured, Copied, in_chunks, stream
 from paramserver.server.job.first_parameters import receive_parameters
 from paramserver.server.job.history import History
@@ -49,7 +49,7 @@ class Run:
     #: Whether the log says that a worker fails. In the user's own process, an exception says so.
     logs_failures = True
 
-    def __init__(self, job_id: str, job: Job, sessions: Mapping[str, Session], clock: Callable[[], float], epoch: int):
+    def __init__(self, job_id: str, job: Job, sessions: Mapping[str, Session], clock: Callable[[], float], term: int):
         self.job_id = job_id
         #: The job as submitted; `job` has the current policy.
         self.submitted = job
@@ -58,25 +58,25 @@ class Run:
         self.job = job
         #: The source of the batches and the noise of a private job. Only snapshots may contain it.
         self.secret = new_secret(job)
-        self.engine = Engine(job, epoch)
+        self.engine = Engine(job, term)
         #: None before the first parameters.
         self.store: Store | None = None
-        self.census: pb.Census | None = None
+        self.stats: pb.DatasetStats | None = None
         self.moments: Moments | None = None
         self.history = History()
         self.timeline = Timeline()
-        self._surveys = Surveys()
-        #: Contributions that the engine is deciding on, by shard and step.
+        self._collected = CollectedStats()
+        #: Gradients that the engine is deciding on, by shard and step.
         self._received: dict[tuple[int, int], Received] = {}
         self._sessions = sessions
         self._clock = clock
         #: Time of the event that is being handled.
         self._now = clock()
-        #: A contribution of the write-ahead log is counted again.
+        #: A gradient of the write-ahead log is counted again.
         self._is_replaying = False
-        #: None if contributions are not logged.
+        #: None if gradients are not logged.
         self.wal: WriteAheadLog | None = None
-        #: None if it is not recorded which contributions made which version.
+        #: None if it is not recorded which gradients made which version.
         self.provenance: Provenance | None = None
 
     def snapshot(self) -> Snapshot:
@@ -91,7 +91,7 @@ class Run:
         return replace(
             bare,
             parameters=Parameters.of(store),
-            census=self.census,
+            stats=self.stats,
             moments=self.moments,
             history=self.history.columns(state.finished_steps),
             validations=tuple(self.history.validations),
@@ -106,11 +106,11 @@ class Run:
         self.submitted_by, self.secret = snapshot.submitted_by, snapshot.secret
         if snapshot.train is not None:
             self.job = self.submitted.model_copy(update={"train": snapshot.train})
-            self.engine = Engine(self.job, self.engine.epoch)
+            self.engine = Engine(self.job, self.engine.term)
         if snapshot.engine is None:
             return
-        self.engine = Engine.restored(self.job, snapshot.engine, self.engine.epoch, self._clock())
-        self.census, self.moments = snapshot.census, snapshot.moments
+        self.engine = Engine.restored(self.job, snapshot.engine, self.engine.term, self._clock())
+        self.stats, self.moments = snapshot.stats, snapshot.moments
         if snapshot.parameters is not None:
             self.store = snapshot.parameters.to_store(self.job, 0, self.engine.total_steps, self.engine.version)
             self.history = History.of(snapshot.history or {}, snapshot.validations)
@@ -179,7 +179,7 @@ class Run:
         return (ev.Unusable if is_done else ev.Broken)(log_failure(error, self.engine.version), failure_kind(error))
 
     def replay(self, record: Record, train: TrainSection) -> None:
-        """Count a contribution of the write-ahead log again, under the policy of that time.
+        """Count a gradient of the write-ahead log again, under the policy of that time.
 
         Raises:
             StateError: if it is not one of this job.
@@ -188,7 +188,7 @@ class Run:
             self.feed(ev.PolicyChanged(train))
         hold_logged(self.store, record, len(self.engine.shards))
         self._is_replaying = True
-        self.feed(ev.Replayed(record.contribution))
+        self.feed(ev.Replayed(record.header))
         self._is_replaying = False
 
     def confirm_end(self) -> None:
@@ -272,7 +272,7 @@ class Run:
                 self.feed(ev.Pulled(session.name))
             case "pull_rows":
                 pull = message.pull_rows
-                if refusal := self.engine.check(session.name, pull.shard, pull.epoch, pull.step):
+                if refusal := self.engine.check(session.name, pull.shard, pull.term, pull.step):
                     delivery.send_refusal(session, refusal)
                 else:
                     self.feed(delivery.send_rows(session, pull, payload, self.store))
@@ -289,10 +289,10 @@ class Run:
             case "scores":
                 scores = message.scores
                 metrics = tuple((metric.name, metric.value) for metric in scores.metrics)
-                name = session.name, scores.shard, scores.epoch, scores.step
+                name = session.name, scores.shard, scores.term, scores.step
                 self.feed(ev.Scored(*name, scores.version, scores.loss, metrics))
-            case "survey":
-                self._take_survey(session, message.survey, payload)
+            case "shard_stats":
+                self._take_shard_stats(session, message.shard_stats, payload)
             case "initial":
                 self._take_initial(session, message.initial, payload)
             case "failure":
@@ -307,11 +307,11 @@ class Run:
 
     def add_warnings(self, warnings: Sequence[str]) -> None:
         """Add warnings of a worker's code to the notes about the data."""
-        if warnings and self.census is not None:
-            self.census = with_warnings(self.census, warnings)
+        if warnings and self.stats is not None:
+            self.stats = with_warnings(self.stats, warnings)
 
     def _take_pushes(self, session: Session, pushes: Sequence[tuple[pb.Push, memoryview]]) -> None:
-        """Handle the contributions of one message, or a chunk of one."""
+        """Handle the gradients of one message, or a chunk of one."""
         complete = []
         for push, payload in pushes:
             received = receive_push(session, push, payload, self.engine, self.store, self.job)
@@ -328,19 +328,19 @@ class Run:
             self.feed(ev.Pulled(session.name))
 
     def count(self, received: Sequence[Received], pull: bool) -> None:
-        """Let the engine decide on complete contributions of one worker; with `pull` it asks for work too."""
+        """Let the engine decide on complete gradients of one worker; with `pull` it asks for work too."""
         for each in received:
-            self._received[each.contribution.shard, each.contribution.step] = each
-        self.feed(ev.Pushed(tuple([each.contribution for each in received]), pull))
+            self._received[each.header.shard, each.header.step] = each
+        self.feed(ev.Pushed(tuple([each.header for each in received]), pull))
         self._received.clear()
 
-    def _take_survey(self, session: Session, survey: pb.Survey, payload: memoryview) -> None:
-        refusal = self.engine.check(session.name, survey.shard, survey.epoch, 0)
-        is_expected = self.engine.phase == "survey" and refusal is None
-        self.feed(self._surveys.receive(session.name, survey, payload, self.job.data.needs_moments, is_expected))
+    def _take_shard_stats(self, session: Session, shard_stats: pb.ShardStats, payload: memoryview) -> None:
+        refusal = self.engine.check(session.name, shard_stats.shard, shard_stats.term, 0)
+        is_expected = self.engine.phase == "statistics" and refusal is None
+        self.feed(self._collected.receive(session.name, shard_stats, payload, self.job.data.needs_moments, is_expected))
 
     def _take_initial(self, session: Session, initial: pb.Initial, payload: memoryview) -> None:
-        refusal = self.engine.check(session.name, initial.shard, initial.epoch, 0)
+        refusal = self.engine.check(session.name, initial.shard, initial.term, 0)
         if refusal is not None or self.engine.phase != "initialise":
             return
         received = receive_parameters(session, initial, payload, self.job, 0, self.engine.total_steps)
@@ -348,7 +348,7 @@ class Run:
             self.feed(received)
             return
         self.store = received
-        self.feed(ev.Initialised(session.name, initial.shard, initial.epoch))
+        self.feed(ev.Initialised(session.name, initial.shard, initial.term))
         if received.tables is not None:
             # A worker that declares tables supports them, even if it has not listed the feature.
             session.join.features.append(TABLES)
@@ -363,8 +363,8 @@ class Run:
         match effect:
             case ev.Accept(shard, step):
                 assert self.store is not None
-                contribution, blocks, is_lent, rows = self._received.pop((shard, step))
-                self.timeline.ended(contribution.worker, shard, step, self._now)
+                header, blocks, is_lent, rows = self._received.pop((shard, step))
+                self.timeline.ended(header.worker, shard, step, self._now)
                 self.store.hold(shard, blocks, is_lent, rows)
             case ev.Apply():
                 return self._apply(effect)
@@ -391,13 +391,13 @@ class Run:
             case ev.Revoke(worker, shard):
                 self.timeline.revoked(worker, shard, self._now)
                 session = self._sessions.get(worker)
-                if session is not None and session.push is not None and session.push.contribution.shard == shard:
+                if session is not None and session.push is not None and session.push.header.shard == shard:
                     self._discard_push(session)
             case ev.SwitchPolicy(train):
                 self._switch_policy(train)
-            case ev.CombineSurveys():
+            case ev.CombineStats():
                 try:
-                    self.census, self.moments = self._surveys.combine(
+                    self.stats, self.moments = self._collected.combine(
                         self.job.data.needs_moments, self.job.data.max_categories
                     )
                 except DataError as error:
@@ -415,14 +415,14 @@ class Run:
         return None
 
     def _apply(self, update: ev.Apply) -> ev.Event | None:
-        """Queue the contributions for the log and apply them. They are acknowledged once they are on disk."""
+        """Queue the gradients for the log and apply them. They are acknowledged once they are on disk."""
         assert self.store is not None
         if self.wal is not None:
             self.wal.append(update, self._now - self.engine.train_started, self.store)
-        norm = self.store.apply(update.version, update.step, update.contributions, update.squares, self._noise())
+        norm = self.store.apply(update.version, update.step, update.gradients, update.squares, self._noise())
         if self.provenance is not None and self.provenance.applied(update):
             self.provenance.hashed(update.version, hash_parameters(self.store))
-        for c in update.contributions:
+        for c in update.gradients:
             session = self._sessions.get(c.worker)
             if session is not None and session.join.acknowledge:
                 delivery.send_acknowledgement(session, c)
@@ -433,16 +433,16 @@ class Run:
     def _noise(self) -> Noise | None:
         if (privacy := self.job.privacy) is None:
             return None
-        assert self.census is not None
-        batch_size = expected_batch_size(self.job.data.batch_size, self.census.rows)
+        assert self.stats is not None
+        batch_size = expected_batch_size(self.job.data.batch_size, self.stats.rows)
         return Noise(self.secret, privacy.noise * privacy.clip, batch_size)
 
     def _describe_data(self, session: Session) -> None:
         """Send the statistics of all shards, unless the worker has them."""
-        if self.census is not None and not session.knows_census:
-            session.knows_census = True
+        if self.stats is not None and not session.knows_stats:
+            session.knows_stats = True
             flat = None if self.moments is None else self.moments.to_flat()
-            session.send(encode(pb.TrainResponse(census=self.census), flat))
+            session.send(encode(pb.TrainResponse(stats=self.stats), flat))
 
     def _send_work(self, session: Session, grant: ev.Grant) -> None:
         self._describe_data(session)
@@ -470,10 +470,10 @@ class Run:
         """Discard the push that a worker has begun, and the rest of it when it arrives."""
         if session.push is None:
             return
-        contribution = session.push.contribution
+        header = session.push.header
         session.discarding, session.push = session.push.name, None
         # Without an answer the worker would count the step as done, and take the same work for a duplicate.
-        refusal = self.engine.check_contribution(contribution)
+        refusal = self.engine.check_gradient(header)
         if refusal is not None:
             delivery.send_refusal(session, refusal)
 
@@ -493,14 +493,14 @@ def log_failure(error: Exception, version: int) -> str:
 
 
 def hold_logged(store: Store | None, record: Record, shards: int) -> None:
-    """Hold a contribution of the write-ahead log for its update.
+    """Hold a gradient of the write-ahead log for its update.
 
     Raises:
         StateError: if it does not fit the job.
     """
-    shard, values = record.contribution.shard, b"".join(record.values)
+    shard, values = record.header.shard, b"".join(record.values)
     if store is None or not 0 <= shard < shards:
-        raise StateError(f"the log holds a contribution of shard {shard}, which the job does not have")
+        raise StateError(f"the log holds a gradient of shard {shard}, which the job does not have")
     if len(values) % store.layout.dtype.itemsize:
-        raise StateError(f"the log holds a contribution of {len(values)} bytes, not whole values")
+        raise StateError(f"the log holds a gradient of {len(values)} bytes, not whole values")
     store.replay(shard, np.frombuffer(values, store.layout.dtype), record.squares)

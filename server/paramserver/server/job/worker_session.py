@@ -7,16 +7,16 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from paramserver.server.engine.events import Contribution
-from paramserver.server.parameters.tables.arriving import Arriving, ArrivingRows
-from paramserver.server.parameters.tables.tablestore import TableStore
+from paramserver.server.engine.events import GradientHeader
+from paramserver.server.parameters.embeddings.arriving import Arriving, ArrivingRows
+from paramserver.server.parameters.embeddings.tablestore import TableStore
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.layout import Array, Layout
 from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.framing import Data, Message
-from paramserver.wire.transport.shared_memory import Segment, SegmentWriter
+from paramserver.wire.transport.shared_memory import SharedVector, SharedVectorWriter
 from paramserver.wire.transport.tcp import Connection
 
 #: Answers of any size that may wait for a worker.
@@ -40,7 +40,7 @@ SMALL = 4096
 class PushInProgress:
     """A push of which the first chunk has arrived. It is discarded if the stream breaks or a chunk is invalid."""
 
-    contribution: Contribution
+    header: GradientHeader
     next_offset: int = 0
     chunks: list[Array] = field(default_factory=list)
     #: Gradients of table rows that travelled ahead of it; None if the job has no tables.
@@ -48,9 +48,9 @@ class PushInProgress:
 
     @property
     def name(self) -> tuple[int, int, int]:
-        """Shard, epoch and step."""
-        c = self.contribution
-        return c.shard, c.epoch, c.step
+        """Shard, term and step."""
+        c = self.header
+        return c.shard, c.term, c.step
 
 
 @dataclass(slots=True)
@@ -64,7 +64,7 @@ class InitialInProgress:
     #: Number of rows that the tables begin with.
     rows: int
     #: None before the first valid values.
-    theta: SegmentWriter | None = None
+    theta: SharedVectorWriter | None = None
     #: Number of rows that have arrived, by table number.
     arrived: Counter[int] = field(default_factory=Counter)
 
@@ -83,7 +83,7 @@ class Session:
     name: str = field(init=False)
     #: None between two pushes.
     push: PushInProgress | None = None
-    #: (shard, epoch, step) of a push that was refused at its first chunk. Its other chunks are discarded.
+    #: (shard, term, step) of a push that was refused at its first chunk. Its other chunks are discarded.
     discarding: tuple[int, int, int] | None = None
     #: None before the first chunk of the initial parameters.
     initial: InitialInProgress | None = None
@@ -95,14 +95,14 @@ class Session:
     number: int = 0
     #: The worker has proved that it can map this process's memory.
     shares_memory: bool = False
-    #: Shared memory with the worker's contributions, by shard.
-    slots: dict[int, Segment] = field(default_factory=dict)
+    #: Shared memory with the worker's gradients, by shard.
+    slots: dict[int, SharedVector] = field(default_factory=dict)
     #: Messages are about the current job: the stream has had no other, or the worker has pulled for this one by name.
     has_begun: bool = True
     has_worked: bool = False
     #: The worker gets no work of the current job, and knows it.
     is_refused: bool = False
-    knows_census: bool = False
+    knows_stats: bool = False
     knows_layout: bool = False
     #: Tensor bytes.
     received: int = 0
@@ -231,7 +231,7 @@ class Session:
         self.initial = None
         self.rows = ArrivingRows()
         self.slots = {}
-        self.knows_census = self.knows_layout = False
+        self.knows_stats = self.knows_layout = False
         self.has_begun, self.has_worked = not self.has_worked, True
         self.is_refused = False
         self.received = self.sent = 0

@@ -1,9 +1,9 @@
-"""Robust aggregation: the gradient of a round in which some contributions may be wrong, broken or hostile.
+"""Robust aggregation: the gradient of a round in which some gradients may be wrong, broken or hostile.
 
-Pure functions over a stack of mean gradients, shape (n, size), one row per contribution in shard order, float32 or
+Pure functions over a stack of mean gradients, shape (n, size), one row per gradient in shard order, float32 or
 float64. Each returns one gradient of shape (size,) in the same dtype. All values are finite: the server refuses others.
 
-Warning: every contribution of a round must be in memory at once. Only the mean weighs contributions by their samples.
+Warning: every gradient of a round must be in memory at once. Only the mean weighs gradients by their samples.
 No method can tell an unusual shard from a hostile one, so on shards that differ much, accuracy falls below the mean's.
 """
 
@@ -27,8 +27,8 @@ def aggregate(
     """Return the gradient of a round by the job's method.
 
     Args:
-        chunks: consecutive pieces of the gradient, each a sequence of that piece of every contribution.
-        samples: examples of each contribution, which is a sum over them.
+        chunks: consecutive pieces of the gradient, each a sequence of that piece of every gradient.
+        samples: examples of each gradient, which is a sum over them.
         step: number of the round.
     """
     # With several servers and a small θ, this server may hold no part of it.
@@ -78,7 +78,7 @@ def clip_rows(stack: Array, bound: float, layout: Layout) -> None:
 
     Source: Sun et al., "Can You Really Backdoor Federated Learning?", 2019, applied there to differences of parameters.
 
-    Warning: this helps against a few contributions of large norm. A hostile one within the bound counts in full.
+    Warning: this helps against a few gradients of large norm. A hostile one within the bound counts in full.
     """
     for row in stack:
         squares = np.concatenate([block_squares(row[t.offset : t.offset + t.size]) for t in layout.tensors])

@@ -1,4 +1,4 @@
-"""Decodes and checks contributions that arrive encoded."""
+"""Decodes and checks gradients that arrive encoded."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Decoder:
         return decode_chunk(self._codec, payload, min(chunk, size - offset))
 
     def whole(self, chunks: list[Array], shard: int, step: int) -> list[Array]:
-        """Return the contribution from all its decoded chunks, in one or more pieces.
+        """Return the gradient from all its decoded chunks, in one or more pieces.
 
         Raises:
             TensorError: if a value is not finite.

@@ -1,7 +1,7 @@
-"""Contributions that wait for their update, and the sum of those that make one.
+"""Gradients that wait for their update, and the sum of those that make one.
 
-A contribution is held block by block, as views of its messages or of memory that its worker shares. Only complete and
-valid contributions get here.
+A gradient is held block by block, as views of its messages or of memory that its worker shares. Only complete and
+valid gradients get here.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import numpy as np
 
 from paramserver.wire.layout import Array
 
-#: Contributions that are added in one pass over the sum. One by one, the sum would be read and written for each. With
+#: Gradients that are added in one pass over the sum. One by one, the sum would be read and written for each. With
 #: up to eight workers, the pass that applies the update adds all of them.
 AT_ONCE = 7
 
@@ -32,23 +32,23 @@ def sum_up(terms: Terms, out: Array) -> None:
 
 
 class Reduction(Protocol):
-    """Holds contributions until an update takes them."""
+    """Holds gradients until an update takes them."""
 
     def hold(self, shard: int, blocks: list[Array], is_lent: bool = False, /) -> None:
-        """Hold the shard's next contribution by reference; it must not change until `take`.
+        """Hold the shard's next gradient by reference; it must not change until `take`.
 
-        A contribution that `is_lent` is in its worker's memory, and needs none of this process.
+        A gradient that `is_lent` is in its worker's memory, and needs none of this process.
         """
 
     def take(self, shards: Sequence[int]) -> list[Terms]:
-        """Release the contributions of `shards`, and return, for each block, the terms that add up to their sum."""
+        """Release the gradients of `shards`, and return, for each block, the terms that add up to their sum."""
 
 
 class RoundSum:
     """The sum over all shards in shard order, so that the bits do not depend on the order of arrival.
 
-    To free their memory, contributions are added to the sum `AT_ONCE` in one pass, once those of all lower shards are.
-    Lent contributions and the last ones are left to `take`: the update adds them while a block is in cache, so each is
+    To free their memory, gradients are added to the sum `AT_ONCE` in one pass, once those of all lower shards are.
+    Lent gradients and the last ones are left to `take`: the update adds them while a block is in cache, so each is
     read from memory once.
     """
 
@@ -63,11 +63,11 @@ class RoundSum:
         self._added = 0
         #: The sum so far, per block: slices of `_sum`.
         self._partial: list[Array] = []
-        #: Contributions that are not in the sum yet.
+        #: Gradients that are not in the sum yet.
         self._early: dict[int, list[Array]] = {}
 
     def hold(self, shard: int, blocks: list[Array], is_lent: bool = False) -> None:
-        """Hold a contribution, and add the next ones to the sum if that frees memory."""
+        """Hold a gradient, and add the next ones to the sum if that frees memory."""
         self._early[shard] = blocks
         while not is_lent and (turn := self._next_turn()):
             self._add_up([self._early.pop(shard) for shard in turn])
@@ -78,31 +78,31 @@ class RoundSum:
         turn = range(self._added, self._added + AT_ONCE + (self._added == 0))
         return turn if turn.stop < self._shards and all(shard in self._early for shard in turn) else range(0)
 
-    def _add_up(self, contributions: list[list[Array]]) -> None:
+    def _add_up(self, gradients: list[list[Array]]) -> None:
         if self._sum is None:
             self._sum = np.full(self._size, 0, self._dtype)
         sums = [self._sum[place] for place in self._places]
         before = [self._partial] if self._partial else []
-        for total, *terms in zip(sums, *before, *contributions, strict=True):
+        for total, *terms in zip(sums, *before, *gradients, strict=True):
             sum_up(terms, total)
         self._partial = sums
-        self._added += len(contributions)
+        self._added += len(gradients)
 
     def take(self, shards: Sequence[int]) -> list[Terms]:
-        """Return the sum so far and the contributions that are left to add.
+        """Return the sum so far and the gradients that are left to add.
 
         `shards`, in order, are all of them, or those that are behind while the others wait for them.
         """
         left = [self._early.pop(shard) for shard in shards if shard >= self._added and shard in self._early]
         if self._added + len(left) != len(shards) or self._early:
-            raise AssertionError(f"a round of {len(shards)} shards was applied before all contributions were in")
+            raise AssertionError(f"a round of {len(shards)} shards was applied before all gradients were in")
         terms = [list(block) for block in zip(*([self._partial] if self._partial else []), *left, strict=True)]
         self._added, self._partial = 0, []
         return terms
 
 
 class Separate:
-    """Holds every contribution separately, because it is not known yet which of them make an update.
+    """Holds every gradient separately, because it is not known yet which of them make an update.
 
     A round takes the memory of a whole gradient for each shard.
     """
@@ -111,19 +111,19 @@ class Separate:
         self._held: dict[int, list[Array]] = {}
 
     def hold(self, shard: int, blocks: list[Array], _is_lent: bool = False, /) -> None:
-        """Hold a contribution."""
+        """Hold a gradient."""
         self._held[shard] = blocks
 
     def held(self, shard: int) -> list[Array]:
-        """Return the contribution of a shard in blocks."""
+        """Return the gradient of a shard in blocks."""
         return self._held[shard]
 
     def terms(self, shards: Sequence[int]) -> list[Terms]:
-        """Return, for every block, the block of each of these contributions in the order given."""
+        """Return, for every block, the block of each of these gradients in the order given."""
         return [list(terms) for terms in zip(*(self._held[shard] for shard in shards), strict=True)]
 
     def take(self, shards: Sequence[int]) -> list[Terms]:
-        """Return `terms` and release the contributions."""
+        """Return `terms` and release the gradients."""
         terms = self.terms(shards)
         for shard in shards:
             del self._held[shard]

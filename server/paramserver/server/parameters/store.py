@@ -1,4 +1,4 @@
-"""θ on this server: the flat vector, tables beside it, and the contributions that wait for their update."""
+"""θ on this server: the flat vector, tables beside it, and the gradients that wait for their update."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from weakref import ref
 
 import numpy as np
 
-from paramserver.server.engine.events import Contribution
+from paramserver.server.engine.events import GradientHeader
 from paramserver.server.parameters.decoder import Decoder
 from paramserver.server.parameters.global_norms import partial_squares
 from paramserver.server.parameters.noise import Noise
@@ -18,17 +18,17 @@ from paramserver.server.parameters.round_sum import Reduction, RoundSum, Separat
 from paramserver.server.parameters.update import BLOCK_BYTES, Updater
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.codecs import Origin, chunk_elements, pull_codec
+from paramserver.wire.embeddings import tables_to_proto
 from paramserver.wire.errors import StateError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout
-from paramserver.wire.tables import tables_to_proto
 from paramserver.wire.transport.framing import Message, SplitMessage, frame
-from paramserver.wire.transport.shared_memory import SegmentWriter
+from paramserver.wire.transport.shared_memory import SharedVectorWriter
 
 if TYPE_CHECKING:
-    from paramserver.server.parameters.tables.arriving import Parts
-    from paramserver.server.parameters.tables.rows import Contents
-    from paramserver.server.parameters.tables.tablestore import TableStore
+    from paramserver.server.parameters.embeddings.arriving import Parts
+    from paramserver.server.parameters.embeddings.rows import Contents
+    from paramserver.server.parameters.embeddings.tablestore import TableStore
 
 #: Tensor bytes of a message: enough to spread its overhead, and below the usual limit of peers (4 MiB).
 CHUNK_BYTES = 1 << 21
@@ -68,13 +68,13 @@ class Store:
         self,
         job: Job,
         layout: Layout,
-        theta: Iterable[Array] | SegmentWriter,
+        theta: Iterable[Array] | SharedVectorWriter,
         total_steps: int,
         tables: TableStore | None = None,
     ) -> None:
         self.layout = layout
         self.tables = tables
-        if not isinstance(theta, SegmentWriter):
+        if not isinstance(theta, SharedVectorWriter):
             pieces, theta = theta, draft_of(layout)
             for values in pieces:
                 theta.append(values)
@@ -99,12 +99,12 @@ class Store:
         self._copy: tuple[int, ref[Array]] | None = None
         #: None if the job has no validation data, or before the first validation.
         self.best: Best | None = None
-        #: Codecs of θ and of contributions; None: full precision.
+        #: Codecs of θ and of gradients; None: full precision.
         self._pull_codec = pull_codec(job.wire)
         self.decoder = None if job.wire.push == "full" else Decoder(job, layout)
         #: The gradient of the next update, if `measure` has computed it.
         self._gradient: Array | None = None
-        #: Sum of squares that the update of a replayed contribution used.
+        #: Sum of squares that the update of a replayed gradient used.
         self._replayed_squares: float | None = None
         #: Bytes of θ on the wire.
         self.theta_nbytes = self.theta.nbytes
@@ -146,29 +146,27 @@ class Store:
         self.best = Best(version, self.copy_theta(), bare)
 
     def hold(self, shard: int, blocks: list[Array], is_lent: bool = False, rows: Parts | None = None) -> None:
-        """Hold the shard's next contribution until an update takes it; see `Reduction.hold`."""
+        """Hold the shard's next gradient until an update takes it; see `Reduction.hold`."""
         self.incoming.hold(shard, blocks, is_lent)
         if self.tables is not None:
             self.tables.hold(shard, rows or {})
 
-    def contribution(self, shard: int) -> list[Array]:
-        """Return the shard's contribution as the write-ahead log keeps it, in pieces."""
+    def gradient(self, shard: int) -> list[Array]:
+        """Return the shard's gradient as the write-ahead log keeps it, in pieces."""
         assert isinstance(self.incoming, Separate)
         pieces = self.incoming.held(shard)
-        # The next contribution may be decoded into the same memory.
+        # The next gradient may be decoded into the same memory.
         return pieces if self.decoder is None else [piece.copy() for piece in pieces]
 
-    def replay(self, shard: int, contribution: Array, squares: float | None = None) -> None:
-        """Hold a contribution again as `contribution` returned it, joined to one vector; `squares` is for its update.
+    def replay(self, shard: int, gradient: Array, squares: float | None = None) -> None:
+        """Hold a gradient again as `gradient` returned it, joined to one vector; `squares` is for its update.
 
         Raises:
             StateError: if its length is wrong.
         """
-        if contribution.size != self.layout.size:
-            raise StateError(
-                f"a contribution in the log has {contribution.size} values, {self.layout.size} are expected"
-            )
-        self.incoming.hold(shard, self.cut(contribution))
+        if gradient.size != self.layout.size:
+            raise StateError(f"a gradient in the log has {gradient.size} values, {self.layout.size} are expected")
+        self.incoming.hold(shard, self.cut(gradient))
         self._replayed_squares = squares
 
     def cut(self, vector: Array) -> list[Array]:
@@ -177,16 +175,16 @@ class Store:
             return [vector]
         return [vector[start : start + self.block] for start in range(0, vector.size, self.block)]
 
-    def switch_policy(self, job: Job, keeps_contributions: bool = False) -> None:
-        """Continue under the policy of `job`; contributions that are not applied are discarded unless they are kept."""
+    def switch_policy(self, job: Job, keeps_gradients: bool = False) -> None:
+        """Continue under the policy of `job`; gradients that are not applied are discarded unless they are kept."""
         self.is_volatile = _is_volatile(job)
-        if not keeps_contributions:
+        if not keeps_gradients:
             self.incoming = self._reduction(job)
         if self.tables is not None:
-            self.tables.switch_policy(job, keeps_contributions)
+            self.tables.switch_policy(job, keeps_gradients)
 
     def _reduction(self, job: Job) -> Reduction:
-        # With several servers, a contribution counts only when all of them have it.
+        # With several servers, a gradient counts only when all of them have it.
         if _is_volatile(job) or job.train.is_robust or job.server.partitions > 1:
             return Separate()
         return RoundSum(job.data.shards, self.layout.size, self.block, self.layout.dtype)
@@ -196,49 +194,49 @@ class Store:
         """Whether workers on this machine can read θ in shared memory."""
         return self._segment.descriptor >= 0
 
-    def measure(self, contributions: Sequence[Contribution]) -> tuple[Array, list[float]]:
+    def measure(self, headers: Sequence[GradientHeader]) -> tuple[Array, list[float]]:
         """Return this server's share of the squared norm of the next update's gradient.
 
         The first part is that of `partial_squares`, the second are numbers that add up to the share of table rows.
         """
         assert isinstance(self.incoming, Separate)
-        blocks = self.incoming.terms([c.shard for c in contributions])
-        self._gradient = self.update.gradient(blocks, contributions)
-        rows = [] if self.tables is None else self.tables.sum_up(contributions)
+        blocks = self.incoming.terms([c.shard for c in headers])
+        self._gradient = self.update.gradient(blocks, headers)
+        rows = [] if self.tables is None else self.tables.sum_up(headers)
         return partial_squares(self.layout, self._gradient, self.update.averaged), rows
 
     def apply(
         self,
         version: int,
         step: int,
-        contributions: Sequence[Contribution],
+        headers: Sequence[GradientHeader],
         squares: float | None = None,
         noise: Noise | None = None,
     ) -> float | None:
-        """Update θ with contributions that are held here; return the gradient's norm if the job needs it.
+        """Update θ with gradients that are held here; return the gradient's norm if the job needs it.
 
         Args:
             step: number of the update in the learning-rate schedule.
             squares: the gradient's sum of squares over all servers, after `measure`.
             noise: required for a private job.
         """
-        blocks = self.incoming.take([c.shard for c in contributions])
+        blocks = self.incoming.take([c.shard for c in headers])
         gradient, self._gradient = self._gradient, None
         if noise is not None:
             gradient = noise.noisy_mean(self.update.total(blocks), version)
         if squares is None:
             squares, self._replayed_squares = self._replayed_squares, None
-        rows = self.tables.sum_up(contributions) if self.tables is not None and gradient is None else ()
+        rows = self.tables.sum_up(headers) if self.tables is not None and gradient is None else ()
         self._copy_lent()
         self.is_whole = False
         self._segment.sequence[0] += 1
         try:
-            norm = self.update.apply(self.theta, blocks, version, step, contributions, rows, gradient, squares)
+            norm = self.update.apply(self.theta, blocks, version, step, headers, rows, gradient, squares)
         finally:
             # Readers would wait forever for an odd number to change.
             self._segment.sequence[0] += 1
         if self.tables is not None:
-            self.tables.apply(version, step, contributions, norm)
+            self.tables.apply(version, step, headers, norm)
         self.is_whole = True
         self.version = version
         return norm
@@ -274,11 +272,11 @@ class Store:
         return [*messages, self._lend(last, end)]
 
     def release_messages(self) -> None:
-        """Free the encoded θ. Contributions need the memory, and most workers have received θ when they push."""
+        """Free the encoded θ. Gradients need the memory, and most workers have received θ when they push."""
         self._encoded.clear()
 
     def chunk_for(self, on_channel: bool) -> int:
-        """Return the elements of a chunk, of θ or of a contribution, on a data channel or a stream."""
+        """Return the elements of a chunk, of θ or of a gradient, on a data channel or a stream."""
         return self.chunk * self._times if on_channel else self.chunk
 
     def _lend(self, header: pb.TrainResponse, values: Array) -> Message:
@@ -315,9 +313,9 @@ class Store:
         return np.split(coded, [codec.nbytes(start) for start in starts[1:]])
 
 
-def draft_of(layout: Layout) -> SegmentWriter:
+def draft_of(layout: Layout) -> SharedVectorWriter:
     """Return the memory for the first parameters of a layout, which a store takes over."""
-    return SegmentWriter(layout.size, layout.dtype)
+    return SharedVectorWriter(layout.size, layout.dtype)
 
 
 def _chunks_at_once(chunks_of_round: int) -> int:
@@ -329,5 +327,5 @@ def _chunks_at_once(chunks_of_round: int) -> int:
 
 
 def _is_volatile(job: Job) -> bool:
-    """Return whether an update can happen without the contribution of every shard."""
+    """Return whether an update can happen without the gradient of every shard."""
     return job.train.mode != "sync" or job.train.backup_workers > 0

@@ -1,4 +1,4 @@
-"""One update of θ: sum the contributions, clip the gradient and run the optimizer, block by block in cache.
+"""One update of θ: sum the gradients, clip the gradient and run the optimizer, block by block in cache.
 
 Every operation is elementwise or sums in a fixed order, so the bits depend on neither block size nor threads.
 """
@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import numpy as np
 
-from paramserver.server.engine.events import Contribution
+from paramserver.server.engine.events import GradientHeader
 from paramserver.server.parameters.aggregation import aggregate
 from paramserver.server.parameters.global_norms import needs_norm, partial_squares, sum_of_squares
 from paramserver.server.parameters.optimizers import StepInfo, fused, make_optimizer, slice_state
@@ -79,12 +79,12 @@ class Updater:
         #: A gradient block and scratch for each thread.
         self._work = [(np.empty(block, layout.dtype), np.empty((rows, block), layout.dtype)) for _ in self.shares]
 
-    def gradient(self, blocks: list[Terms], contributions: Sequence[Contribution]) -> Array:
-        """Return the gradient that the contributions make as one vector; `blocks` are the terms to sum."""
+    def gradient(self, blocks: list[Terms], headers: Sequence[GradientHeader]) -> Array:
+        """Return the gradient that the gradients make as one vector; `blocks` are the terms to sum."""
         if self._job.train.is_robust:
-            samples, step = [c.samples for c in contributions], contributions[0].step
+            samples, step = [c.samples for c in headers], headers[0].step
             return aggregate(self._job.train, blocks, samples, self._layout, step)
-        return self.total(blocks, mean_scale(self._job, contributions))
+        return self.total(blocks, mean_scale(self._job, headers))
 
     def total(self, blocks: list[Terms], scale: float = 1.0) -> Array:
         """Return `scale` times the sum of the terms as one vector."""
@@ -99,32 +99,32 @@ class Updater:
         blocks: list[Terms],
         version: int,
         step: int,
-        contributions: Sequence[Contribution],
+        headers: Sequence[GradientHeader],
         rows: Sequence[float] = (),
         gradient: Array | None = None,
         squares: float | None = None,
     ) -> float | None:
         """Update `theta` in place; return the norm of the gradient if the job needs it.
 
-        The gradient is the sum of the contributions, divided by their samples if the job reduces by mean.
+        The gradient is the sum of the gradients, divided by their samples if the job reduces by mean.
 
         Args:
             step: number of the update in the learning-rate schedule.
             rows: see `sum_of_squares`.
-            gradient: what `gradient` returned for these contributions, if it was computed before.
+            gradient: what `gradient` returned for these gradients, if it was computed before.
             squares: the gradient's sum of squares over all servers, if this server holds only a part.
         """
-        info, scale, freshness = update_scalars(self._job, self._total_steps, version, step, contributions)
+        info, scale, freshness = update_scalars(self._job, self._total_steps, version, step, headers)
         if self._optimizer.search is not None:
-            info = info._replace(loss=mean_loss(contributions))
-            whole = self.gradient(blocks, contributions)
+            info = info._replace(loss=mean_loss(headers))
+            whole = self.gradient(blocks, headers)
             self._optimizer.update(theta, whole, self.state, info, self._work[0][1])
             return None
         gradient_norm, takes_whole = None, self._optimizer.takes_whole
         needs_whole = self._needs_norm or takes_whole or self._job.train.is_robust
         if gradient is None and needs_whole:
             # Norms need the whole gradient before the first block is applied.
-            gradient = self.gradient(blocks, contributions)
+            gradient = self.gradient(blocks, headers)
         if gradient is not None:
             if self._needs_norm:
                 if squares is None:
@@ -209,9 +209,9 @@ class Updater:
 
 
 def update_scalars(
-    job: Job, total_steps: int, version: int, step: int, contributions: Sequence[Contribution]
+    job: Job, total_steps: int, version: int, step: int, headers: Sequence[GradientHeader]
 ) -> tuple[StepInfo, float, float]:
-    """Return the optimizer's step info, the factor from summed contributions to the gradient, and one for staleness.
+    """Return the optimizer's step info, the factor from summed gradients to the gradient, and one for staleness.
 
     With `staleness_scaling` the learning rate is divided by 1 + delay, after Zhang et al., "Staleness-aware Async-SGD
     for Distributed Deep Learning", 2015. The last factor is 1 except for `ftrl`: its state assumes one learning rate
@@ -220,8 +220,8 @@ def update_scalars(
     Warning: if all delays are equal, this is the same as a smaller learning rate.
     """
     rate = learning_rate(job.optimizer, step, total_steps)
-    scale = mean_scale(job, contributions)
-    delay = version - 1 - min(c.version for c in contributions)
+    scale = mean_scale(job, headers)
+    delay = version - 1 - min(c.version for c in headers)
     freshness = 1.0 / (1 + delay) if job.train.staleness_scaling else 1.0
     info = StepInfo(version, rate, delay=delay, seed=job.train.seed)
     if job.optimizer.name == "ftrl":
@@ -235,17 +235,17 @@ def _sweep(info: StepInfo, state: State, work: Array) -> None:
         drop_subnormal(state, work)
 
 
-def mean_scale(job: Job, contributions: Sequence[Contribution]) -> float:
-    """Return the factor from the sum of contributions to the gradient."""
-    return 1.0 / sum([c.samples for c in contributions]) if job.train.reduce == "mean" else 1.0
+def mean_scale(job: Job, headers: Sequence[GradientHeader]) -> float:
+    """Return the factor from the sum of gradients to the gradient."""
+    return 1.0 / sum([c.samples for c in headers]) if job.train.reduce == "mean" else 1.0
 
 
-def mean_loss(contributions: Sequence[Contribution]) -> float:
-    """Return the mean loss over the samples of all contributions; infinity if one is too large."""
+def mean_loss(headers: Sequence[GradientHeader]) -> float:
+    """Return the mean loss over the samples of all gradients; infinity if one is too large."""
     total = 0.0
-    for c in contributions:
+    for c in headers:
         total += c.samples * c.loss
-    return total / sum(c.samples for c in contributions)
+    return total / sum(c.samples for c in headers)
 
 
 def _add_up(terms: Terms, scale: float, out: Array) -> None:

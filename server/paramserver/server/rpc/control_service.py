@@ -13,9 +13,9 @@ from paramserver.server.rpc.caller import LONGEST_USER, AbortOnError, Context, c
 from paramserver.server.rpc.status import SharedStatus, add_data, describe
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
+from paramserver.wire.embeddings import tables_to_proto
 from paramserver.wire.errors import NotReady, RequestError
 from paramserver.wire.job import Job
-from paramserver.wire.tables import tables_to_proto
 
 #: Seconds between two messages to a client that watches a job.
 WATCH_EVERY_S = 0.2
@@ -54,7 +54,7 @@ class ControlService(rpc.ControlServiceServicer):
             run = await self._jobs.find(request.job_id)
             step, validated = request.after_step, request.after_validation
             #: What the client knows about the data.
-            census: pb.Census | None = None
+            stats: pb.DatasetStats | None = None
             with self._jobs.readers.watching() as sent:
                 while True:
                     run = self._continued(run)
@@ -77,9 +77,9 @@ class ControlService(rpc.ControlServiceServicer):
                     validated = validations[-1].version if validations else validated
                     status = describe(self._jobs, run, with_data=False) if ended else self._shared.get(run)
                     reply = pb.WatchResponse(status=status, points=points, validations=validations)
-                    if run.census is not census:
+                    if run.stats is not stats:
                         # Warnings of the workers can make it longer.
-                        census = run.census
+                        stats = run.stats
                         add_data(reply.status, run)
                     yield reply
                     sent()
@@ -159,13 +159,13 @@ class ControlService(rpc.ControlServiceServicer):
         return pb.SnapshotResponse(version=saved.version, theta_sha256=saved.theta_sha256, file=str(saved.file))
 
     async def Provenance(self, request: pb.ProvenanceRequest, context: Context) -> pb.ProvenanceResponse:
-        """Return the contributions that made a version."""
+        """Return the gradients that made a version."""
         async with AbortOnError(context):
             self._jobs.about(request.job_id)
             update, theta_hash = await self._jobs.origin(request.version)
         return pb.ProvenanceResponse(
-            contributions=[
-                pb.AppliedContribution(
+            gradients=[
+                pb.AppliedGradient(
                     shard=c.shard,
                     step=c.step,
                     worker=c.worker,
@@ -173,7 +173,7 @@ class ControlService(rpc.ControlServiceServicer):
                     loss=c.loss,
                     computed_at=c.version,
                 )
-                for c in update.contributions
+                for c in update.gradients
             ],
             theta_sha256=theta_hash,
         )
@@ -193,7 +193,7 @@ class ControlService(rpc.ControlServiceServicer):
 
 def _as_running(status: pb.StatusResponse) -> pb.StatusResponse:
     """Return the status of a job whose end is being written to disk as that of a running one."""
-    for name in ("reason", "failure", "census", "moments"):
+    for name in ("reason", "failure", "stats", "moments"):
         status.ClearField(name)
     status.state = "train"
     return status

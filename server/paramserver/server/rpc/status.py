@@ -36,8 +36,8 @@ class SharedStatus:
 
 def add_data(status: pb.StatusResponse, run: Run) -> None:
     """Add what is known about the data: with many features, this takes megabytes."""
-    if run.census is not None:
-        status.census.CopyFrom(run.census)
+    if run.stats is not None:
+        status.stats.CopyFrom(run.stats)
     if run.moments is not None:
         status.moments = run.moments.to_flat().tobytes()
 
@@ -72,7 +72,7 @@ def describe(jobs: JobManager, run: Run | None = None, with_data: bool = True) -
         best=run.best_validation,
         workers=_workers(run, jobs, now),
         shards=[
-            pb.ShardStatus(shard=i, clock=clock, worker=shard.holder or "", epoch=shard.epoch, rows=shard.rows)
+            pb.ShardStatus(shard=i, clock=clock, worker=shard.holder or "", term=shard.term, rows=shard.rows)
             for i, (clock, shard) in enumerate(zip(engine.clocks, engine.shards, strict=True))
         ],
         left=[_left(name, worker, now) for name, worker in engine.leases.left.items()],

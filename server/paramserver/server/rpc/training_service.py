@@ -17,7 +17,7 @@ from paramserver.server.rpc.data_port import DataPort
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError, Unreachable, status_code
 from paramserver.wire.transport.framing import Data, decode_worker_message, encode, whole
-from paramserver.wire.transport.shared_memory import Segment
+from paramserver.wire.transport.shared_memory import SharedVector
 from paramserver.wire.transport.tcp import Connection, identity_of
 
 PROTOCOL = 1
@@ -43,7 +43,7 @@ class WorkerHost(Protocol):
     cluster: bytes
 
     @property
-    def probe(self) -> Segment | None:
+    def probe(self) -> SharedVector | None:
         """Shared memory that a worker on this machine can read; None if it cannot be shared."""
 
     def check(self, join: pb.Join) -> None:

@@ -17,7 +17,7 @@ def check_fresh_start(folder: Path, tag: str, damaged: Mapping[Path, str]) -> No
         damaged: its snapshots that cannot be read, and why.
 
     Raises:
-        StateError: if parameters or acknowledged contributions would be lost.
+        StateError: if parameters or acknowledged gradients would be lost.
     """
     logs = segments(folder, tag)
     version = acknowledged(logs)
@@ -25,7 +25,7 @@ def check_fresh_start(folder: Path, tag: str, damaged: Mapping[Path, str]) -> No
         return
     found = [*damaged.values()]
     if version:
-        found.append(f"the log holds acknowledged contributions up to version {version}, which need a snapshot")
+        found.append(f"the log holds acknowledged gradients up to version {version}, which need a snapshot")
     lines = [
         f"state directory {folder}: the job has no readable snapshot with parameters; nothing was deleted",
         *(f"  {each}" for each in found),

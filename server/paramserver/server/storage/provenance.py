@@ -1,13 +1,13 @@
-"""Provenance: which contributions made each version of θ, and its hash if it is known.
+"""Provenance: which gradients made each version of θ, and its hash if it is known.
 
 It is in an SQLite file beside the snapshots, because it is queried by version and grows with the run. Training never
 depends on it. The file reaches at least to the newest snapshot. Later rows come with the next snapshot, or from the
 write-ahead log. Versions that a crash took back are removed at the restart. Versions without rows are a gap, in which
-the file could not be written, or are older than the newest `RECORDED` contributions.
+the file could not be written, or are older than the newest `RECORDED` gradients.
 
     job (job_id, job)                     one row
     policies (version, train)             the policy from this version on
-    contributions (version, shard, number, step, worker, samples, loss, computed_at)
+    gradients (version, shard, number, step, worker, samples, loss, computed_at)
                                           `number` counts updates for schedules, `computed_at` is the version of θ
                                           at which the gradient was computed
     hashes (version, theta_sha256)        for snapshots, and for every `hash_every`th version
@@ -23,7 +23,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
-from paramserver.server.engine.events import Apply, Contribution
+from paramserver.server.engine.events import Apply, GradientHeader
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job import Job, TrainSection
 from paramserver.wire.new_files import PRIVATE, create
@@ -34,20 +34,20 @@ T = TypeVar("T")
 
 FILE = "provenance.db"
 
-#: Contributions that may wait in memory for the next snapshot.
+#: Gradients that may wait in memory for the next snapshot.
 PENDING = 10_000
 
-#: Contributions kept in memory while the file cannot be written, some 50 MB. Later ones are not recorded.
+#: Gradients kept in memory while the file cannot be written, some 50 MB. Later ones are not recorded.
 KEPT = 100_000
 
-#: Contributions in the file, some 70 MB. When there are a tenth more, the oldest are removed.
+#: Gradients in the file, some 70 MB. When there are a tenth more, the oldest are removed.
 RECORDED = 1_000_000
 
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS job (job_id TEXT NOT NULL, job TEXT NOT NULL);
 CREATE TABLE IF NOT EXISTS policies (version INTEGER PRIMARY KEY, train TEXT NOT NULL);
 CREATE TABLE IF NOT EXISTS hashes (version INTEGER PRIMARY KEY, theta_sha256 TEXT NOT NULL);
-CREATE TABLE IF NOT EXISTS contributions (
+CREATE TABLE IF NOT EXISTS gradients (
     version INTEGER NOT NULL, shard INTEGER NOT NULL, number INTEGER NOT NULL, step INTEGER NOT NULL,
     worker TEXT NOT NULL, samples INTEGER NOT NULL, loss REAL NOT NULL, computed_at INTEGER NOT NULL,
     PRIMARY KEY (version, shard)) WITHOUT ROWID;
@@ -75,16 +75,16 @@ class Provenance:
         self._hash_every = job.server.hash_every
         self._new = Notes([], [], [(version, train)])
         self._unwritten: list[Notes] = []
-        #: Number of contributions that were recorded, of those not taken yet, and of those in the file.
+        #: Number of gradients that were recorded, of those not taken yet, and of those in the file.
         self._noted = self._fresh = self._written = 0
         #: Why the file cannot be written; empty if it can.
         self.error = ""
         #: The first version of the current gap; None if there is none.
         self._gap: int | None = None
-        #: Called when `PENDING` contributions wait to be written.
+        #: Called when `PENDING` gradients wait to be written.
         self.full: Callable[[], None] = lambda: None
         self._connection: sqlite3.Connection | None = None
-        #: Contributions written since the oldest were removed.
+        #: Gradients written since the oldest were removed.
         self._untrimmed = RECORDED
 
     def applied(self, update: Apply) -> bool:
@@ -98,7 +98,7 @@ class Provenance:
             log.warning("the provenance of versions %d to %d was not recorded", self._gap, update.version - 1)
             self._gap = None
         self._new.updates.append(update)
-        before, count = self._fresh, len(update.contributions)
+        before, count = self._fresh, len(update.gradients)
         self._noted, self._fresh = self._noted + count, before + count
         if before < PENDING <= self._fresh:
             self.full()
@@ -127,7 +127,7 @@ class Provenance:
             with self._connection:
                 for waiting in self._unwritten:
                     _insert(self._connection, waiting)
-                count = sum(len(update.contributions) for waiting in self._unwritten for update in waiting.updates)
+                count = sum(len(update.gradients) for waiting in self._unwritten for update in waiting.updates)
                 is_long = self._untrimmed + count > RECORDED // 10
                 if is_long:
                     _remove_oldest(self._connection)
@@ -174,7 +174,7 @@ class Provenance:
                 above = self._version if keep else -1
                 if not keep:
                     connection.execute("PRAGMA user_version = 0")
-                for table in ("policies", "hashes", "contributions"):
+                for table in ("policies", "hashes", "gradients"):
                     connection.execute(f"DELETE FROM {table} WHERE version > ?", (above,))
         except BaseException:
             connection.close()
@@ -195,21 +195,21 @@ def _insert(connection: sqlite3.Connection, notes: Notes) -> None:
         ((version, train.to_json()) for version, train in notes.policies),
     )
     connection.executemany(
-        "INSERT OR REPLACE INTO contributions VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
+        "INSERT OR REPLACE INTO gradients VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
         (
             (update.version, c.shard, update.step, c.step, c.worker, c.samples, c.loss, c.version)
             for update in notes.updates
-            for c in update.contributions
+            for c in update.gradients
         ),
     )
     connection.executemany("INSERT OR REPLACE INTO hashes VALUES (?, ?)", notes.hashes)
 
 
 def _remove_oldest(connection: sqlite3.Connection) -> None:
-    """Keep the versions that the newest `RECORDED` contributions made."""
-    newest_first = "SELECT version FROM contributions ORDER BY version DESC, shard DESC LIMIT 1 OFFSET ?"
+    """Keep the versions that the newest `RECORDED` gradients made."""
+    newest_first = "SELECT version FROM gradients ORDER BY version DESC, shard DESC LIMIT 1 OFFSET ?"
     for (version,) in connection.execute(newest_first, (RECORDED,)).fetchall():
-        for table in ("hashes", "contributions"):
+        for table in ("hashes", "gradients"):
             connection.execute(f"DELETE FROM {table} WHERE version <= ?", (version,))
         # Tells `Origins` why they are missing.
         connection.execute("PRAGMA user_version = 1")
@@ -243,13 +243,13 @@ class Origins:
 
     @property
     def newest(self) -> int:
-        """The newest version whose contributions are known; 0 if there is none."""
-        return int(self._query("SELECT COALESCE(MAX(version), 0) FROM contributions")[0][0])
+        """The newest version whose gradients are known; 0 if there is none."""
+        return int(self._query("SELECT COALESCE(MAX(version), 0) FROM gradients")[0][0])
 
     @property
     def oldest(self) -> int:
-        """The oldest version whose contributions are known; 1 if there is none."""
-        return int(self._query("SELECT COALESCE(MIN(version), 1) FROM contributions")[0][0])
+        """The oldest version whose gradients are known; 1 if there is none."""
+        return int(self._query("SELECT COALESCE(MIN(version), 1) FROM gradients")[0][0])
 
     def update(self, version: int) -> Apply | None:
         """Return the update that made a version; None if it is unknown."""
@@ -257,7 +257,7 @@ class Origins:
 
     def why_unknown(self, version: int) -> str:
         """Explain why it is unknown what made a version."""
-        ends = "SELECT (SELECT MAX(version) FROM contributions WHERE version < ?), MIN(version) FROM contributions"
+        ends = "SELECT (SELECT MAX(version) FROM gradients WHERE version < ?), MIN(version) FROM gradients"
         ((before, after),) = self._query(f"{ends} WHERE version > ?", (version, version))
         if after is None or version < 1:
             return f"there is no record of version {version}; versions {self.oldest} to {self.newest} are recorded"
@@ -276,24 +276,24 @@ class Origins:
         with closing(
             self._guarded(
                 lambda: self._connection.execute(
-                    "SELECT version, number, worker, shard, step, computed_at, samples, loss FROM contributions"
+                    "SELECT version, number, worker, shard, step, computed_at, samples, loss FROM gradients"
                     " WHERE version > ? AND version <= ? ORDER BY version, shard",
                     (after, to),
                 )
             )
         ) as rows:
             for (version, number), group in groupby(rows, key=lambda row: (row[0], row[1])):
-                contributions = tuple(
-                    Contribution(worker, shard, 0, step, computed_at, samples, loss)
+                gradients = tuple(
+                    GradientHeader(worker, shard, 0, step, computed_at, samples, loss)
                     for _, _, worker, shard, step, computed_at, samples, loss in group
                 )
-                yield Apply(version, number, contributions)
+                yield Apply(version, number, gradients)
 
     def last_uses(self, after: int) -> dict[int, int]:
         """Return, for every version at which gradients were computed, the last update after `after` that uses one."""
         return dict(
             self._query(
-                "SELECT computed_at, MAX(version) FROM contributions WHERE version > ? GROUP BY computed_at", (after,)
+                "SELECT computed_at, MAX(version) FROM gradients WHERE version > ? GROUP BY computed_at", (after,)
             )
         )
 

@@ -17,17 +17,18 @@ import numpy as np
 from google.protobuf.json_format import MessageToDict, ParseDict
 
 from paramserver.server.engine.state import EngineState
+from paramserver.server.parameters.embeddings.rows import Contents
+from paramserver.server.parameters.embeddings.tablestore import TableStore
 from paramserver.server.parameters.store import Best, Store
-from paramserver.server.parameters.tables.rows import Contents
-from paramserver.server.parameters.tables.tablestore import TableStore
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.embeddings import Table, tensor_names
 from paramserver.wire.errors import JobError, StateError
 from paramserver.wire.fingerprint import theta_sha256
 from paramserver.wire.job import Job, TrainSection
 from paramserver.wire.layout import Array, Layout
 from paramserver.wire.moments import Moments
 from paramserver.wire.partitioning import parts_of
-from paramserver.wire.tables import Table, tensor_names
+from paramserver.wire.renamed import stored_stats
 
 #: Raised when an older program could no longer read what this one writes.
 FORMAT = 1
@@ -88,7 +89,7 @@ class Snapshot:
     engine: EngineState | None = None
     #: None before the first parameters.
     parameters: Parameters | None = None
-    census: pb.Census | None = None
+    stats: pb.DatasetStats | None = None
     moments: Moments | None = None
     #: Columns of `History.columns`.
     history: Mapping[str, Array] | None = None
@@ -156,7 +157,7 @@ class Snapshot:
         return arrays
 
     def _record(self) -> dict[str, Any]:
-        p, census = self.parameters, self.census
+        p, stats = self.parameters, self.stats
         return {
             "job_id": self.job_id,
             "submitted_by": self.submitted_by,
@@ -171,7 +172,7 @@ class Snapshot:
             if p is None
             else {n: [c.table.dim, c.table.scale, c.table.memory] for n, c in p.tables.items()},
             "best": 0 if p is None or p.best is None else p.best.version,
-            "census": None if census is None else MessageToDict(census),
+            "stats": None if stats is None else MessageToDict(stats),
             "validations": [MessageToDict(validation) for validation in self.validations],
         }
 
@@ -237,11 +238,11 @@ def _from_record(record: dict[str, Any], header: dict[str, Any], data: memoryvie
         for name, entry in header.items()
     }
     job = Job.from_dict(record["job"])
-    census = None if record["census"] is None else ParseDict(record["census"], pb.Census())
+    stats = stored_stats(record) if record.get("stats") or record.get("census") else None
     moments = None
-    if census is not None and "moments/mean" in arrays:
+    if stats is not None and "moments/mean" in arrays:
         # A view would keep the whole file in memory while the job runs.
-        moments = Moments(census.rows, arrays["moments/mean"].copy(), arrays["moments/m2"].copy())
+        moments = Moments(stats.rows, arrays["moments/mean"].copy(), arrays["moments/m2"].copy())
     parameters = None
     if record["layout"] is not None:
         whole = Layout(record["layout"], job.train.dtype)
@@ -268,7 +269,7 @@ def _from_record(record: dict[str, Any], header: dict[str, Any], data: memoryvie
         secret=bytes.fromhex(record.get("secret", "")),
         engine=None if record["engine"] is None else EngineState.model_validate(record["engine"]),
         parameters=parameters,
-        census=census,
+        stats=stats,
         moments=moments,
         history=_under("history/", arrays),
         validations=[ParseDict(each, pb.Validation()) for each in record["validations"]],

@@ -5,8 +5,8 @@
                                          content and checksum in place together
     snapshot.partial                     an unfinished snapshot, which is ignored
     finished/                            the last snapshot of earlier jobs
-    *.log                                contributions after the snapshots, see `wal_format`
-    provenance.db                        which contributions made which version, see `provenance`
+    *.log                                gradients after the snapshots, see `wal_format`
+    provenance.db                        which gradients made which version, see `provenance`
 
 All files of a job share a tag, which is chosen when the job is submitted. It is read from the file names and never
 computed again, so a later release of this program finds the same files.
@@ -42,8 +42,8 @@ log = logging.getLogger(__name__)
 #: Number of snapshots kept of a job.
 KEPT = 2
 
-#: Each start of a server has its own range of lease epochs, of this size, above all earlier ones.
-EPOCHS_PER_START = 1 << 32
+#: Each start of a server has its own range of lease terms, of this size, above all earlier ones.
+TERMS_PER_START = 1 << 32
 
 #: How many earlier jobs leave their last parameters in `finished/`.
 KEPT_JOBS = 5
@@ -107,8 +107,8 @@ class StateDirectory:
         self._newest: Snapshot | None = None
         try:
             with self._as_state_error():
-                #: The lease epochs of this process are above this number; those of earlier ones are not.
-                self.first_epoch = self._open() * EPOCHS_PER_START
+                #: The lease terms of this process are above this number; those of earlier ones are not.
+                self.first_term = self._open() * TERMS_PER_START
         except StateError:
             os.close(self._lock)
             raise
@@ -230,7 +230,7 @@ class StateDirectory:
         Files are read one at a time. They are read again only if one of them has changed.
 
         Raises:
-            StateError: if an acknowledged contribution cannot be read, or every snapshot with parameters is damaged.
+            StateError: if an acknowledged gradient cannot be read, or every snapshot with parameters is damaged.
         """
         with self._as_state_error():
             files = sorted((file.name, file.stat().st_size) for file in self.path.iterdir())
@@ -268,7 +268,7 @@ class StateDirectory:
     def continue_from(self, beginning: Snapshot, version: int | None) -> None:
         """Remove snapshots of later versions, whose numbers will be used again; for None, all snapshots.
 
-        The next segment of the write-ahead log makes its later contributions void.
+        The next segment of the write-ahead log makes its later gradients void.
 
         Args:
             beginning: the job without parameters, which is kept if it starts again from the beginning.

@@ -1,6 +1,6 @@
-"""The write-ahead log of a job in async or ssp mode: contributions are on disk before they are acknowledged.
+"""The write-ahead log of a job in async or ssp mode: gradients are on disk before they are acknowledged.
 
-Contributions that arrive while a group is being synced make the next group, so one sync serves many.
+Gradients that arrive while a group is being synced make the next group, so one sync serves many.
 
 Acknowledgements and the end of the job wait for the disk, see `defer`. Work is given out earlier, because a gradient
 computed at a θ that a crash takes back is refused later. Only a disk that is far behind stops it.
@@ -9,7 +9,7 @@ The log starts from a snapshot. Every snapshot begins a new segment, and segment
 removed. If the log cannot be written, nothing is acknowledged and no work is given out. The server then tries
 snapshots; the first that succeeds makes everything before it durable and begins a new segment.
 
-With several servers, each logs its part of every contribution. A version is durable when it is on all disks: the others
+With several servers, each logs its part of every gradient. A version is durable when it is on all disks: the others
 report to the coordinator, which alone knows.
 """
 
@@ -47,8 +47,8 @@ AHEAD_VERSIONS = 1024
 #: Workers wait if the disk is this many bytes behind.
 AHEAD_BYTES = 64 << 20
 
-#: While no message waits, a group is written this long after its first contribution. A sync costs as much processor
-#: time as writing six contributions of 40 kB.
+#: While no message waits, a group is written this long after its first gradient. A sync costs as much processor
+#: time as writing six gradients of 40 kB.
 LINGER_S = 0.005
 #: A group of this size is written at once.
 LINGER_BYTES = 1 << 20
@@ -66,7 +66,7 @@ class LoggedEngine(Protocol):
 
 
 class LoggedRun(Protocol):
-    """The run whose contributions are logged."""
+    """The run whose gradients are logged."""
 
     @property
     def job(self) -> Job: ...
@@ -114,11 +114,11 @@ class WriteAheadLog:
         self._ahead = AHEAD_VERSIONS
         #: Nothing from this version on is durable until there is a snapshot of it; None if there is one.
         self._missing_base: int | None = None
-        #: Contributions are being logged; False in sync mode, before the first θ, and after a failure.
+        #: Gradients are being logged; False in sync mode, before the first θ, and after a failure.
         self._active = False
         self._closed = False
         self._segment_id = b""
-        #: Bytes of contributions in the newest segment.
+        #: Bytes of gradients in the newest segment.
         self._bytes = 0
         self._changed = asyncio.Event()
         if self._logs:
@@ -153,7 +153,7 @@ class WriteAheadLog:
 
     @property
     def _in_rounds(self) -> bool:
-        """Whether contributions need no log, because their rounds are computed again after a crash."""
+        """Whether gradients need no log, because their rounds are computed again after a crash."""
         return self._run.job.train.mode == "sync"
 
     @property
@@ -161,15 +161,15 @@ class WriteAheadLog:
         return self._run.engine.phase == "train" and not self._in_rounds
 
     def append(self, update: Apply, elapsed_s: float, store: Store) -> None:
-        """Log the contribution of an update. Its values must not change until they are on disk."""
+        """Log the gradient of an update. Its values must not change until they are on disk."""
         if self._in_rounds:
             return
         self._promised = update.version
         if not self._active:
             return
-        (contribution,) = update.contributions
-        pieces = [piece.data.cast("B") for piece in store.contribution(contribution.shard) if piece.size]
-        record = Record(update.version, update.step, elapsed_s, contribution, pieces, update.squares)
+        (header,) = update.gradients
+        pieces = [piece.data.cast("B") for piece in store.gradient(header.shard) if piece.size]
+        record = Record(update.version, update.step, elapsed_s, header, pieces, update.squares)
         size = record.nbytes
         # The log is useless without the snapshot from which the segment starts.
         durable = self._on_disk[0] if self._missing_base is None else 0
@@ -279,7 +279,7 @@ class WriteAheadLog:
             self._waiting -= 1
 
     def _add_frame(self, version: int, pieces: list[bytes | memoryview], nbytes: int) -> None:
-        """Append a contribution to the pending ones, so that the thread has one entry for all of them."""
+        """Append a gradient to the pending ones, so that the thread has one entry for all of them."""
         frames = self._pending[-1] if self._pending else None
         if not isinstance(frames, Frames):
             frames = Frames()

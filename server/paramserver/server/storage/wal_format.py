@@ -3,10 +3,10 @@
 A segment is a sequence of frames, each a header and a body. The header, little-endian, holds the segment's id (8 bytes,
 also in its file name), the version of θ (uint64) that the update makes, the newest version known to be durable when the
 frame was written (uint64), the lengths of the two parts of the body (uint64 each), the CRC-32 of the body and that of
-the header (uint32 each). The body is JSON and the contribution's values.
+the header (uint32 each). The body is JSON and the gradient's values.
 
 The first frame opens the segment and holds the policy. A frame without a body is a commit record: it follows a synced
-group of contributions and precedes their acknowledgement. So a reader can tell a torn end from lost data. Everything up
+group of gradients and precedes their acknowledgement. So a reader can tell a torn end from lost data. Everything up
 to the last committed version must be readable; anything later was never acknowledged.
 """
 
@@ -19,7 +19,7 @@ import zlib
 from collections.abc import Iterator, Sequence
 from typing import BinaryIO, NamedTuple, Self
 
-from paramserver.server.engine.events import Contribution
+from paramserver.server.engine.events import GradientHeader
 from paramserver.wire.job import TrainSection
 
 #: Raised when an older program could no longer read what this one writes.
@@ -45,7 +45,7 @@ class SegmentName(NamedTuple):
     serial: int
     #: The job, as in the names of its snapshots.
     job: str
-    #: The version of θ that the first contribution is applied to.
+    #: The version of θ that the first gradient is applied to.
     base: int
     #: Random, so that no other bytes are taken for a frame of this segment.
     segment_id: bytes
@@ -63,14 +63,14 @@ class SegmentName(NamedTuple):
 
 
 class Record(NamedTuple):
-    """The one contribution that made `version`."""
+    """The one gradient that made `version`."""
 
     version: int
     #: Number of the update for schedules.
     step: int
     #: Seconds of training until then.
     elapsed_s: float
-    contribution: Contribution
+    header: GradientHeader
     #: Its values in consecutive pieces.
     values: Sequence[memoryview]
     #: Sum of squares of the whole gradient, if several servers share it and the update needed its norm.
@@ -93,14 +93,14 @@ class Frame(NamedTuple):
 
 
 def opening(name: SegmentName, train: TrainSection, durable: int) -> list[bytes | memoryview]:
-    """Return the pieces of a segment's first frame; `train` is the policy under which its contributions are applied."""
+    """Return the pieces of a segment's first frame; `train` is the policy under which its gradients are applied."""
     head = {"format": FORMAT, "train": train.non_defaults()}
     return _frame(name.segment_id, name.base, durable, json.dumps(head).encode(), ())
 
 
 def encode(segment_id: bytes, record: Record, durable: int) -> list[bytes | memoryview]:
     """Return the pieces of a record's frame; the values are not copied."""
-    head = _json([record.step, record.elapsed_s, record.squares, *record.contribution]).encode()
+    head = _json([record.step, record.elapsed_s, record.squares, *record.header]).encode()
     return _frame(segment_id, record.version, durable, head, record.values)
 
 
@@ -152,8 +152,8 @@ def read_record(frame: Frame) -> Record:
     Raises:
         ValueError: if this program cannot read it.
     """
-    step, elapsed_s, squares, *contribution = json.loads(frame.head)
-    return Record(frame.version, step, elapsed_s, Contribution(*contribution), (frame.values,), squares)
+    step, elapsed_s, squares, *header = json.loads(frame.head)
+    return Record(frame.version, step, elapsed_s, GradientHeader(*header), (frame.values,), squares)
 
 
 def _frame(

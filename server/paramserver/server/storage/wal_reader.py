@@ -1,4 +1,4 @@
-"""Reads the write-ahead log: every acknowledged contribution, in the order in which it counted."""
+"""Reads the write-ahead log: every acknowledged gradient, in the order in which it counted."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def remove_segments(folder: Path, but_of: str = "") -> None:
 def records(
     version: int, files: Sequence[tuple[SegmentName, Path]], until: int | None = None, is_newest: bool = True
 ) -> Iterator[tuple[Record, TrainSection]]:
-    """Yield the contributions after a version in order, each with the policy under which it counted.
+    """Yield the gradients after a version in order, each with the policy under which it counted.
 
     They are synced first, since the process that wrote them may have been killed before it did.
 
@@ -43,7 +43,7 @@ def records(
             logged.
 
     Raises:
-        StateError: if an acknowledged contribution cannot be read, or a newer program wrote the log.
+        StateError: if an acknowledged gradient cannot be read, or a newer program wrote the log.
     """
     # A server that has gone back begins a new segment. It replaces all versions after its base in older segments.
     durable = 0
@@ -65,7 +65,7 @@ def records(
     if durable > version and until is None and is_newest:
         broken = "\n  ".join(str(file) for _, file in files)
         raise StateError(
-            f"contributions up to version {durable} of θ were acknowledged, but the log can be read only up to version "
+            f"gradients up to version {durable} of θ were acknowledged, but the log can be read only up to version "
             f"{version}: its files are damaged or missing; to continue without the rest, move them away\n  {broken}"
         )
 

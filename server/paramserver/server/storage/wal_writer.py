@@ -30,7 +30,7 @@ class NewSegment(NamedTuple):
 
 @dataclass(slots=True)
 class Frames:
-    """Encoded contributions, one after the other, for the segment begun before them."""
+    """Encoded gradients, one after the other, for the segment begun before them."""
 
     pieces: list[bytes | memoryview] = field(default_factory=list)
     #: Version of θ that the last of them makes.
@@ -73,7 +73,7 @@ class WalWriter:
         """Write a group of entries and return the version up to which everything is durable.
 
         Raises:
-            OSError: if it cannot be written. That ends the segment, and contributions are skipped until the next one.
+            OSError: if it cannot be written. That ends the segment, and gradients are skipped until the next one.
         """
         try:
             for entry in group:
@@ -114,7 +114,7 @@ class WalWriter:
                 (self._directory.path / str(self._segment)).unlink()
 
     def _sync(self) -> None:
-        """Sync the gathered contributions, and record in the segment that they are durable."""
+        """Sync the gathered gradients, and record in the segment that they are durable."""
         if self._segment is None:
             return
         if self._buffers:

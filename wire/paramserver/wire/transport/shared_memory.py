@@ -41,10 +41,10 @@ STUCK_S = 2.0
 AVAILABLE = hasattr(os, "memfd_create")
 
 
-class Segment:
+class SharedVector:
     """A vector of `size` elements in shared memory, preceded by a sequence number.
 
-    `Segment.create` maps it for writing, `Segment.open` maps another process's segment for reading.
+    `SharedVector.create` maps it for writing, `SharedVector.open` maps another process's segment for reading.
     """
 
     def __init__(self, descriptor: int, memory: mmap.mmap, size: int, dtype: np.dtype[Any]) -> None:
@@ -57,16 +57,16 @@ class Segment:
         self.sequence = np.frombuffer(memory, dtype=np.uint64, count=1)
 
     @classmethod
-    def create(cls, size: int, dtype: np.dtype[Any], owner_writes_only: bool = False) -> Segment:
+    def create(cls, size: int, dtype: np.dtype[Any], owner_writes_only: bool = False) -> SharedVector:
         """Create a segment filled with zeros. Its pages are allocated now, not at the first access.
 
         Raises:
             OSError: if there is not enough memory.
         """
-        return SegmentWriter(size, dtype).finish(owner_writes_only)
+        return SharedVectorWriter(size, dtype).finish(owner_writes_only)
 
     @classmethod
-    def open(cls, pid: int, descriptor: int, size: int, dtype: np.dtype[Any]) -> Segment:
+    def open(cls, pid: int, descriptor: int, size: int, dtype: np.dtype[Any]) -> SharedVector:
         """Map another process's segment for reading.
 
         Raises:
@@ -113,7 +113,7 @@ class Segment:
             os.sched_yield()
 
 
-class SegmentWriter:
+class SharedVectorWriter:
     """Writes a segment piece by piece. It only takes memory for what was written.
 
     So a peer that announces a large vector cannot make this process allocate it. If the system has no anonymous memory
@@ -150,7 +150,7 @@ class SegmentWriter:
                 rest, place = rest[done:], place + done
         self.written += values.size
 
-    def finish(self, owner_writes_only: bool = False) -> Segment:
+    def finish(self, owner_writes_only: bool = False) -> SharedVector:
         """Return the segment. Elements that were not written are zero."""
         memory = self._memory
         if memory is None:
@@ -159,24 +159,24 @@ class SegmentWriter:
             seals = _SEAL_SHRINK | _SEAL_GROW | (_SEAL_FUTURE_WRITE if owner_writes_only else 0)
             fcntl.fcntl(self._descriptor, _ADD_SEALS, seals | _SEAL_SEAL)
         descriptor, self._descriptor = self._descriptor, -1
-        return Segment(descriptor, memory, self._size, self._dtype)
+        return SharedVector(descriptor, memory, self._size, self._dtype)
 
     def __del__(self) -> None:
         if self._descriptor >= 0:
             os.close(self._descriptor)
 
 
-def make_probe(content: bytes = b"") -> Segment | None:
+def make_probe(content: bytes = b"") -> SharedVector | None:
     """Return a segment with the content of another process's probe, or with random bytes; None if the system cannot
     share memory."""
     if not AVAILABLE:
         return None
-    probe = Segment.create(PROBE_BYTES, np.dtype(np.uint8))
+    probe = SharedVector.create(PROBE_BYTES, np.dtype(np.uint8))
     probe.values[:] = np.frombuffer(content or os.urandom(PROBE_BYTES), np.uint8)
     return probe
 
 
-def is_copied(probe: Segment | None, pid: int, descriptor: int) -> bool:
+def is_copied(probe: SharedVector | None, pid: int, descriptor: int) -> bool:
     """Return whether another process's segment holds the bytes of this process's probe: both see each other's
     memory."""
     with contextlib.suppress(ProtocolError):
@@ -190,7 +190,7 @@ def read_probe(pid: int, descriptor: int) -> bytes:
     Raises:
         ProtocolError: if this process cannot read it.
     """
-    return Segment.open(pid, descriptor, PROBE_BYTES, np.dtype(np.uint8)).values.tobytes()
+    return SharedVector.open(pid, descriptor, PROBE_BYTES, np.dtype(np.uint8)).values.tobytes()
 
 
 def _open_sealed(pid: int, descriptor: int, length: int) -> int:

@@ -19,10 +19,10 @@ from paramserver.wire.errors import PeerGone, ProtocolError
 from paramserver.wire.layout import Array, read_values
 from paramserver.wire.transport import shared_memory as sharing
 from paramserver.wire.transport.framing import Message, frame
-from paramserver.wire.transport.shared_memory import Segment
+from paramserver.wire.transport.shared_memory import SharedVector
 from paramserver.worker.exchange.compression import Chunk, Chunks
+from paramserver.worker.exchange.embedding_rows import WorkGivenUp, gather_all
 from paramserver.worker.exchange.stream import Stream
-from paramserver.worker.exchange.table_rows import WorkGivenUp, gather_all
 
 log = logging.getLogger(__name__)
 
@@ -35,7 +35,7 @@ class OtherServer:
         self.welcome = pb.Welcome()
         #: Its part of θ, if it shares memory; opened when first needed.
         self._memory: pb.SharedMemory | None = None
-        self._theta: Segment | None = None
+        self._theta: SharedVector | None = None
         #: The version of its part that the worker has completely.
         self._held: int | None = None
         #: The number of the last pull.
@@ -145,7 +145,7 @@ class OtherServer:
         if not out.size:
             return
         if self._theta is None:
-            self._theta = Segment.open(memory.pid, memory.descriptor, out.size, out.dtype)
+            self._theta = SharedVector.open(memory.pid, memory.descriptor, out.size, out.dtype)
         self._theta.copy_whole(out)
 
     async def push(self, push: pb.Push, chunks: Chunks, rows: int, asks: bool) -> None:

@@ -13,7 +13,7 @@ from paramserver.wire.errors import ProtocolError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout
 from paramserver.wire.partitioning import parts_of
-from paramserver.wire.transport.shared_memory import Segment
+from paramserver.wire.transport.shared_memory import SharedVector
 from paramserver.worker.exchange.other_servers import OtherServers, bytes_of_chunk, read_chunk
 
 
@@ -32,10 +32,10 @@ class LocalParameters:
         #: Which parameter exceeds the range of the codec; empty if none does.
         self.fault = ""
         #: The server's memory, if θ has to be copied from there.
-        self._shared: Segment | None = None
+        self._shared: SharedVector | None = None
         if described.HasField("theta"):
             memory = described.theta
-            self._shared = Segment.open(memory.pid, memory.descriptor, self.parts[0].size, layout.dtype)
+            self._shared = SharedVector.open(memory.pid, memory.descriptor, self.parts[0].size, layout.dtype)
         self.shares_memory = self._shared is not None
         self.nbytes = layout.size * layout.dtype.itemsize
         needs_no_copy = not described.moves and self._codec is None and len(self.parts) == 1

@@ -14,13 +14,13 @@ from paramserver.wire.codecs import chunk_elements
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout, pack
 from paramserver.wire.transport.framing import Message, frame
-from paramserver.wire.transport.shared_memory import Segment
+from paramserver.wire.transport.shared_memory import SharedVector
 from paramserver.worker.compute import Gradient
 from paramserver.worker.exchange.compression import Chunks, Encoder
+from paramserver.worker.exchange.embedding_rows import RowExchanges, Wanted
 from paramserver.worker.exchange.other_servers import OtherServers, in_chunks, send_chunks
 from paramserver.worker.exchange.parameters import LocalParameters
 from paramserver.worker.exchange.stream import Stream
-from paramserver.worker.exchange.table_rows import RowExchanges, Wanted
 from paramserver.worker.models.model import check_finite, check_flat
 
 
@@ -38,7 +38,7 @@ class SendBuffers:
     def __init__(self, layout: Layout, shares_memory: bool) -> None:
         self._layout = layout
         self._shares_memory = shares_memory
-        self._slots: dict[int, tuple[Segment, Buffer]] = {}
+        self._slots: dict[int, tuple[SharedVector, Buffer]] = {}
         self._array: Array = np.empty((0, layout.size), layout.dtype)
         self._rows: list[Buffer] = []
         #: The row of each shard's last gradient, and the shard whose gradient each row holds.
@@ -69,7 +69,7 @@ class SendBuffers:
             return self._rows[row], None
         if shard in self._slots:
             return self._slots[shard][1], None
-        segment = Segment.create(self._layout.size, self._layout.dtype)
+        segment = SharedVector.create(self._layout.size, self._layout.dtype)
         buffer = Buffer(segment.values, self._layout)
         self._slots[shard] = segment, buffer
         return buffer, pb.Slot(shard=shard, memory=pb.SharedMemory(pid=os.getpid(), descriptor=segment.descriptor))
@@ -148,7 +148,7 @@ class Pushes:
             check_flat(buffer.flat, self._layout, where)
         push = pb.Push(
             shard=assignment.shard,
-            epoch=assignment.epoch,
+            term=assignment.term,
             step=assignment.step,
             version=version,
             samples=gradient.samples,

@@ -28,7 +28,7 @@ from paramserver.wire.transport.framing import (
     whole,
 )
 from paramserver.wire.transport.grpc_channels import PINGS, open_async_channel
-from paramserver.wire.transport.shared_memory import Segment, make_probe
+from paramserver.wire.transport.shared_memory import SharedVector, make_probe
 from paramserver.wire.transport.tcp import Connection, connect, identity_of
 
 log = logging.getLogger(__name__)
@@ -89,7 +89,7 @@ class Stream:
         #: Earliest time of the next polling, on the monotonic clock.
         self._polls_from = 0.0
         #: A copy of the server's probe, see `share`.
-        self._probe: Segment | None = None
+        self._probe: SharedVector | None = None
 
     async def __aenter__(self) -> Self:
         return self

@@ -1,9 +1,9 @@
 """Built-in models, and the methods that every model has."""
 
+from paramserver.worker.models.embeddings import declared_tables, with_rows
 from paramserver.worker.models.framework_model import reads_examples
 from paramserver.worker.models.loading import load_model
 from paramserver.worker.models.model import Model, classifies, evaluate, loss_of, metrics
-from paramserver.worker.models.tables import declared_tables, with_rows
 
 __all__ = [
     "Model",

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.data.examples import Examples
-from paramserver.wire.tables import Keys
+from paramserver.wire.embeddings import Keys
 from paramserver.worker.models.scores import accuracy, probabilistic, regression
 from paramserver.worker.shards.batches import Batch
 

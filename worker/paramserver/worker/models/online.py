@@ -21,8 +21,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.wire import kernels
+from paramserver.wire.embeddings import Keys
 from paramserver.wire.errors import ModelError
-from paramserver.wire.tables import Keys
 from paramserver.worker.shards.batches import Batch
 
 #: 2⁶⁴ divided by the golden ratio. The highest bits of a product with it differ even for neighbouring keys.

@@ -17,15 +17,15 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
-from google.protobuf.json_format import ParseDict, ParseError
+from google.protobuf.json_format import ParseError
 
 from paramserver.data.encoding import Encoding
 from paramserver.data.standardize import Standardizer
 from paramserver.data.user.access import data_path
-from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array
+from paramserver.wire.renamed import stored_stats
 
 JOB, DATA, SCALING, THETA = "job.json", "data.json", "scaling.safetensors", "theta.safetensors"
 
@@ -56,13 +56,13 @@ def read_description(folder: Path) -> tuple[Job, Encoding]:
     """
     with _reading(folder):
         job = Job.from_json((folder / JOB).read_text(encoding="utf-8"))
-        census = ParseDict(json.loads((folder / DATA).read_text(encoding="utf-8"))["census"], pb.Census())
+        stats = stored_stats(json.loads((folder / DATA).read_text(encoding="utf-8")))
         scaling = read_tensors(folder / SCALING) if (folder / SCALING).exists() else None
         standardizer = None
         if scaling is not None:
             mean = scaling["mean"]
             standardizer = Standardizer(mean, scaling.get("deviation", np.ones_like(mean)))
-    return job, Encoding(job.data, census, standardizer)
+    return job, Encoding(job.data, stats, standardizer)
 
 
 def read_theta(folder: Path) -> dict[str, Array]:

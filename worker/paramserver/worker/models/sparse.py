@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paramserver.wire.embeddings import Keys, Table
 from paramserver.wire.errors import ModelError
-from paramserver.wire.tables import Keys, Table
 from paramserver.worker.models.losses import log_loss, squared_loss, two_classes
 from paramserver.worker.models.model import Axes, Params
 from paramserver.worker.models.online import learn_scores

@@ -18,17 +18,17 @@ from paramserver.data.encoding import Encoding
 from paramserver.data.user import session_objects
 from paramserver.data.user.access import data_path
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.embeddings import Keys, Table, ascending, tensor_names
 from paramserver.wire.errors import ModelError, RequestError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array
-from paramserver.wire.tables import Keys, Table, ascending, tensor_names
+from paramserver.worker.models.embeddings import declared_tables
 from paramserver.worker.models.framework_model import reads_examples
 from paramserver.worker.models.model import Model, call, classifies
 from paramserver.worker.models.saved import DATA, read_description, read_tensors, read_theta
-from paramserver.worker.models.tables import declared_tables
 from paramserver.worker.shards.batches import Batch
 from paramserver.worker.shards.earlier import class_places, feature_places, joined, new_categories, new_classes
-from paramserver.worker.shards.survey import Survey
+from paramserver.worker.shards.shard_stats import ShardStats
 
 Places = NDArray[np.int64]
 
@@ -44,30 +44,30 @@ class Start(NamedTuple):
     #: Reads the parameters. They may be large, so workers keep them only while they need them.
     read: Callable[[], Mapping[str, Array]]
 
-    def survey(self, survey: Survey, model: Model) -> Survey:
-        """Return the survey of a shard, together with what is known from the earlier data.
+    def shard_stats(self, shard_stats: ShardStats, model: Model) -> ShardStats:
+        """Return the shard statistics of a shard, together with what is known from the earlier data.
 
         Raises:
             DataError: if the data has other columns.
             ModelError: if the data has classes or categories that the model cannot learn.
         """
         if self.encoding is None:
-            return survey
-        both, census = joined(survey, self.encoding), self.encoding.census
+            return shard_stats
+        both, stats = joined(shard_stats, self.encoding), self.encoding.stats
         if hasattr(model, "axes"):
             return both
         now = both.to_proto(0)
         # Other labels may be values. If they are classes, `Batch.labels` finds those that are new.
-        new = [*(new_classes(now, census) if both.names else []), *new_categories(now, census)]
+        new = [*(new_classes(now, stats) if both.names else []), *new_categories(now, stats)]
         if new:
             raise ModelError(
                 f"{self} does not know {', '.join(new[:3])}, and {type(model).__name__} cannot learn more: give it a "
                 "method `axes`, see docs/own-model.md, leave out these rows, or train without start"
             )
-        return replace(both, classes=census.classes, labels=census.labels, texts=census.texts)
+        return replace(both, classes=stats.classes, labels=stats.labels, categories=stats.categories)
 
     def parameters(
-        self, job: Job, model: Model, batch: Batch, now: pb.Census, initial: dict[str, Array]
+        self, job: Job, model: Model, batch: Batch, now: pb.DatasetStats, initial: dict[str, Array]
     ) -> dict[str, Array]:
         """Return the parameters that training begins with. A table is two tensors, see `tensor_names`.
 
@@ -112,13 +112,13 @@ class Start(NamedTuple):
             theta[keys], theta[rows] = start[keys], self._rows(job, name, table, start[keys], start[rows])
         return theta
 
-    def describe_new(self, now: pb.Census) -> str:
+    def describe_new(self, now: pb.DatasetStats) -> str:
         """Return the end of a message that names the classes and categories which the earlier model does not have."""
-        census = now if self.encoding is None else self.encoding.census
-        new = [*new_classes(now, census), *new_categories(now, census)]
+        stats = now if self.encoding is None else self.encoding.stats
+        new = [*new_classes(now, stats), *new_categories(now, stats)]
         return f"; new in the data: {', '.join(new[:3])}" if new else ""
 
-    def _axes(self, job: Job, model: Model, batch: Batch, now: pb.Census) -> dict[str, list[Places | None]]:
+    def _axes(self, job: Job, model: Model, batch: Batch, now: pb.DatasetStats) -> dict[str, list[Places | None]]:
         """Return for each axis of a tensor the earlier places of its elements, see `_placed`.
 
         Raises:
@@ -126,7 +126,7 @@ class Start(NamedTuple):
         """
         if self.encoding is None:
             return {}
-        before = self.encoding.census
+        before = self.encoding.stats
         named = call(model, "axes", batch) if hasattr(model, "axes") else {}
         used = {name for axes in named.values() for name in axes}
         places: dict[str | None, Places] = {"classes": class_places(now, before)}

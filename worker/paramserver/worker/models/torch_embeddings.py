@@ -12,8 +12,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from paramserver.wire.embeddings import Keys, Table, tensor_names
 from paramserver.wire.errors import ModelError
-from paramserver.wire.tables import Keys, Table, tensor_names
 
 
 def sparse_weights(module: torch.nn.Module) -> dict[str, torch.nn.Parameter]:

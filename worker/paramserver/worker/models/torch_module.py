@@ -17,9 +17,9 @@ import torch
 from numpy.typing import NDArray
 from torch.nn import functional
 
+from paramserver.wire.embeddings import Keys, Table
 from paramserver.wire.errors import ModelError
 from paramserver.wire.optimizer_section import TensorGroup, group_of
-from paramserver.wire.tables import Keys, Table
 from paramserver.worker.models.forward import Forward
 from paramserver.worker.models.framework_model import FrameworkModel, blocks_of, scores_of
 from paramserver.worker.models.model import Params

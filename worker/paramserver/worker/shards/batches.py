@@ -34,7 +34,7 @@ class Batch:
             Dense, or `scipy.sparse.csr_array` for sparse data.
         y: the labels as in the data, or class numbers if the label is text, in the job's dtype. Shape (n,), or (n, k)
             if each example has k labels.
-        classes: number of different labels in all training data; 0 if they are not classes, see `Census.classes`.
+        classes: number of different labels in all training data; 0 if they are not classes, see `DatasetStats.classes`.
         numbers: the class number of each example, −1 for a label that training never saw. Without classes, the labels
             if `y` rounds whole numbers. None if `y` has the same numbers. Models should use `labels`.
         kind: what labels are by their type: "classes" or "values", or "unknown" if the user must say it.

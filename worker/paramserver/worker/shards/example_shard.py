@@ -10,7 +10,6 @@ from numpy.typing import NDArray
 from paramserver.data.encoding import Encoding
 from paramserver.data.examples import Examples, as_given
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import DataError
 from paramserver.wire.job import Job
 from paramserver.worker.models import Model, reads_examples
 from paramserver.worker.models.given import given_with
@@ -18,7 +17,7 @@ from paramserver.worker.models.model import call
 from paramserver.worker.shards.batch_order import BatchOrder, batches_of
 from paramserver.worker.shards.batches import Batch, shard_range
 from paramserver.worker.shards.mapped import MappedFile
-from paramserver.worker.shards.survey import Survey
+from paramserver.worker.shards.shard_stats import ShardStats
 
 #: Keys of the section `data` that choose or change columns. With one of them, data is a table.
 _OF_TABLES = ("label", "standardize", "hash", "features", "ignore", "categories", "numbers", "weight")
@@ -42,10 +41,10 @@ class ExampleShard:
         self._rows = np.arange(start, stop)
         self.rows = len(self._rows)
 
-    def survey(self) -> Survey:
+    def shard_stats(self) -> ShardStats:
         """Return the number of examples, and what their targets are."""
         names = self._examples.names
-        return Survey(
+        return ShardStats(
             rows=len(self._rows),
             features=0,
             classes=len(names),
@@ -57,7 +56,7 @@ class ExampleShard:
 
     def prepare(self, encoding: Encoding) -> None:
         """Take in the number of examples in all shards. Must be called once, before the first batch."""
-        rows, total = len(self._rows), encoding.census.rows or len(self._examples)
+        rows, total = len(self._rows), encoding.stats.rows or len(self._examples)
         batches = batches_of(self._job.data, self._shard, rows, total)
         self.order = BatchOrder(self._job.train.seed, self._shard, batches)
 
@@ -87,9 +86,9 @@ def open_examples(job: Job, name: str, model: Model, base: Path | None) -> Examp
     return examples
 
 
-def are_read_by_model(census: pb.Census) -> bool:
+def are_read_by_model(stats: pb.DatasetStats) -> bool:
     """Return whether the model read the training data itself, so that nothing is known about columns."""
-    return not census.features and not census.columns
+    return not stats.features and not stats.columns
 
 
 def batch_of(examples: Examples, rows: NDArray[np.int64], job: Job, place: tuple[int, int, int] = (0, 0, 0)) -> Batch:

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.data import open_source
-from paramserver.data.encoding import Encoding, log_unknown, texts_in
+from paramserver.data.encoding import Encoding, categories_in, log_unknown
 from paramserver.data.source import Rows, Source
 from paramserver.data.sparse import HASHED_FEATURES, Features, take_rows, with_features
 from paramserver.data.tables.cells import Kind
@@ -38,9 +38,9 @@ from paramserver.worker.models import Model, classifies, load_model
 from paramserver.worker.shards.batch_order import BatchOrder, batches_of
 from paramserver.worker.shards.batches import Batch, RowWeights, shard_range
 from paramserver.worker.shards.example_shard import are_read_by_model, batch_of, open_examples
+from paramserver.worker.shards.feature_moments import LARGE_SCALE, large_feature, moments
 from paramserver.worker.shards.mapped import mapped_file
-from paramserver.worker.shards.statistics import LARGE_SCALE, large_feature, moments
-from paramserver.worker.shards.survey import Survey
+from paramserver.worker.shards.shard_stats import ShardStats
 
 log = logging.getLogger(__name__)
 
@@ -82,8 +82,8 @@ class Shard:
         self._classes, self._kind, self._total = 0, "classes", 0.0
         #: See `Batch.numbers`.
         self._numbers: NDArray[np.int64] | None = None
-        #: See `Source.texts`.
-        self._texts = source.texts
+        #: See `Source.categories`.
+        self._categories = source.categories
         #: Applied batch by batch; None if x has the features already.
         self._encoding: Encoding | None = None
 
@@ -111,7 +111,7 @@ class Shard:
             return cls(job, shard, rows, source, notes)
         return cls(job, shard, rows, source)
 
-    def survey(self, is_for_framework: bool = False) -> Survey:
+    def shard_stats(self, is_for_framework: bool = False) -> ShardStats:
         """Return the statistics of the shard.
 
         A module of PyTorch or a function of JAX gets whole-number labels as they are, so the data have no classes.
@@ -131,7 +131,7 @@ class Shard:
         if is_for_framework:
             label_type, labels = "float" if label_type == "float" else "whole", ()
         has_classes = bool(names) or label_type == "whole"
-        return Survey(
+        return ShardStats(
             rows=self.rows,
             features=features,
             classes=len(names or labels),
@@ -143,7 +143,7 @@ class Shard:
             notes=(*self._notes, *self._unscaled(), *(() if has_classes else self._unscaled_label()))[:MAX_NOTES],
             sparse=not isinstance(self._x, np.ndarray),
             source_rows=0 if self._data.sites else source.rows,
-            texts=self._survey_texts(),
+            categories=self._category_stats(),
             dates=source.dates,
             label_type="" if names else label_type,
             weight=0.0 if self._weights is None else float(self._weights.sum(dtype=np.float64)),
@@ -151,16 +151,16 @@ class Shard:
 
     def prepare(self, encoding: Encoding) -> None:
         """Apply the statistics of all shards. Must be called once, before the first batch."""
-        census = encoding.census
-        total = census.rows or self._source.rows
+        stats = encoding.stats
+        total = stats.rows or self._source.rows
         self.order = BatchOrder(*self._place, batches_of(self._data, self._place[1], self.rows, total))
-        self._classes, self._kind, self._total = census.classes, kind_of_labels(census), _total(census)
-        self._y, self._numbers = labelled(self._y, self._source, census, census.labels, self._dtype)
+        self._classes, self._kind, self._total = stats.classes, kind_of_labels(stats), _total(stats)
+        self._y, self._numbers = labelled(self._y, self._source, stats, stats.labels, self._dtype)
         if self._weights is not None:
-            self._weights = _normalised(self._weights, census.rows, census.weight, self._dtype)
-        self._reorder_columns(census.columns)
-        if not isinstance(self._x, np.ndarray) and census.features:
-            self._x = with_features(self._x, census.features)
+            self._weights = _normalised(self._weights, stats.rows, stats.weight, self._dtype)
+        self._reorder_columns(stats.columns)
+        if not isinstance(self._x, np.ndarray) and stats.features:
+            self._x = with_features(self._x, stats.features)
         self._encoding = encoding if encoding.changes else None
         is_small = self.file is None and self.rows * encoding.width <= MAX_ENCODED
         if self.order.is_whole or is_small:
@@ -174,7 +174,7 @@ class Shard:
             return
         order = [own.index(title) for title in titles]
         self._x = self._x[:, order]
-        self._texts = {new: self._texts[old] for new, old in enumerate(order) if old in self._texts}
+        self._categories = {new: self._categories[old] for new, old in enumerate(order) if old in self._categories}
 
     def batch(self, step: int) -> Batch:
         """Return the batch of a step, counted from 0."""
@@ -198,9 +198,9 @@ class Shard:
     def _names(self) -> list[str]:
         """Return the names of the classes in these rows, if the label is text."""
         source = self._source
-        if source.label_texts is None:
+        if source.label_categories is None:
             return []
-        names = [*texts_in(self._y, source.label_texts)]
+        names = [*categories_in(self._y, source.label_categories)]
         if len(names) > MAX_CLASSES:
             raise DataError(
                 f"the label {source.label!r} is text with {len(names):,} different values; up to {MAX_CLASSES:,} "
@@ -208,24 +208,26 @@ class Shard:
             )
         return names
 
-    def _survey_texts(self) -> list[pb.Texts]:
+    def _category_stats(self) -> list[pb.Categories]:
         found, x = [], self._x
-        for column, texts in sorted(self._source.texts.items()):
+        for column, categories in sorted(self._source.categories.items()):
             if not isinstance(x, np.ndarray):
-                many, whole = len(texts) > self._data.max_categories, column in self._source.whole
-                found.append(pb.Texts(column=column, values=() if many else sorted(texts), many=many, whole=whole))
+                many, whole = len(categories) > self._data.max_categories, column in self._source.whole
+                found.append(
+                    pb.Categories(column=column, values=() if many else sorted(categories), many=many, whole=whole)
+                )
                 continue
-            counts = texts_in(x[:, column], texts)
+            counts = categories_in(x[:, column], categories)
             if rest := len(counts) > MAX_CATEGORIES:
                 counts = dict(sorted(sorted(counts.items(), key=lambda each: -each[1])[:MAX_CATEGORIES]))
-            found.append(pb.Texts(column=column, values=counts, counts=counts.values(), rest=rest))
+            found.append(pb.Categories(column=column, values=counts, counts=counts.values(), rest=rest))
         return found
 
     def _moments(self) -> Moments:
         if self.features == HASHED_FEATURES:
             return moments(self._x[:, : len(self._source.columns)], self._weights)
-        total, columns = moments(self._x, self._weights), list(self._source.texts)
-        # Texts have no mean, and an empty one is a text too.
+        total, columns = moments(self._x, self._weights), list(self._source.categories)
+        # Categories have no mean, and an empty one is a text too.
         total.mean[columns] = total.m2[columns] = 0
         if not isinstance(total.count, int):
             total.count[columns] = self.rows if self._weights is None else self._weights.sum(dtype=np.float64)
@@ -234,9 +236,9 @@ class Shard:
     def _unscaled(self) -> tuple[str, ...]:
         """Return a warning if the features are too large to train on without scaling."""
         sample = self._x
-        if isinstance(sample, np.ndarray) and (self._source.texts or self._data.missing == "mean"):
+        if isinstance(sample, np.ndarray) and (self._source.categories or self._data.missing == "mean"):
             sample = np.nan_to_num(sample[:SCALE_ROWS].astype(np.float64))
-            sample[:, list(self._source.texts)] = 0
+            sample[:, list(self._source.categories)] = 0
         column = None if self._data.standardize else large_feature(sample)
         if column is None:
             return ()
@@ -261,7 +263,7 @@ class Shard:
         )
 
     def _ready(self, x: Features) -> Features:
-        return _in_dtype(self._encoding.apply(x, self._texts) if self._encoding else x, self._dtype)
+        return _in_dtype(self._encoding.apply(x, self._categories) if self._encoding else x, self._dtype)
 
 
 def _needs_usual_labels(job: Job, label_type: str) -> bool:
@@ -277,7 +279,7 @@ def _needs_usual_labels(job: Job, label_type: str) -> bool:
     return says_value or label_type == "float"
 
 
-def open_data(job: Job, base: Path | None = None, learnt: pb.Census | None = None) -> Source:
+def open_data(job: Job, base: Path | None = None, learnt: pb.DatasetStats | None = None) -> Source:
     """Open the training data of a job. Do this once: it may call the user's function or scan a file.
 
     Args:
@@ -298,11 +300,11 @@ def column_choice(data: DataSection) -> dict[str, Any]:
     return {key: getattr(data, key) for key in keys} | {"allow_missing": data.missing != "error"}
 
 
-def known_columns(job: Job, census: pb.Census) -> dict[str, Any]:
+def known_columns(job: Job, stats: pb.DatasetStats) -> dict[str, Any]:
     """Return which columns to read from other data, so that it is read in the same way as the training data."""
-    kinds: dict[int, Kind] = {each.column: "category" for each in census.texts if census.features}
-    kinds |= dict.fromkeys(census.dates, "date")
-    known = Known(tuple(census.columns), census.label, kinds, bool(census.names), census.features)
+    kinds: dict[int, Kind] = {each.column: "category" for each in stats.categories if stats.features}
+    kinds |= dict.fromkeys(stats.dates, "date")
+    known = Known(tuple(stats.columns), stats.label, kinds, bool(stats.names), stats.features)
     return column_choice(job.data) | {"known": known}
 
 
@@ -345,7 +347,7 @@ def _chosen(rows: Rows, chosen: NDArray[np.int64]) -> Rows:
 
 
 def labelled(
-    y: NDArray[Any], source: Source, census: pb.Census, known: Sequence[int], dtype: np.dtype[Any]
+    y: NDArray[Any], source: Source, stats: pb.DatasetStats, known: Sequence[int], dtype: np.dtype[Any]
 ) -> tuple[NDArray[Any], NDArray[np.int64] | None]:
     """Return the labels in the job's dtype, and `Batch.numbers` by the `known` labels, which are classes.
 
@@ -358,25 +360,25 @@ def labelled(
             f"the label {source.label!r} is empty in {np.isnan(y).sum()} rows, such as row {row}: leave such rows out, "
             'for example with missing = "drop"'
         )
-    if (source.label_texts is not None) != bool(census.names):
-        here, before = ("text", "numbers") if not census.names else ("numbers", "text")
+    if (source.label_categories is not None) != bool(stats.names):
+        here, before = ("text", "numbers") if not stats.names else ("numbers", "text")
         raise DataError(f"the label {source.label!r} is {here}, but {before} in the training data")
-    if source.label_texts is not None:
-        known_names = {name: number for number, name in enumerate(census.names)}
-        places = np.array([known_names.get(name, -1) for name in source.label_texts], np.int64)
+    if source.label_categories is not None:
+        known_names = {name: number for number, name in enumerate(stats.names)}
+        places = np.array([known_names.get(name, -1) for name in source.label_categories], np.int64)
         found = places[y.astype(np.int64)]
         return _frozen(found.astype(dtype)), _frozen(found) if (found < 0).any() else None
     labels = _frozen(np.array(_in_dtype(y, dtype)))
-    if not known and census.classes and y.ndim == 1 and (y >= census.classes).any():
+    if not known and stats.classes and y.ndim == 1 and (y >= stats.classes).any():
         # Of the labels 0, 1, 2, …, some may be new if the job starts from an earlier model.
-        known = labels_of(census)
+        known = labels_of(stats)
     numbers = class_numbers(y, known) if known and y.ndim == 1 else _exact(y, labels)
     return labels, None if numbers is None else _frozen(numbers)
 
 
-def _total(census: pb.Census) -> float:
+def _total(stats: pb.DatasetStats) -> float:
     """Return `Batch.total`. Tiny weights, such as inverse variances, must not make the penalty large."""
-    return max(1.0, census.weight) if census.weight else census.rows
+    return max(1.0, stats.weight) if stats.weight else stats.rows
 
 
 def _exact(y: NDArray[Any], rounded: NDArray[Any]) -> NDArray[np.int64] | None:
@@ -416,15 +418,15 @@ def open_test(
         DataError: if the job has no such data, or they do not match the training data.
     """
     name: str = getattr(job.data, key)
-    census = encoding.census
+    stats = encoding.stats
     if not name:
         raise DataError(f"the job has no data.{key} to evaluate on")
     model = model or load_model(job.task.use, job.task.options, base)
-    if are_read_by_model(census):
+    if are_read_by_model(stats):
         if (examples := open_examples(job, name, model, base)) is None:
             raise DataError(f"{name} is a table, but the training data are not: give both in the same form")
         return batch_of(examples, np.arange(len(examples)), job)
-    source = open_source(name, _test_label(job, key), base, **known_columns(job, census))
+    source = open_source(name, _test_label(job, key), base, **known_columns(job, stats))
     return read_test(job, source, name.removeprefix(session_objects.PREFIX), encoding, model)
 
 
@@ -435,23 +437,23 @@ def read_test(job: Job, source: Source, name: str, encoding: Encoding, model: Mo
     Raises:
         DataError: if they do not match the training data; `name` is what the message calls them.
     """
-    census, dtype = encoding.census, np.dtype(job.train.dtype)
+    stats, dtype = encoding.stats, np.dtype(job.train.dtype)
     rows = _with_weight(Rows(*source.read(0, source.rows), source.weights(0, source.rows)), name)
     if rows.weights is None and job.data.weight:
         missing = f"there is no column {job.data.weight!r} with weights, so all rows count alike"
         warn_once(log, f"{Path(name).name}: {missing}")
     if job.data.missing == "drop":
         rows, _ = _without_gaps(rows, name)
-    log_unknown(encoding.unknown(rows.x, source.texts))
-    known = () if census.names else labels_of(census)
-    y, numbers = labelled(rows.y, source, census, known, dtype)
+    log_unknown(encoding.unknown(rows.x, source.categories))
+    known = () if stats.names else labels_of(stats)
+    y, numbers = labelled(rows.y, source, stats, known, dtype)
     x, weights = features_of(rows.x, source, encoding, job, name), None
     if rows.weights is not None:
         weights = RowWeights(_normalised(rows.weights, len(y), float(rows.weights.sum(dtype=np.float64)), dtype))
-    batch = Batch(x, y, census.classes, numbers, kind_of_labels(census), weights, total=_total(census))
-    unseen = y[:0] if numbers is None or not census.classes else np.flatnonzero(numbers < 0)
+    batch = Batch(x, y, stats.classes, numbers, kind_of_labels(stats), weights, total=_total(stats))
+    unseen = y[:0] if numbers is None or not stats.classes else np.flatnonzero(numbers < 0)
     if unseen.size and classifies(model, batch):
-        raise _unseen(name, rows.y, unseen, source, census)
+        raise _unseen(name, rows.y, unseen, source, stats)
     return batch
 
 
@@ -461,20 +463,20 @@ def features_of(x: Features, source: Source, encoding: Encoding, job: Job, name:
     Raises:
         DataError: if they have another number of columns than the training data.
     """
-    count = encoding.census.features
+    count = encoding.stats.features
     if not isinstance(x, np.ndarray):
         x = with_features(x, count)
     elif x.shape[1] != count:
         raise DataError(f"{name}: {x.shape[1]} features, but training has {count}")
-    return _shaped(_in_dtype(encoding.apply(x, source.texts), np.dtype(job.train.dtype)), source)
+    return _shaped(_in_dtype(encoding.apply(x, source.categories), np.dtype(job.train.dtype)), source)
 
 
-def _unseen(name: str, y: NDArray[Any], unseen: NDArray[Any], source: Source, census: pb.Census) -> DataError:
+def _unseen(name: str, y: NDArray[Any], unseen: NDArray[Any], source: Source, stats: pb.DatasetStats) -> DataError:
     first = y[unseen[0]]
-    if source.label_texts is not None:
-        found, known = repr(source.label_texts[int(first)]), ", ".join(map(repr, census.names[:10]))
+    if source.label_categories is not None:
+        found, known = repr(source.label_categories[int(first)]), ", ".join(map(repr, stats.names[:10]))
     else:
-        found, known = f"{first:g}", listed(labels_of(census))
+        found, known = f"{first:g}", listed(labels_of(stats))
     return DataError(
         f"{name}: training has the classes {known}, but {unseen.size} rows have others, such as {found}: leave out "
         "these rows, or add such rows to the training data"

@@ -4,7 +4,7 @@ numpy needs one pass over the block for each operation; here every element is re
 an element and their order are those of `sgd` and `adam`, in the same dtype and without fastmath, so the bits are the
 same.
 
-SGD also sums and scales the last two contributions in the same pass. For Adam, that would be more vectors than the
+SGD also sums and scales the last two gradients in the same pass. For Adam, that would be more vectors than the
 compiler checks for overlap, and it would not use SIMD.
 """
 

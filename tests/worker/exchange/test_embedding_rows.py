@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import array_shapes, arrays
 
-from paramserver.worker.exchange.table_rows import Wanted
+from paramserver.worker.exchange.embedding_rows import Wanted
 
 NAMED = arrays(np.int64, array_shapes(min_dims=1, max_dims=3, max_side=6), elements=st.integers(-5, 5))
 

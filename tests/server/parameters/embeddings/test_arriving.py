@@ -7,11 +7,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.server.parameters.tables import arriving
-from paramserver.server.parameters.tables.arriving import ArrivingRows, Parts
+from paramserver.server.parameters.embeddings import arriving
+from paramserver.server.parameters.embeddings.arriving import ArrivingRows, Parts
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.embeddings import Table
 from paramserver.wire.errors import TensorError
-from paramserver.wire.tables import Table
 
 TABLES = [Table(2), Table(1)]
 DTYPE = np.dtype(np.float32)
@@ -28,13 +28,13 @@ def send(
 ) -> None:
     own = np.array(keys, "<i8")
     size = own.size if count is None else count
-    message = pb.PushRows(shard=1, epoch=2, step=step, table=table, count=size, offset=offset)
+    message = pb.PushRows(shard=1, term=2, step=step, table=table, count=size, offset=offset)
     payload = own.tobytes() + np.array(values, "<f4").tobytes()
     rows.take(message, memoryview(payload), TABLES, DTYPE)
 
 
 def claim(rows: ArrivingRows, count: int, step: int = 3) -> Parts:
-    return rows.claim(pb.Push(shard=1, epoch=2, step=step)).parts(count)
+    return rows.claim(pb.Push(shard=1, term=2, step=step)).parts(count)
 
 
 def test_the_chunks_of_every_table_are_put_together() -> None:
@@ -69,7 +69,7 @@ def test_what_comes_twice_counts_once() -> None:
     assert claim(rows, 3)[0][0].tolist() == [1, 2, 3]
 
 
-def test_a_contribution_may_have_no_rows() -> None:
+def test_a_gradient_may_have_no_rows() -> None:
     assert claim(ArrivingRows(), 0) == {}
 
 

@@ -8,7 +8,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.server.parameters.tables.column import HUGE_BYTES, Column
+from paramserver.server.parameters.embeddings.column import HUGE_BYTES, Column
 
 
 def resident_bytes() -> int:

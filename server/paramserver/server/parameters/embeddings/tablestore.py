@@ -1,4 +1,4 @@
-"""The tables of one job on one server, and the contributions to them that wait for their update."""
+"""The tables of one job on one server, and the gradients to them that wait for their update."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from paramserver.server.engine.events import Contribution
+from paramserver.server.engine.events import GradientHeader
+from paramserver.server.parameters.embeddings.arriving import Parts, check_keys
+from paramserver.server.parameters.embeddings.rows import Bounds, Contents, Rows
 from paramserver.server.parameters.global_norms import needs_norm
 from paramserver.server.parameters.optimizers.groups import optimizer_of
 from paramserver.server.parameters.optimizers.norms import clip_factor
 from paramserver.server.parameters.store import CHUNK_BYTES
-from paramserver.server.parameters.tables.arriving import Parts, check_keys
-from paramserver.server.parameters.tables.rows import Bounds, Contents, Rows
 from paramserver.server.parameters.update import mean_scale, update_scalars
+from paramserver.wire.embeddings import Keys, Table, check_job, read_keys
 from paramserver.wire.errors import TensorError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array
 from paramserver.wire.optimizer_section import group_of
 from paramserver.wire.partitioning import Place
-from paramserver.wire.tables import Keys, Table, check_job, read_keys
 
 
 class TableStore:
@@ -49,7 +49,7 @@ class TableStore:
             assert optimizer is not None
             self._rows.append(Rows(name, table, job.train.seed, self.dtype, optimizer, bounds))
             self._rates.append(rate)
-        #: Contributions that are not applied, by shard.
+        #: Gradients that are not applied, by shard.
         self._held: dict[int, Parts] = {}
         #: Sums of `sum_up` for the next `apply`, by table.
         self._summed: list[tuple[Keys, Array]] | None = None
@@ -85,23 +85,23 @@ class TableStore:
         self._rows[number].insert(keys, rows)
 
     def hold(self, shard: int, parts: Parts) -> None:
-        """Hold the rows of the shard's next contribution until `apply` takes them."""
+        """Hold the rows of the shard's next gradient until `apply` takes them."""
         self._held[shard] = parts
 
-    def switch_policy(self, job: Job, keeps_contributions: bool = False) -> None:
+    def switch_policy(self, job: Job, keeps_gradients: bool = False) -> None:
         """See `Store.switch_policy`."""
         self._job, self._summed = job, None
-        if not keeps_contributions:
+        if not keeps_gradients:
             self._held.clear()
 
-    def sum_up(self, contributions: Sequence[Contribution]) -> list[float]:
-        """Sum the contributions of the next `apply`.
+    def sum_up(self, headers: Sequence[GradientHeader]) -> list[float]:
+        """Sum the gradients of the next `apply`.
 
         Returns:
             Numbers that add up exactly to the gradient's sum of squares, or to 0 if the job needs no norm.
         """
-        scale = mean_scale(self._job, contributions)
-        held = [self._held.pop(c.shard) for c in contributions]
+        scale = mean_scale(self._job, headers)
+        held = [self._held.pop(c.shard) for c in headers]
         self._summed, squares = [], [0.0]
         for number, rows in enumerate(self._rows):
             summed = sum_by_key([parts[number] for parts in held if number in parts], rows.table.dim, self.dtype)
@@ -111,16 +111,16 @@ class TableStore:
                     squares += np.square(np.multiply(summed[1], scale, dtype=np.float64)).sum(axis=1).tolist()
         return exactly(squares)
 
-    def apply(self, version: int, step: int, contributions: Sequence[Contribution], norm: float | None = None) -> None:
+    def apply(self, version: int, step: int, headers: Sequence[GradientHeader], norm: float | None = None) -> None:
         """Update the rows that have gradients. `norm` is the norm of the whole gradient, if the job needs it.
 
-        Contributions are summed in the given order, so that the bits do not depend on the order of arrival. They are
+        Gradients are summed in the given order, so that the bits do not depend on the order of arrival. They are
         weighted and clipped like those of the dense parameters.
         """
         if self._summed is None:
-            self.sum_up(contributions)
+            self.sum_up(headers)
         assert self._summed is not None
-        info, scale, freshness = update_scalars(self._job, self._total_steps, version, step, contributions)
+        info, scale, freshness = update_scalars(self._job, self._total_steps, version, step, headers)
         factor = 1.0 if norm is None else clip_factor(norm, self._job.optimizer.clip_norm)
         for rows, rate, (keys, gradient) in zip(self._rows, self._rates, self._summed, strict=True):
             gradient *= scale * freshness

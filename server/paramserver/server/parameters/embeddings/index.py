@@ -13,8 +13,8 @@ import os
 import numpy as np
 from numpy.typing import NDArray
 
+from paramserver.wire.embeddings import Keys, mix
 from paramserver.wire.layout import Array
-from paramserver.wire.tables import Keys, mix
 
 #: Most keys per slot. Every round of probing costs numpy calls, however few keys are left. At this load a batch of
 #: thousands needs about a dozen rounds.

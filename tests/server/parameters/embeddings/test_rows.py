@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from paramserver.server.parameters.embeddings import rows as rows_module
+from paramserver.server.parameters.embeddings.rows import SWEEPS, Bounds, Rows
 from paramserver.server.parameters.optimizers import StepInfo, make_optimizer
 from paramserver.server.parameters.optimizers.optimizer import Array
-from paramserver.server.parameters.tables import rows as rows_module
-from paramserver.server.parameters.tables.rows import SWEEPS, Bounds, Rows
+from paramserver.wire.embeddings import Table, initial_rows
 from paramserver.wire.optimizer_section import OptimizerSection
-from paramserver.wire.tables import Table, initial_rows
 from server.parameters.test_optimizers import CASES, SCALAR
 
 OPTIMIZERS: list[dict[str, Any]] = [

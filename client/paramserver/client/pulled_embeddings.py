@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.embeddings import Keys, Table, read_keys, tensor_names
 from paramserver.wire.errors import ProtocolError
 from paramserver.wire.layout import Array
-from paramserver.wire.tables import Keys, Table, read_keys, tensor_names
 
 
 class PulledTables:

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from paramserver.wire.embeddings import Keys, Table, check_tables, initial_rows, tensor_names
 from paramserver.wire.errors import ModelError, RequestError
 from paramserver.wire.layout import Array
-from paramserver.wire.tables import Keys, Table, check_tables, initial_rows, tensor_names
 from paramserver.worker.models.framework_model import reads_examples
 from paramserver.worker.models.model import Model, Params, call, describe
 from paramserver.worker.shards.batches import Batch
@@ -31,7 +31,7 @@ def declared_tables(model: Model, learns: bool = False) -> dict[str, Table]:
     if not isinstance(tables, dict) or not all(isinstance(table, Table) for table in tables.values()):
         raise ModelError(f"tables returned {describe(tables)}; a dict of Table by name is expected")
     if tables and not hasattr(model, "keys"):
-        raise ModelError(f"{type(model).__name__} has tables but no method 'keys'; see docs/tables.md")
+        raise ModelError(f"{type(model).__name__} has tables but no method 'keys'; see docs/embeddings.md")
     try:
         check_tables(tables, ())
     except RequestError as error:

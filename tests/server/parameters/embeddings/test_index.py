@@ -6,7 +6,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.server.parameters.tables.index import KeyIndex
+from paramserver.server.parameters.embeddings.index import KeyIndex
 
 EXTREMES = st.sampled_from([0, 1, -1, 2**63 - 1, -(2**63)])
 KEYS = st.one_of(EXTREMES, st.integers(0, 300), st.integers(-(2**63), 2**63 - 1))

@@ -8,23 +8,23 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.embeddings import Keys, Table, read_keys
 from paramserver.wire.errors import TensorError
 from paramserver.wire.layout import Array, is_finite
 from paramserver.wire.partitioning import ALONE, Place, partition_of
-from paramserver.wire.tables import Keys, Table, read_keys
 
-#: Most bytes for the rows of one contribution.
+#: Most bytes for the rows of one gradient.
 MAX_BYTES = 1 << 30
 
-#: The rows of one contribution by table number: strictly increasing keys (n,), and gradients (n, dim).
+#: The rows of one gradient by table number: strictly increasing keys (n,), and gradients (n, dim).
 Parts = dict[int, tuple[Keys, Array]]
 
 
 @dataclass(slots=True)
 class Arriving:
-    """The rows of one contribution that have arrived."""
+    """The rows of one gradient that have arrived."""
 
-    epoch: int
+    term: int
     step: int
     chunks: dict[int, list[tuple[Keys, Array]]] = field(default_factory=dict)
     count: int = 0
@@ -37,7 +37,7 @@ class Arriving:
         chunks = self.chunks.setdefault(table, [])
         self.nbytes += keys.nbytes + rows.nbytes
         if self.nbytes > MAX_BYTES:
-            raise TensorError(f"the rows of a contribution take more than {MAX_BYTES} bytes")
+            raise TensorError(f"the rows of a gradient take more than {MAX_BYTES} bytes")
         if chunks and keys[0] <= chunks[-1][0][-1]:
             raise TensorError(f"key {keys[0]} follows {chunks[-1][0][-1]}; keys must increase strictly")
         chunks.append((keys, rows))
@@ -72,8 +72,8 @@ class ArrivingRows:
     ) -> None:
         """Add the rows of one message for a shard that is assigned to the worker; `place` is this server's."""
         arriving = self._arriving.get(push.shard)
-        if arriving is None or (arriving.epoch, arriving.step) != (push.epoch, push.step):
-            arriving = self._arriving[push.shard] = Arriving(push.epoch, push.step)
+        if arriving is None or (arriving.term, arriving.step) != (push.term, push.step):
+            arriving = self._arriving[push.shard] = Arriving(push.term, push.step)
         if arriving.fault is not None:
             return
         try:
@@ -87,8 +87,8 @@ class ArrivingRows:
     def claim(self, push: pb.Push) -> Arriving:
         """Remove and return the rows that belong to a push that begins."""
         arriving = self._arriving.pop(push.shard, None)
-        if arriving is None or (arriving.epoch, arriving.step) != (push.epoch, push.step):
-            return Arriving(push.epoch, push.step)
+        if arriving is None or (arriving.term, arriving.step) != (push.term, push.step):
+            return Arriving(push.term, push.step)
         return arriving
 
     def clear(self) -> None:

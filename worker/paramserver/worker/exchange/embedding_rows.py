@@ -16,10 +16,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.embeddings import Keys, Table, ascending
 from paramserver.wire.errors import ProtocolError
 from paramserver.wire.layout import Array
 from paramserver.wire.partitioning import partition_of
-from paramserver.wire.tables import Keys, Table, ascending
 from paramserver.worker.exchange.stream import Stream
 
 T = TypeVar("T")
@@ -112,7 +112,7 @@ class RowExchanges:
 
     async def initialise(self, assignment: pb.Assignment, rows: Iterable[TableRows], chunk_bytes: int) -> None:
         """Send each server its share of the rows that the tables begin with."""
-        shard, epoch = assignment.shard, assignment.epoch
+        shard, term = assignment.shard, assignment.term
         for number, (keys, values) in enumerate(rows):
             sent = [0] * len(self._exchanges)
             # There may be millions of rows, so only those of one message are copied at a time.
@@ -120,7 +120,7 @@ class RowExchanges:
                 owners = partition_of(keys[start:stop], len(self._exchanges))
                 for server in np.unique(owners).tolist():
                     places = start + np.flatnonzero(owners == server)
-                    message = pb.Initial(shard=shard, epoch=epoch, table=number, count=places.size, offset=sent[server])
+                    message = pb.Initial(shard=shard, term=term, table=number, count=places.size, offset=sent[server])
                     await self._exchanges[server].initialise(message, keys[places], values[places])
                     sent[server] += places.size
 
@@ -168,7 +168,7 @@ class RowExchange:
         """
         rows = {name: np.empty((keys[name].size, t.dim), self._dtype) for name, t in self._tables.items()}
         asked: deque[tuple[int, Array]] = deque()
-        request = partial(pb.PullRows, shard=assignment.shard, epoch=assignment.epoch, step=assignment.step)
+        request = partial(pb.PullRows, shard=assignment.shard, term=assignment.term, step=assignment.step)
         for position, (name, table) in enumerate(self._tables.items()):
             for start, stop in _cut(keys[name].size, self._chunk_bytes // max(8, table.dim * self._dtype.itemsize)):
                 if len(asked) == MAX_ASKED:
@@ -183,7 +183,7 @@ class RowExchange:
 
     async def push(self, assignment: pb.Assignment, keys: Mapping[str, Keys], sums: Mapping[str, Array]) -> int:
         """Send the gradients of rows, which belong to the next push, and return their number."""
-        header = partial(pb.PushRows, shard=assignment.shard, epoch=assignment.epoch, step=assignment.step)
+        header = partial(pb.PushRows, shard=assignment.shard, term=assignment.term, step=assignment.step)
         for position, (name, table) in enumerate(self._tables.items()):
             for start, stop in _cut(keys[name].size, self._chunk_bytes // (8 + table.dim * self._dtype.itemsize)):
                 message = pb.TrainRequest(push_rows=header(table=position, count=stop - start, offset=start))

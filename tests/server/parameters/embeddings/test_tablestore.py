@@ -1,4 +1,4 @@
-"""The tables of a job: contributions are added in shard order and weighted as the dense parameters' are."""
+"""The tables of a job: gradients are added in shard order and weighted as the dense parameters' are."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.server.engine.events import Contribution
+from paramserver.server.engine.events import GradientHeader
+from paramserver.server.parameters.embeddings.tablestore import TableStore, sum_by_key
 from paramserver.server.parameters.optimizers.optimizer import Array
 from paramserver.server.parameters.store import CHUNK_BYTES, Store
-from paramserver.server.parameters.tables.tablestore import TableStore, sum_by_key
+from paramserver.wire.embeddings import Table, initial_rows
 from paramserver.wire.errors import JobError, TensorError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Layout
 from paramserver.wire.partitioning import partition_of
-from paramserver.wire.tables import Table, initial_rows
 
 TABLE = Table(3, 0.5)
 KEYS = np.arange(-10, 20)
@@ -27,8 +27,8 @@ def make_job(**sections: Any) -> Job:
     return Job.from_dict({"task": {"use": "m"}, "data": {"source": "d", "shards": 3}, **sections})
 
 
-def contribution(shard: int, samples: int, version: int = 0) -> Contribution:
-    return Contribution("w", shard, 1, 0, version, samples, 1.0)
+def header(shard: int, samples: int, version: int = 0) -> GradientHeader:
+    return GradientHeader("w", shard, 1, 0, version, samples, 1.0)
 
 
 def read(store: TableStore, keys: Array = KEYS) -> Array:
@@ -61,14 +61,14 @@ def test_a_table_whose_rows_are_all_pushed_has_the_bits_of_a_dense_tensor(
     rng = np.random.default_rng(0)
     for version in range(1, 9):
         shards = range(3) if train["mode"] == "sync" else [version % 3]
-        contributions = [contribution(s, 4 + s, max(0, version - 1 - s)) for s in shards]
+        headers = [header(s, 4 + s, max(0, version - 1 - s)) for s in shards]
         for shard in reversed(shards):
             gradient = rng.standard_normal(first.shape).astype(np.float32)
             tables.hold(shard, {0: (KEYS, gradient)})
             dense.incoming.hold(shard, dense.cut(gradient.ravel()))
-        norm = dense.apply(version, version, contributions)
+        norm = dense.apply(version, version, headers)
         assert norm is None or norm > job.optimizer.clip_norm
-        tables.apply(version, version, contributions, norm)
+        tables.apply(version, version, headers, norm)
     np.testing.assert_array_equal(read(tables), dense.layout.views(dense.theta)["t"])
 
 
@@ -89,12 +89,12 @@ def test_rows_of_one_key_are_added_in_the_order_of_the_parts(chosen: list[set[in
         assert found.tolist() == expected.tolist()
 
 
-def test_what_a_contribution_does_not_name_stays_as_it_was() -> None:
+def test_what_a_gradient_does_not_name_stays_as_it_was() -> None:
     store = TableStore(make_job(), {"t": TABLE}, 9)
     before = read(store)
     store.hold(0, {0: (KEYS[:2], np.ones((2, 3), np.float32))})
     store.hold(1, {})
-    store.apply(1, 1, [contribution(0, 1), contribution(1, 1)])
+    store.apply(1, 1, [header(0, 1), header(1, 1)])
     after = read(store)
     np.testing.assert_array_equal(after[2:], before[2:])
     np.testing.assert_allclose(after[:2], before[:2] - 0.05, rtol=1e-6)
@@ -105,15 +105,15 @@ def test_the_norm_is_that_of_the_gradient_over_all_tables() -> None:
     job = make_job(stop={"tolerance": 1e-6})
     store = TableStore(job, {"t": TABLE, "u": Table(1)}, 9)
     store.hold(0, {0: (KEYS[:1], np.full((1, 3), 2.0, np.float32)), 1: (KEYS[:1], np.full((1, 1), 4.0, np.float32))})
-    assert store.sum_up([contribution(0, 2)]) == [3 + 4]
+    assert store.sum_up([header(0, 2)]) == [3 + 4]
 
 
-def test_contributions_that_a_new_policy_takes_back_are_forgotten() -> None:
+def test_gradients_that_a_new_policy_takes_back_are_forgotten() -> None:
     store = TableStore(make_job(), {"t": TABLE}, 9)
     store.hold(0, {0: (KEYS, np.ones((KEYS.size, 3), np.float32))})
     store.switch_policy(make_job(train={"mode": "async"}))
     with pytest.raises(KeyError):
-        store.apply(1, 1, [contribution(0, 1)])
+        store.apply(1, 1, [header(0, 1)])
 
 
 def test_a_wrong_request_for_rows_is_named() -> None:
@@ -147,7 +147,7 @@ def test_tables_of_partitions_together_are_the_table_of_one(partitions: int) -> 
             for number, part in enumerate(parts):
                 part.hold(shard, {0: (keys[home == number], gradient[home == number])})
         for store in (whole, *parts):
-            store.apply(version, version, [contribution(s, 2) for s in range(3)])
+            store.apply(version, version, [header(s, 2) for s in range(3)])
     contents = [part.contents()["t"].in_order() for part in parts]
     keys, rows = (np.concatenate(columns) for columns in zip(*contents, strict=True))
     order = np.argsort(keys)

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from paramserver.server.parameters.embeddings.column import Column
+from paramserver.server.parameters.embeddings.index import KeyIndex
 from paramserver.server.parameters.optimizers import Optimizer, StepInfo
-from paramserver.server.parameters.tables.column import Column
-from paramserver.server.parameters.tables.index import KeyIndex
+from paramserver.wire.embeddings import Keys, Table, initial_rows
 from paramserver.wire.layout import Array, is_finite
-from paramserver.wire.tables import Keys, Table, initial_rows
 
 #: Values in a block of rows that is updated at once, so that gradient, θ and state stay in cache.
 BLOCK_VALUES = 1 << 15

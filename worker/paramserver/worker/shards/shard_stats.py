@@ -12,8 +12,8 @@ from paramserver.wire.moments import Moments
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Survey:
-    """The statistics of a shard. All fields but `moments` are those of the message `Survey`."""
+class ShardStats:
+    """The statistics of a shard. All fields but `moments` are those of the message `ShardStats`."""
 
     rows: int
     #: 0 if column numbers are hashes.
@@ -36,15 +36,15 @@ class Survey:
     #: Digest of the files of the whole source; empty if it has none.
     source_version: str = ""
     #: The text columns.
-    texts: Sequence[pb.Texts] = ()
+    categories: Sequence[pb.Categories] = ()
     #: Sum of the weights; 0 if rows have none.
     weight: float = 0.0
     #: See `Source.dates` and `Source.label_type`.
     dates: Sequence[int] = ()
     label_type: str = ""
 
-    def to_proto(self, shard: int, epoch: int = 0) -> pb.Survey:
+    def to_proto(self, shard: int, term: int = 0) -> pb.ShardStats:
         """Return the message; the moments are its payload."""
         counts = None if self.moments is None else self.moments.count
         values = {field.name: getattr(self, field.name) for field in fields(self) if field.name != "moments"}
-        return pb.Survey(shard=shard, epoch=epoch, counts=counts if isinstance(counts, np.ndarray) else (), **values)
+        return pb.ShardStats(shard=shard, term=term, counts=counts if isinstance(counts, np.ndarray) else (), **values)

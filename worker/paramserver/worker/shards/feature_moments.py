@@ -1,4 +1,4 @@
-"""What a survey says of the values in a shard: the moments of each feature, and whether one is very large."""
+"""What a shard statistics says of the values in a shard: the moments of each feature, and whether one is very large."""
 
 from __future__ import annotations
 
