@@ -402,7 +402,7 @@ MUTATIONS = (
         "frame.version == version + 1 and frame.version <= limit",
         "frame.version == version + 1",
         LOGGED_SERVERS,
-        seed=75,
+        seed=120,
     ),
     Mutation(
         "go back to what one server's log leads to",
