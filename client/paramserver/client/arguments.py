@@ -132,7 +132,7 @@ class Arguments:
         with ExitStack() as stack:
             yield self._with_names(
                 {
-                    (section, key): stack.enter_context(session_objects.named(_title(section, key, value), value))
+                    (section, key): stack.enter_context(session_objects.named(_name_of(section, key, value), value))
                     for (section, key), value in self._objects.items()
                 }
             )
@@ -145,8 +145,8 @@ class Arguments:
         """
         for (section, key), value in self._objects.items():
             if _is_code(section, key):
-                table = getattr(job, section).model_copy(update={key: _written(folder, section, key, value)})
-                job = job.model_copy(update={section: table})
+                changed = getattr(job, section).model_copy(update={key: _written(folder, section, key, value)})
+                job = job.model_copy(update={section: changed})
         return job
 
     def in_files(self, folder: Path) -> Job:
@@ -250,8 +250,8 @@ class Arguments:
         asked = " and ".join(f"{name}={share:g}" for name, share in shares.items())
         if ("data", "source") not in self._objects:
             raise DataError(
-                f"{asked} holds out rows of data in memory, but the data is {self._section('data')['source']!r}: read it "
-                "first, for example with pandas.read_csv, or give the name of other data"
+                f"{asked} holds out rows of data in memory, but the data is {self._section('data')['source']!r}: "
+                "read it first, for example with pandas.read_csv, or give the name of other data"
             )
         seed = self._section("train").get("seed", 0)
         # A seed that is wrong is refused with the other settings.
@@ -302,10 +302,10 @@ class Arguments:
             key, value = "train", {key: value}
         if key in Job.model_fields:
             # The optimizer is usually given by its name.
-            table = {"name": value} if key == "optimizer" and isinstance(value, str) else value
-            if not isinstance(table, Mapping):
+            keys = {"name": value} if key == "optimizer" and isinstance(value, str) else value
+            if not isinstance(keys, Mapping):
                 raise JobError(f"{key} is {value!r}; a dict of keys of this section is expected")
-            self._section(key).update(table)
+            self._section(key).update(keys)
             return
         allowed = {
             name: section
@@ -341,7 +341,7 @@ class Arguments:
         self._section(allowed[key])[key] = value
 
     def _with_names(self, names: Mapping[tuple[str, str], str]) -> Job:
-        sections = {section: dict(table) for section, table in self._sections.items() if table is not None}
+        sections = {section: dict(keys) for section, keys in self._sections.items() if keys is not None}
         for (section, key), name in names.items():
             sections[section][key] = name
         return Job.from_dict(sections, origin="train()").with_all_set()
@@ -377,11 +377,11 @@ def _is_code(section: str, key: str) -> bool:
 
 def _written(folder: Path, section: str, key: str, value: Any) -> str:
     """Write a model or a method to a folder, and return its name for a job."""
-    title = "model" if section == "task" else key
-    return f"{session_objects.write_with_modules(folder.resolve(), title, value)}:{_title(section, key, value)}"
+    stem = "model" if section == "task" else key
+    return f"{session_objects.write_with_modules(folder.resolve(), stem, value)}:{_name_of(section, key, value)}"
 
 
-def _title(section: str, key: str, value: Any) -> str:
+def _name_of(section: str, key: str, value: Any) -> str:
     """Return a readable name for an object: the name of its class, or of the argument."""
     if section == "data":
         return "data" if key == "source" else key

@@ -102,7 +102,7 @@ class Update:
 
     @property
     def state(self) -> str:
-        """`shard_stats` and `initialise` before training, `train`, then `done`, `stopped` or `failed`."""
+        """`statistics` and `initialise` before training, `train`, then `done`, `stopped` or `failed`."""
         return self.status.state
 
     @property
@@ -335,7 +335,8 @@ class Client:
         """Return the parameters by name, and their version.
 
         With `best`, return those with the best validation score. If there was no validation yet, these are the current
-        ones. A table `t` has two entries: `t.keys`, int64 in ascending order, shape (n,), and `t.rows`, shape (n, dim).
+        ones. An embedding table `t` has two entries: `t.keys`, int64 in ascending order, shape (n,), and `t.rows`,
+        shape (n, dim).
 
         Raises:
             NotReady: if the parameters are not initialised yet.
@@ -427,7 +428,7 @@ class Client:
         """
         check_version(version)
         reply = self._call("Provenance", pb.ProvenanceRequest(version=version, job_id=self._job_id))
-        made = [AppliedGradient(c.shard, c.step, c.worker, c.samples, c.loss, c.computed_at) for c in reply.gradients]
+        made = [AppliedGradient(g.shard, g.step, g.worker, g.samples, g.loss, g.computed_at) for g in reply.gradients]
         return Origin(version, made, reply.theta_sha256)
 
     def timeline(self) -> list[Span]:

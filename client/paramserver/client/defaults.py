@@ -1,6 +1,6 @@
 """The settings that the client fills in where the user has set none, so that models learn well without tuning.
 
-These tables hold for every way to start a training: `train`, a job file, the command line, the estimators, and the
+They apply to every way to start a training: `train`, a job file, the command line, the estimators, and the
 modules for PyTorch and JAX. Servers and workers know only the defaults of the format, which never change.
 """
 
@@ -89,8 +89,8 @@ MOST_EPOCHS = 1000
 
 #: Epochs for little data, from which a model learns too little in one epoch.
 _SMALL_DATA_EPOCHS = 10
-#: Models with embedding tables, with their number of epochs for large data, and the learning rate for one shard. With n shards,
-#: their changes are averaged, so the rate can be √n times as large.
+#: Models with embedding tables, with their number of epochs for large data, and the learning rate for one shard.
+#: With n shards, their changes are averaged, so the rate can be √n times as large.
 _SPARSE = {
     "sparse_logistic_regression": (1, 0.2),
     "factorization_machine": (1, 0.2),

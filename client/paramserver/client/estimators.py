@@ -18,7 +18,7 @@ from paramserver.client.defaults import are_few
 from paramserver.client.python_words import in_python
 from paramserver.client.train_call import train
 from paramserver.client.trained_model import TrainedModel
-from paramserver.client.training_data import described
+from paramserver.client.training_data import read_encoding
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job import DataSection, Job
 from paramserver.wire.logs import warn_once
@@ -322,7 +322,7 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
         if start is None and known is not None:
             # A model without parameters, which knows the columns and the scaling of these rows, and all classes.
             with self._job_on(*rows) as job:
-                start = TrainedModel(Mlp(), job, described(job), {}).with_classes(np.arange(len(known)))
+                start = TrainedModel(Mlp(), job, read_encoding(job), {}).with_classes(np.arange(len(known)))
         self._fit(rows, validation, start, epochs)
         self.classes_ = classes
         self.model_ = self._named(self._trained.with_classes(classes))
@@ -471,7 +471,7 @@ def _value_errors() -> Iterator[None]:
 
 
 def _check_labels(y: NDArray[Any]) -> None:
-    """Refuse empty labels, also among texts."""
+    """Refuse empty labels, also among strings."""
     found: list[Any] = y.tolist() if y.dtype.kind in "Of" else []
     empty = [row for row, each in enumerate(found) if each is None or each != each]
     if len(empty):

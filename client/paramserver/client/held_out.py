@@ -67,7 +67,7 @@ def _take(data: Any, rows: NDArray[np.int64]) -> Any:
     if data is None:
         return None
     if isinstance(data, Mapping):
-        return {title: _take(column, rows) for title, column in data.items()}
+        return {name: _take(column, rows) for name, column in data.items()}
     if hasattr(data, "iloc"):
         return data.iloc[rows]
     if isinstance(data, pa.Table | pa.Array | pa.ChunkedArray):

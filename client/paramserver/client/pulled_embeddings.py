@@ -1,4 +1,4 @@
-"""Assembles the tables of a pull from their chunks."""
+"""Assembles the embedding tables of a pull from their chunks."""
 
 from __future__ import annotations
 

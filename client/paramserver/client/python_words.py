@@ -22,7 +22,7 @@ _RENAMED = {"task.use": "model", "data.source": "data", "optimizer.name": "optim
 _SECTIONS = {name: field.annotation for name, field in Job.model_fields.items() if name not in ("versions", "privacy")}
 _KEYS = "|".join(f"{name}\\.{key}" for name, kind in _SECTIONS.items() for key in kind.model_fields)  # type: ignore[union-attr]
 _VALUE = r"""\[\{.*?\}\]|\[[^\]]*\]|"[^"]*"|'[^']*'|true|false|-?\d+(?:\.\d+)?(?:e[+-]?\d+)?"""
-#: A key with its section, or a key or an option with a value. Texts in quotes can be names of columns or files.
+#: A key with its section, or a key or an option with a value. Quoted strings can be names of columns or files.
 _SETTING = re.compile(
     rf"""(?:(?<![\w./'"])|(?<=^train\(\): '))(?P<key>{_KEYS})(?!\w|[./]\w)(?: = (?P<value>{_VALUE}))?"""
     rf"""|(?<![\w./'"])(?:the option )?(?P<name>{"|".join(Settings.__annotations__)}) = (?P<its_value>{_VALUE})""",

@@ -167,18 +167,18 @@ class TrainedModel:
         # The order of `hash` is that of the two sides.
         order = [*stats.columns] if self.job.data.hash == [EVERY] else self.job.data.hash
         users, items = sorted(stats.categories, key=lambda each: order.index(stats.columns[each.column]))
-        titles = [stats.columns[each.column] for each in (users, items)]
+        columns = [stats.columns[each.column] for each in (users, items)]
         if items.many:
             raise ModelError(
-                f"{titles[1]!r} has more than {self.job.data.max_categories:,} different items, which are not "
+                f"{columns[1]!r} has more than {self.job.data.max_categories:,} different items, which are not "
                 "listed in the model: predict the values of those that are of interest"
             )
         if not users.many and _name(user) not in users.values:
-            raise DataError(f"{titles[0]!r} has no {user!r} in the training data, so the model knows nothing about it")
+            raise DataError(f"{columns[0]!r} has no {user!r} in the training data, so the model knows nothing about it")
         left_out = {*map(_name, [exclude] if isinstance(exclude, str) else exclude)}
         found = np.array([item for item in items.values if item not in left_out])
-        values = self.predict(dict(zip(titles, ([_name(user)] * len(found), found.tolist()), strict=True)))
-        keys = hashed(titles[1], found.tolist(), np.arange(len(found)))
+        values = self.predict(dict(zip(columns, ([_name(user)] * len(found), found.tolist()), strict=True)))
+        keys = hashed(columns[1], found.tolist(), np.arange(len(found)))
         known = self.theta["factors.keys"]
         places = np.minimum(np.searchsorted(known, keys), len(known) - 1)
         learnt = self.model.evidence(self.theta["factors.rows"][places])  # type: ignore[attr-defined]
@@ -204,14 +204,14 @@ class TrainedModel:
         columns = stats.columns if are_named else [f"x{number}" for number in range(stats.features)]
         names = [*self._encoding.feature_names(columns), "intercept"]
         outputs = np.vstack([weights, intercepts]).T
-        title = classes[1] if len(classes) == 2 else self.label or None
+        name = classes[1] if len(classes) == 2 else self.label or None
         try:
             import pandas as pd
         except ImportError:
             found = [dict(zip(names, output.tolist(), strict=True)) for output in outputs]
             return found[0] if len(found) == 1 else dict(zip(classes, found, strict=False))
         if len(outputs) == 1:
-            return pd.Series(outputs[0], names, name=title)
+            return pd.Series(outputs[0], names, name=name)
         # The option `classes` of a model can be larger than the number of classes in the data.
         return pd.DataFrame(dict(zip(classes, outputs, strict=False)), names)
 
@@ -309,7 +309,7 @@ class TrainedModel:
             if data.missing != "mean" and (gap := _first_missing(rows)):
                 ways = "or leave the row out" if data.hash else "leave the row out, or train again with missing='mean'"
                 raise DataError(
-                    f"row {start + gap[0]} has an empty cell in {self._title(gap[1])}, and the model has learnt "
+                    f"row {start + gap[0]} has an empty cell in {self._column_name(gap[1])}, and the model has learnt "
                     f"nothing about such cells: fill it, {ways}"
                 )
             unknown += self._encoding.unknown(rows, source.categories)
@@ -326,7 +326,7 @@ class TrainedModel:
         params = with_rows(self.model, self.theta, batch, self.job.train.seed)
         return np.asarray(call(self.model, method, params, batch))
 
-    def _title(self, column: int) -> str:
+    def _column_name(self, column: int) -> str:
         columns = self._encoding.stats.columns
         return f"column {columns[column]!r}" if column < len(columns) else f"column {column}"
 

@@ -47,10 +47,10 @@ class TrainingData:
     mean: NDArray[np.float64] | None = None
     #: With `data.standardize` the model sees (x − mean) / deviation. Else None.
     deviation: NDArray[np.float64] | None = None
-    #: Names of the features of the model, if they differ from the columns: a column of text has one for each text.
+    #: Names of the features of the model, if they differ from the columns: a text column has one for each category.
     encoded: Sequence[str] = ()
-    #: With `data.hash`: the key of each text in the tables of the model, such as `{"city=Oslo": 3470…}`. A column with
-    #: more than `data.max_categories` categories is left out.
+    #: With `data.hash`: the key of each category in the model's embedding tables, such as `{"city=Oslo": 3470…}`.
+    #: A column with more than `data.max_categories` categories is left out.
     keys: Mapping[str, int] = field(default_factory=dict)
     #: The statistics that the server has combined.
     stats: pb.DatasetStats = field(default_factory=pb.DatasetStats)
@@ -74,7 +74,7 @@ class TrainingData:
             )
         for each in stats.categories if stats.features else ():
             if each.rest:
-                title = repr(stats.columns[each.column]) if each.column < len(stats.columns) else str(each.column)
+                name = repr(stats.columns[each.column]) if each.column < len(stats.columns) else str(each.column)
                 known = len(each.values)
                 effect = (
                     f"the {known} most frequent have a feature each, and the others share one"
@@ -82,7 +82,7 @@ class TrainingData:
                     else "each occurs only once, so the column has no effect. For free text, use scikit-learn's "
                     "TfidfVectorizer"
                 )
-                notes.append(f"column {title} has many different categories: {effect}")
+                notes.append(f"column {name} has many different categories: {effect}")
         mean = deviation = None
         if (scaling := scaling_of(status)) is not None:
             # Sparse features are not centred, so that zeros stay zeros.
@@ -143,17 +143,17 @@ def predicts_classes(job: Job, stats: pb.DatasetStats) -> bool:
     return classifies(load_model(job.task.use, job.task.options), Batch(nothing, nothing, stats.classes, kind=kind))
 
 
-def described(job: Job) -> Encoding:
+def read_encoding(job: Job) -> Encoding:
     """Read the training data of a job in this process, and return the encoding that its workers would use.
 
     Raises:
         DataError: if the data are malformed.
     """
-    source, all_stats = open_data(job), CollectedStats()
+    source, collected = open_data(job), CollectedStats()
     for number in range(job.data.shards):
         shard_stats = Shard.open(job, number, None, source).shard_stats()
-        all_stats.hold(shard_stats.to_proto(number), shard_stats.moments)
-    stats, moments = all_stats.combine(job.data.needs_moments, job.data.max_categories)
+        collected.hold(shard_stats.to_proto(number), shard_stats.moments)
+    stats, moments = collected.combine(job.data.needs_moments, job.data.max_categories)
     return Encoding(job.data, stats, None if moments is None else Standardizer.from_moments(moments))
 
 
@@ -161,9 +161,9 @@ def _keys(stats: pb.DatasetStats) -> dict[str, int]:
     """Return the keys of the categories of hashed columns."""
     found: dict[str, int] = {}
     for each in stats.categories:
-        title = stats.columns[each.column] if each.column < len(stats.columns) else str(each.column)
-        keys = hashed(title, each.values, np.arange(len(each.values)))
-        found |= {f"{title}={text}": key for text, key in zip(each.values, keys.tolist(), strict=True)}
+        name = stats.columns[each.column] if each.column < len(stats.columns) else str(each.column)
+        keys = hashed(name, each.values, np.arange(len(each.values)))
+        found |= {f"{name}={category}": key for category, key in zip(each.values, keys.tolist(), strict=True)}
     return found
 
 

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from paramserver import Job, train
 from paramserver.client.cli.app import app
 from paramserver.client.local.in_process import at_once
-from paramserver.client.selftest.replay import gradients, verify
+from paramserver.client.selftest.replay import read_origin, verify
 from paramserver.server.storage.provenance import FILE
 from paramserver.wire.errors import RequestError
 from server.storage.test_wal import SHARDS, STEPS, Logged, job
@@ -134,18 +134,18 @@ def test_the_first_version_that_differs_is_named(tmp_path: Path, statement: str,
 
 def test_a_version_tells_its_gradients_and_hash(tmp_path: Path) -> None:
     training = ran(tmp_path)
-    origin = gradients(tmp_path, 6)
+    origin = read_origin(tmp_path, 6)
     (header,) = origin.gradients
     assert header.worker in ("w0", "w1")
     assert 0 <= header.shard < SHARDS
     assert header.computed_at < 6
     assert len(origin.theta_sha256) == 64
-    assert gradients(tmp_path, 7).theta_sha256 == ""
+    assert read_origin(tmp_path, 7).theta_sha256 == ""
     total = training.run.engine.version
     with pytest.raises(RequestError, match=f"versions 1 to {total} are recorded"):
-        gradients(tmp_path, total + 1)
+        read_origin(tmp_path, total + 1)
     with pytest.raises(RequestError, match="neither a state directory"):
-        gradients(tmp_path / "elsewhere", 1)
+        read_origin(tmp_path / "elsewhere", 1)
 
 
 def test_a_real_run_over_shared_memory_is_verified_by_the_command(tmp_path: Path) -> None:

@@ -45,10 +45,10 @@ def log_(
     as_json: AsJson = False,
 ) -> None:
     """Show which gradients made a version of the parameters."""
-    from paramserver.client.selftest.replay import gradients, hash_of
+    from paramserver.client.selftest.replay import hash_of, read_origin
 
     if run is not None:
-        origin = gradients(run, version)
+        origin = read_origin(run, version)
         if recompute and not origin.theta_sha256:
             origin = origin._replace(theta_sha256=hash_of(run, version))
     else:
@@ -57,14 +57,14 @@ def log_(
         with Client(server, timeout) as client:
             origin = client.origin(version)
     if as_json:
-        rows = [header._asdict() for header in origin.gradients]
+        rows = [gradient._asdict() for gradient in origin.gradients]
         print_json({"version": version, "theta_sha256": origin.theta_sha256 or None, "gradients": rows})
         return
     print(f"version {version}: {len(origin.gradients)} gradients")
-    for c in origin.gradients:
+    for each in origin.gradients:
         print(
-            f"  shard {c.shard}, step {c.step} by {c.worker}: {c.samples} samples, loss {c.loss:.6g}, "
-            f"computed at version {c.computed_at}"
+            f"  shard {each.shard}, step {each.step} by {each.worker}: {each.samples} samples, loss {each.loss:.6g}, "
+            f"computed at version {each.computed_at}"
         )
     print(f"θ sha256 {origin.theta_sha256 or 'not recorded; --run DIR --hash recomputes it'}")
 

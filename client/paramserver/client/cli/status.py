@@ -30,9 +30,9 @@ def summary(status: pb.StatusResponse) -> dict[str, Any]:
 
     Some keys need an explanation: `step` is that of the slowest shard, `steps` the planned number, `clock` the next
     step of each shard, `left` the workers that have left, `staleness` the number of applied gradients by their age in
-    versions, `rejected` the number of refused pushes by reason, `tables` the number of rows of each table, and
-    `partitions` the servers that share the parameters, the coordinator first. `validation` is the last one, and `best`
-    the one with the best score.
+    versions, `rejected` the number of refused pushes by reason, `tables` the number of rows of each embedding table,
+    and `partitions` the servers that share the parameters, the coordinator first. `validation` is the last one, and
+    `best` the one with the best score.
 
     A worker has an `activity`: it "computes" its `work`, such as "step 7", it "waits", for the workers `waits_for`, the
     slowest first, or it has "finished" all its steps. `activity_s` says for how long.

@@ -62,7 +62,7 @@ class Training:
     """A job with workers w0, w1, … in this process.
 
     Args:
-        job: the job, or its tables.
+        job: the job, or its sections.
         base: where relative paths of the job start; the working directory if left out.
         on_message: called with the training after every message that the server has handled.
         shares_memory: whether workers put gradients into shared memory instead of messages.

@@ -194,38 +194,38 @@ class _Recomputation:
 
     def _make(self, update: Apply) -> str:
         """Compute the gradients of an update and apply them. Describe the first wrong loss, if there is one."""
-        for c in update.gradients:
-            loss, flat = self._compute(c)
-            if loss != c.loss:
+        for header in update.gradients:
+            loss, flat = self._compute(header)
+            if loss != header.loss:
                 return (
-                    f"version {update.version}: the loss of shard {c.shard}, step {c.step} is {loss!r}, "
-                    f"recorded is {c.loss!r}"
+                    f"version {update.version}: the loss of shard {header.shard}, step {header.step} is {loss!r}, "
+                    f"recorded is {header.loss!r}"
                 )
-            self._store.replay(c.shard, flat)
+            self._store.replay(header.shard, flat)
         self._store.apply(update.version, update.step, update.gradients)
         return ""
 
-    def _compute(self, c: GradientHeader) -> tuple[float, Array]:
-        theta = self._layout.views(self._theta_at(c.version))
+    def _compute(self, header: GradientHeader) -> tuple[float, Array]:
+        theta = self._layout.views(self._theta_at(header.version))
         flat = np.empty(self._layout.size, self._layout.dtype)
         views = self._layout.views(flat)
         if self._store.tables is not None:
-            return self._compute_with_rows(self._store.tables, c, theta, flat)
-        gradient = shard_gradient(self._computation, theta, c.shard, c.step, views)
+            return self._compute_with_rows(self._store.tables, header, theta, flat)
+        gradient = shard_gradient(self._computation, theta, header.shard, header.step, views)
         pack(gradient.arrays, views, scale=gradient.samples)
         return gradient.loss, flat
 
     def _compute_with_rows(
-        self, tables: TableStore, c: GradientHeader, theta: dict[str, Array], flat: Array
+        self, tables: TableStore, header: GradientHeader, theta: dict[str, Array], flat: Array
     ) -> tuple[float, Array]:
-        """Compute a gradient of a job with tables, and hold its rows for the update."""
+        """Compute a gradient of a job with embedding tables, and hold its rows for the update."""
         views = self._layout.views(flat)
-        wanted = [(name, Wanted.of(keys)) for name, keys in self._computation.keys(c.shard, c.step).items()]
+        wanted = [(name, Wanted.of(keys)) for name, keys in self._computation.keys(header.shard, header.step).items()]
         rows = {name: w.spread(tables.rows_of(number, w.keys)) for number, (name, w) in enumerate(wanted)}
-        gradient = shard_gradient(self._computation, theta | rows, c.shard, c.step, views)
+        gradient = shard_gradient(self._computation, theta | rows, header.shard, header.step, views)
         arrays, scale = gradient.arrays, gradient.samples
         pack(arrays, views, scale=scale)
-        tables.hold(c.shard, {n: (w.keys, w.gather(arrays[name], scale)) for n, (name, w) in enumerate(wanted)})
+        tables.hold(header.shard, {n: (w.keys, w.gather(arrays[name], scale)) for n, (name, w) in enumerate(wanted)})
         return gradient.loss, flat
 
     def _theta_at(self, version: int) -> Array:
@@ -274,7 +274,7 @@ def _named(snapshots: dict[int, Snapshot]) -> str:
     return ", ".join(map(str, sorted(snapshots))) or "none"
 
 
-def gradients(run: str | Path, version: int) -> Origin:
+def read_origin(run: str | Path, version: int) -> Origin:
     """Return the gradients that made a version, by shard, and the hash of its θ if it was recorded.
 
     Raises:
@@ -282,7 +282,7 @@ def gradients(run: str | Path, version: int) -> Origin:
     """
     check_version(version)
     update, theta_hash = origin_of(state_of(Path(run)), version)
-    made = [AppliedGradient(c.shard, c.step, c.worker, c.samples, c.loss, c.version) for c in update.gradients]
+    made = [AppliedGradient(g.shard, g.step, g.worker, g.samples, g.loss, g.version) for g in update.gradients]
     return Origin(version, made, theta_hash)
 
 
