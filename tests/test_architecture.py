@@ -88,7 +88,9 @@ def test_only_the_client_root_holds_a_file_of_the_package_itself() -> None:
     """Any other `paramserver/__init__.py` would hide the rest of the package, see `__path__` in the client's."""
     for part, root in ROOTS.items():
         found = {path.name for path in (HOUSE / root / "paramserver").iterdir()} - {"__pycache__"}
-        assert found == ({part, "__init__.py", "jax.py", "testing.py", "torch.py"} if part == "client" else {part})
+        assert found == (
+            {part, "__init__.py", "__init__.pyi", "jax.py", "testing.py", "torch.py"} if part == "client" else {part}
+        )
         assert (HOUSE / root / "paramserver" / part / "py.typed").exists()
 
 

@@ -1,0 +1,53 @@
+# The public names. Editors and type checkers read this file, and so does `__init__.py`.
+
+from paramserver.client.client import AppliedGradient as AppliedGradient
+from paramserver.client.client import Checkpoint as Checkpoint
+from paramserver.client.client import Client as Client
+from paramserver.client.client import Origin as Origin
+from paramserver.client.client import Point as Point
+from paramserver.client.client import Update as Update
+from paramserver.client.client import Validation as Validation
+from paramserver.client.comparing.compare import compare as compare
+from paramserver.client.comparing.comparison import Comparison as Comparison
+from paramserver.client.estimators import Classifier as Classifier
+from paramserver.client.estimators import Regressor as Regressor
+from paramserver.client.local.cluster import LocalCluster as LocalCluster
+from paramserver.client.loggers import MLflowLogger as MLflowLogger
+from paramserver.client.loggers import TensorBoardLogger as TensorBoardLogger
+from paramserver.client.pictures.figure import plot as plot
+from paramserver.client.planner.planning import Plan as Plan
+from paramserver.client.planner.planning import plan as plan
+from paramserver.client.planner.speed import Network as Network
+from paramserver.client.privacy import Privacy as Privacy
+from paramserver.client.privacy import noise_for as noise_for
+from paramserver.client.ray_cluster import RayCluster as RayCluster
+from paramserver.client.result import Result as Result
+from paramserver.client.simulation import Moment as Moment
+from paramserver.client.simulation import SimulatedWorker as SimulatedWorker
+from paramserver.client.simulation import simulate as simulate
+from paramserver.client.train_call import train as train
+from paramserver.client.trained_model import TrainedModel as TrainedModel
+from paramserver.client.trained_model import load as load
+from paramserver.client.training import resume as resume
+from paramserver.server.job.timeline import Span as Span
+from paramserver.wire.embeddings import Table as Table
+from paramserver.wire.errors import Busy as Busy
+from paramserver.wire.errors import DataError as DataError
+from paramserver.wire.errors import JobError as JobError
+from paramserver.wire.errors import JobFailed as JobFailed
+from paramserver.wire.errors import ModelError as ModelError
+from paramserver.wire.errors import NotFinite as NotFinite
+from paramserver.wire.errors import NotReady as NotReady
+from paramserver.wire.errors import NotSaved as NotSaved
+from paramserver.wire.errors import ParamserverError as ParamserverError
+from paramserver.wire.errors import ProtocolError as ProtocolError
+from paramserver.wire.errors import RequestError as RequestError
+from paramserver.wire.errors import StateError as StateError
+from paramserver.wire.errors import Unreachable as Unreachable
+from paramserver.wire.job import Job as Job
+from paramserver.worker.models.model import Model as Model
+from paramserver.worker.shards.batches import Batch as Batch
+from paramserver.worker.worker import Step as Step
+from paramserver.worker.worker import Worker as Worker
+
+__version__: str
