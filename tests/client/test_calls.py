@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterator
 
 import grpc
 import pytest
@@ -12,7 +13,7 @@ from paramserver.client.retry import RetryPolicy, replies
 from paramserver.wire.errors import Unreachable
 
 
-class Counting:
+class Counting(Iterator[int]):
     """A call with so many replies, and silence behind them."""
 
     def __init__(self, count: int) -> None:

@@ -30,9 +30,9 @@ from paramserver import (
 )
 from paramserver.client.cli import main
 from paramserver.client.client import user_and_host
+from paramserver.client.ctrl_c import Terminated
 from paramserver.client.local.cluster import LocalCluster
 from paramserver.client.selftest import show
-from paramserver.client.training import Terminated
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.fingerprint import theta_sha256
 

@@ -16,6 +16,17 @@ STOPPED = "stopped with Ctrl-C"
 log = logging.getLogger(__name__)
 
 
+class Terminated(KeyboardInterrupt):
+    """The process received SIGTERM or SIGHUP, often from a scheduler that will start it again.
+
+    Local processes are stopped, as after Ctrl-C, but the job of a running server continues.
+    """
+
+    def __init__(self, number: int) -> None:
+        super().__init__(signal.Signals(number).name)
+        self.number = number
+
+
 class CtrlC:
     """A context manager in which the first Ctrl-C does not raise `KeyboardInterrupt`, but sets `is_pressed`.
 

@@ -18,7 +18,7 @@ from typing import NamedTuple, TextIO
 from paramserver.client.defaults import complete
 from paramserver.client.local.cluster import Others
 from paramserver.client.local.process import LocalProcess
-from paramserver.client.local.supervisor import MAX_RESTARTS, Supervisor
+from paramserver.client.local.supervisor import Supervisor
 from paramserver.client.progress import Progress
 from paramserver.client.result import Result
 from paramserver.client.run_directory import FAILURE, KEY, LOCK, LOGS, RunDirectory, RunOrigin
@@ -141,7 +141,7 @@ def _train(job: Job, base: Path, path: Path, launch: Launch, progress: Progress 
         # Administrators and others may read the shared disk, so the user's own key must not be there.
         with run_key(f"run {directory.job_id}") as key:
             write_key(path / KEY, key, replace=True)
-            return training.here(1, MAX_RESTARTS, progress, "auto", others=others)
+            return training.here(1, progress, others=others)
 
 
 def assist(job: Job, base: Path, path: Path, launch: Launch) -> None:

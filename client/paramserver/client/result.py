@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -23,7 +23,7 @@ from paramserver.wire.new_files import write_text
 from paramserver.worker.models.saved import SCALING
 
 
-@dataclass(frozen=True, eq=False, repr=False)
+@dataclass(frozen=True, eq=False, repr=False, kw_only=True)
 class Result:
     """The result of a run. In a notebook, it shows the loss curve, the scores, and what each worker did.
 
@@ -54,24 +54,24 @@ class Result:
             data.
     """
 
-    status: str
-    reason: str
-    theta: dict[str, NDArray[Any]]
-    history: list[Point]
-    metrics: dict[str, float]
-    steps: int
-    seconds: float
-    theta_sha256: str
-    run: Path | None
     job: Job
-    gradient_counts: dict[str, int]
+    run: Path | None
+    status: str = ""
+    reason: str = ""
+    theta: dict[str, NDArray[Any]] = field(default_factory=dict)
+    history: list[Point] = field(default_factory=list)
+    metrics: dict[str, float] = field(default_factory=dict)
+    steps: int = 0
+    seconds: float = 0.0
+    theta_sha256: str = ""
+    gradient_counts: dict[str, int] = field(default_factory=dict)
     bytes_exchanged: int = 0
     data: TrainingData | None = None
     model: TrainedModel | None = None
-    validations: Sequence[Validation] = ()
+    validations: list[Validation] = field(default_factory=list)
     best: Validation | None = None
     timeline: Sequence[Span] = ()
-    modes: Mapping[int, str] = field(default_factory=dict)
+    modes: dict[int, str] = field(default_factory=dict)
 
     @property
     def loss(self) -> float | None:

@@ -8,7 +8,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 import grpc
 
@@ -18,7 +18,6 @@ from paramserver.wire.transport.grpc_channels import PINGS
 from paramserver.wire.transport.grpc_channels import open_channel as new_channel
 from paramserver.wire.transport.handshake import check_key
 
-T_co = TypeVar("T_co", covariant=True)
 T = TypeVar("T")
 
 #: By default gRPC waits up to two minutes between attempts to connect. A server restarts much faster.
@@ -51,16 +50,6 @@ def open_channel(address: str) -> grpc.Channel:
     finally:
         if before is None:
             os.environ.pop(_POLL_VARIABLE, None)
-
-
-class Call(Protocol[T_co]):
-    """A running streaming call."""
-
-    def __next__(self) -> T_co:
-        """Wait for the next reply."""
-
-    def cancel(self) -> Any:
-        """End the call from any thread."""
 
 
 class RetryPolicy:
@@ -133,7 +122,7 @@ class RetryPolicy:
         self._pause_s = min(2 * self._pause_s, _LONGEST_PAUSE_S)
 
 
-def replies(call: Call[T], silence_s: float) -> Iterator[T]:
+def replies(call: Any, silence_s: float) -> Iterator[Any]:
     """Yield the replies of a streaming call. Cancel it after `silence_s` seconds without a reply.
 
     gRPC itself only has a deadline for the whole stream.
@@ -142,7 +131,7 @@ def replies(call: Call[T], silence_s: float) -> Iterator[T]:
         grpc.RpcError: if the call fails; with code CANCELLED after a timeout.
     """
     #: Monotonic time; infinity while the caller handles a reply.
-    deadline = math.inf
+    deadline = time.monotonic() + silence_s
     ended = threading.Event()
 
     def guard() -> None:
@@ -153,14 +142,10 @@ def replies(call: Call[T], silence_s: float) -> Iterator[T]:
 
     threading.Thread(target=guard, name="silence", daemon=True).start()
     try:
-        while True:
-            deadline = time.monotonic() + silence_s
-            try:
-                reply = next(call)
-            except StopIteration:
-                return
+        for reply in call:
             deadline = math.inf
             yield reply
+            deadline = time.monotonic() + silence_s
     finally:
         ended.set()
         call.cancel()

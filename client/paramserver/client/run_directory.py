@@ -58,7 +58,7 @@ FAILURE = f"{LOGS}/failure.txt"
 _FILES = frozenset((JOB, ORIGIN, DATA, SCALING, THETA, "theta.npz", HISTORY, "loss.svg", TRACE, RESULT))
 _MODEL_FILES = re.compile(rf"model-[0-9a-f]+{re.escape(SUFFIX)}")
 _FOLDERS = frozenset((DATA_FOLDER, "state"))
-_LOG_FILES = re.compile(r"(server|worker|supervisor|proxy)(-\d+)?\.(log|address)|failure\.txt")
+_LOG_FILES = re.compile(r"(server|worker|supervisor)(-\d+)?\.(log|address)|failure\.txt")
 
 
 class RunOrigin(NamedTuple):

@@ -334,7 +334,7 @@ class VirtualTime:
         await self.until(self.now + seconds)
 
     async def until(self, time: float) -> None:
-        """Wait until a time; infinity: for ever."""
+        """Wait until a time; infinity: forever."""
         is_due = asyncio.get_running_loop().create_future()
         if time < math.inf:
             place = 0.0 if self._random is None else self._random.random()

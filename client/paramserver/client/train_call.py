@@ -11,6 +11,7 @@ from typing import Any, Literal, Unpack
 from paramserver.client import own_script
 from paramserver.client.arguments import Arguments
 from paramserver.client.client import Client
+from paramserver.client.ctrl_c import exit_on_sigterm
 from paramserver.client.local.cluster import LocalCluster, check_counts, check_transport
 from paramserver.client.local.in_process import InProcessClient
 from paramserver.client.local.supervisor import MAX_RESTARTS
@@ -19,7 +20,7 @@ from paramserver.client.python_words import speaks_python
 from paramserver.client.result import Result
 from paramserver.client.run_directory import RunDirectory, RunOrigin, Unrecorded
 from paramserver.client.settings import Settings
-from paramserver.client.training import TrainingRun, train_here
+from paramserver.client.training import TrainingRun
 from paramserver.data.user import script
 from paramserver.data.user.access import data_path
 from paramserver.data.user.user_code import check_may_start
@@ -130,7 +131,7 @@ def train(
             workers = _cores_for(job)
         if not workers:
             job = with_versions(job, root)
-        directory = _directory(job, run)
+        directory = RunDirectory(job, run) if run else Unrecorded()
         if not workers:
             with TrainingRun(job, directory, root) as training, InProcessClient(job, root) as client:
                 needs_others = workers is None and _needs_processes(client, _cores_for(job), bool(run))
@@ -152,7 +153,9 @@ def train(
     except BaseException:
         directory.discard()
         raise
-    return train_here(job, workers, directory, root, show, restarts, transport, on_start)
+    with exit_on_sigterm(), TrainingRun(job, directory, root) as training:
+        directory.write_origin(RunOrigin(directory.job_id, str(root), workers))
+        return training.here(workers, show, restarts, transport, on_start)
 
 
 # `help(train)` lists the settings too.
@@ -169,7 +172,7 @@ def _train_on_server(
 ) -> Result:
     """Train on a running server. If the run directory has this job, continue to follow it."""
     earlier = RunDirectory.earlier(run, job, is_local=False) if run else None
-    directory, job = earlier or (_directory(job, run), job)
+    directory, job = earlier or (RunDirectory(job, run) if run else Unrecorded(), job)
     with TrainingRun(job, directory, base, directory.was_submitted) as training, Client(server) as client:
         if directory.is_new:
             directory.write_origin(RunOrigin(directory.job_id, str(base), 0))
@@ -184,10 +187,6 @@ def _train_on_server(
             else:
                 state = f"cannot continue: {error}"
             raise RequestError(f"the run in {run} {state}. To train the job again, choose a new directory") from None
-
-
-def _directory(job: Job, run: str | Path | Literal[False] | None) -> RunDirectory | Unrecorded:
-    return RunDirectory(job, run) if run else Unrecorded()
 
 
 def _needs_processes(client: InProcessClient, cores: int, has_directory: bool) -> bool:

@@ -21,7 +21,7 @@ from paramserver.client.evaluate import score
 from paramserver.client.files import write_theta
 from paramserver.client.privacy import Privacy, privacy_of, publishable
 from paramserver.client.run_directory import ORIGIN, RunOrigin, job_text, own_record, write_signed
-from paramserver.client.training_data import predicts_classes
+from paramserver.client.training_data import predicts_classes, scaling_tensors
 from paramserver.data import Source, open_source
 from paramserver.data.encoding import Encoding, log_unknown
 from paramserver.data.memory import open_table
@@ -357,11 +357,7 @@ def write_saved(folder: Path, saved: SavedModel) -> None:
     """
     write_text(folder / JOB, job_text(saved.job))
     write_text(folder / DATA, json.dumps({"stats": MessageToDict(saved.encoding.stats)}, indent=2) + "\n")
-    if (scaling := saved.encoding.scaling) is not None:
-        # As in a run directory: without `deviation`, the features are not scaled.
-        arrays = {"mean": scaling.mean * (not saved.encoding.stats.sparse)}
-        if saved.job.data.standardize:
-            arrays["deviation"] = scaling.std
+    if arrays := scaling_tensors(saved.job, saved.encoding.stats, saved.encoding.scaling):
         write_theta(folder / SCALING, arrays)
     write_theta(folder / THETA, saved.theta)
 

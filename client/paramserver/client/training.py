@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import logging
-import signal
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
-from numpy.typing import NDArray
-
 from paramserver.client import learning_checks
-from paramserver.client.cli.status import mode
-from paramserver.client.client import ENDED, Client, Point, Validation, user_and_host
-from paramserver.client.ctrl_c import STOPPED, CtrlC, exit_on_sigterm
+from paramserver.client.cli.progress import WithNotes
+from paramserver.client.cli.status import mode, step
+from paramserver.client.client import ENDED, Client, Point, user_and_host
+from paramserver.client.ctrl_c import STOPPED, CtrlC, Terminated
 from paramserver.client.evaluate import encoding_of, evaluate, open_test
 from paramserver.client.files import is_full
 from paramserver.client.local.cluster import START_S, LocalCluster, Others, check_counts, check_transport
@@ -25,7 +23,7 @@ from paramserver.client.privacy import check_accountant
 from paramserver.client.progress import Progress, ProgressArgument, asks_to_stop, progress_function
 from paramserver.client.python_words import in_python
 from paramserver.client.result import Result
-from paramserver.client.run_directory import RunDirectory, RunOrigin, Unrecorded
+from paramserver.client.run_directory import RunDirectory, Unrecorded
 from paramserver.client.trained_model import TrainedModel
 from paramserver.client.training_data import TrainingData
 from paramserver.data.user.script import program_of
@@ -49,42 +47,10 @@ from paramserver.worker.models import Model, load_model, reads_examples
 from paramserver.worker.shards.batches import Batch
 from paramserver.worker.versions import check_code
 
-#: Longest restart of a server during a job. Workers wait equally long for it.
+#: How long a server may take to restart during a job. Workers wait just as long.
 ABSENT_S = 60.0
 
-
-class ShowsNotes:
-    """Base class of functions for `progress` that show the notes about the data. Otherwise they are logged."""
-
-
 log = logging.getLogger(__name__)
-
-
-class Terminated(KeyboardInterrupt):
-    """The process received SIGTERM or SIGHUP, often from a scheduler that will start it again.
-
-    Local processes are stopped, as after Ctrl-C, but the job of a running server continues.
-    """
-
-    def __init__(self, number: int) -> None:
-        super().__init__(signal.Signals(number).name)
-        self.number = number
-
-
-def train_here(
-    job: Job,
-    workers: int,
-    directory: RunDirectory | Unrecorded,
-    base: Path,
-    progress: Progress | None,
-    restarts: int,
-    transport: str,
-    on_start: Callable[[LocalCluster], object] | None = None,
-) -> Result:
-    """Train with local processes, as `train` does."""
-    with exit_on_sigterm(), TrainingRun(job, directory, base) as training:
-        directory.write_origin(RunOrigin(directory.job_id, str(base), workers))
-        return training.here(workers, restarts, progress, transport, on_start)
 
 
 def resume(
@@ -127,7 +93,7 @@ def resume(
     check_code(job, job.task.use, root)
     load_model(job.task.use, job.task.options, root)
     with TrainingRun(job, directory, root) as training:
-        return training.here(count, restarts, show, transport)
+        return training.here(count, show, restarts, transport)
 
 
 class TrainingRun:
@@ -144,23 +110,15 @@ class TrainingRun:
         self._job = job.in_folder(base)
         self.directory = directory
         self._base = base
-        self._history: list[Point] = []
-        self._validations: list[Validation] = []
-        #: See `Result.modes`.
-        self._modes: dict[int, str] = {0: job.train.mode}
-        #: The parameters to return, or of a failed job, if the server still had them.
-        self._theta: dict[str, NDArray[Any]] = {}
-        self._best: Validation | None = None
+        #: What is known so far.
+        self._result = Result(job=self._job, run=directory.path, modes={0: job.train.mode})
         self._is_submitted = is_submitted
         #: The server has answered about the job.
         self.is_found = False
         #: The job is over, and its results are being written.
         self._is_over = False
         self._has_failed = False
-        self._data: TrainingData | None = None
         self._test: Batch | None = None
-        self._gradient_counts: dict[str, int] = {}
-        self._bytes_exchanged = 0
         #: Workers whose refusal of the job has been logged.
         self._refusing: set[str] = set()
         #: On a running server, Ctrl-C says how to fetch the parameters.
@@ -189,14 +147,14 @@ class TrainingRun:
     @property
     def begun(self) -> bool:
         """Whether a step was finished."""
-        return bool(self._history)
+        return bool(self._result.history)
 
     def here(
         self,
         workers: int,
-        restarts: int,
         progress: Progress | None,
-        transport: str,
+        restarts: int = MAX_RESTARTS,
+        transport: str = "auto",
         on_start: Callable[[LocalCluster], object] | None = None,
         others: Others | None = None,
     ) -> Result:
@@ -206,20 +164,10 @@ class TrainingRun:
         if state is not None and any(has_other_job(folder, self._job) for folder in (state, *state.glob("server-*"))):
             # The workers may run any code, and would run that of the other job.
             raise RequestError(f"{state} has the state of another job: choose a new run directory")
+        logs, servers = self.directory.logs, self._job.server.partitions
         try:
-            with (
-                LocalCluster(
-                    workers,
-                    self.directory.logs,
-                    self._base,
-                    state,
-                    restarts,
-                    transport,
-                    servers=self._job.server.partitions,
-                    others=others,
-                ) as cluster,
-                Client(cluster.address, START_S, cluster.check) as client,
-            ):
+            cluster = LocalCluster(workers, logs, self._base, state, restarts, transport, servers, others)
+            with cluster, Client(cluster.address, START_S, cluster.check) as client:
                 if on_start is not None:
                     on_start(cluster)
                 # The first worker alone would read the data of all shards.
@@ -344,12 +292,11 @@ class TrainingRun:
             raise failure(status.failure, status.reason)
         with suppress(NotReady):
             self._pull(client)
-        result = self._result(status.state, status.reason, min(status.clock, default=0), status.seconds)
         # The parameters are here, so the result does not depend on the server any more.
         with suppress(ParamserverError):
-            result = replace(result, timeline=client.timeline())
-        if self._theta:
-            result = self._evaluated(result, status)
+            self._update(timeline=client.timeline())
+        self._update(status=status.state, reason=status.reason, steps=step(status), seconds=status.seconds)
+        result = self._evaluated(status) if self._result.theta else self._result
         self._is_over = True
         try:
             self._write(result)
@@ -361,21 +308,20 @@ class TrainingRun:
         self.directory.delete_data()
         return result
 
-    def _evaluated(self, result: Result, status: pb.StatusResponse) -> Result:
+    def _evaluated(self, status: pb.StatusResponse) -> Result:
         """Return the result with the trained model, its test scores, and warnings if it has learnt too little."""
-        job, model, theta = self._job, self._model, self._theta
+        job, model, theta = self._job, self._model, self._result.theta
         test = self._open_test(status)
         metrics = {} if test is None else evaluate(job, theta, test, self._base, model)
-        if self._data is not None:
-            notes = learning_checks.after_training(job, status, self._history, model, theta, self._base)
-            self._data = replace(self._data, notes=(*self._data.notes, *notes))
-            self.directory.write_data(self._data)
+        if (data := self._result.data) is not None:
+            notes = learning_checks.after_training(job, status, self._result.history, model, theta, self._base)
+            self._set_data(replace(data, notes=(*data.notes, *notes)))
             for note in notes:
                 warn_once(log, in_python(note))
         if reads_examples(model):
-            theta = model.whole_theta(theta, result.steps)
+            theta = model.whole_theta(theta, self._result.steps)
         trained = TrainedModel(self._model, job, encoding_of(job, status), theta)
-        return replace(result, theta=theta, metrics=metrics, data=self._data, model=trained)
+        return replace(self._result, theta=theta, metrics=metrics, model=trained)
 
     def _open_test(self, status: pb.StatusResponse) -> Batch | None:
         if self._test is None and self._job.data.test:
@@ -389,70 +335,59 @@ class TrainingRun:
         """
         stop = self._job.stop
         wants_best = not self._job.optimizer.searches or stop.early_stopping > 0 or stop.watch != "loss"
-        self._theta, version = client.pull(best=wants_best)
-        self._best = next((each for each in self._validations if each.version == version), None)
+        theta, version = client.pull(best=wants_best)
+        best = next((each for each in self._result.validations if each.version == version), None)
+        self._update(theta=theta, theta_sha256=theta_sha256(theta), best=best)
 
     def _record(self, status: str, reason: str) -> None:
         """Write the result of a run that failed or was interrupted."""
         if not self.is_found and self.directory.path is not None and RunDirectory.has_ended(self.directory.path):
             # The complete result of an earlier start stays.
             return
-        last = self._history[-1] if self._history else Point(0, 0, 0.0, 0.0, 0)
+        last = self._result.history[-1] if self._result.history else Point(0, 0, 0.0, 0.0, 0)
+        self._update(status=status, reason=reason, steps=last.step, seconds=last.seconds, timeline=())
         # The original error is reported.
         with suppress(RequestError):
-            self._write(self._result(status, reason, last.step, last.seconds))
+            self._write(self._result)
 
-    def _result(self, status: str, reason: str, steps: int, seconds: float) -> Result:
-        return Result(
-            status=status,
-            reason=reason,
-            theta=self._theta,
-            history=self._history,
-            metrics={},
-            steps=steps,
-            seconds=seconds,
-            theta_sha256=theta_sha256(self._theta) if self._theta else "",
-            run=self.directory.path,
-            job=self._job,
-            gradient_counts=self._gradient_counts,
-            bytes_exchanged=self._bytes_exchanged,
-            data=self._data,
-            validations=self._validations,
-            best=self._best,
-            modes=self._modes,
-        )
+    def _update(self, **fields: Any) -> None:
+        self._result = replace(self._result, **fields)
+
+    def _set_data(self, data: TrainingData) -> None:
+        self._update(data=data)
+        self.directory.write_data(data)
 
     def _write(self, result: Result) -> None:
         self.directory.finish(
-            self._job, self._history, result.theta, result.summary(), result.validations, result.modes, result.timeline
+            self._job, result.history, result.theta, result.summary(), result.validations, result.modes, result.timeline
         )
 
     def _follow(self, client: Client | InProcessClient, progress: Progress | None, ctrl_c: CtrlC) -> pb.StatusResponse:
         for update in client.watch(absent_s=ABSENT_S):
-            status = update.status
+            status, result = update.status, self._result
             if not self.is_found:
                 self.is_found = True
                 self.directory.clear_history()
-            self._gradient_counts = {worker.name: worker.pushes for worker in (*status.workers, *status.left)}
+            self._update(gradient_counts={worker.name: worker.pushes for worker in (*status.workers, *status.left)})
             for worker in status.workers:
                 # If the job fails, its reason says this too.
                 if worker.state.startswith("failed: ") and worker.name not in self._refusing and not status.failure:
                     self._refusing.add(worker.name)
                     log.warning("worker %s takes no part: %s", worker.name, worker.state.removeprefix("failed: "))
             # Workers that have left no longer count.
-            self._bytes_exchanged = max(self._bytes_exchanged, status.bytes_received + status.bytes_sent)
-            if (present := mode(status)) not in ("", [*self._modes.values()][-1]):
-                self._modes[update.step] = present
-            self._history += update.points
-            self._validations += update.validations
+            self._update(bytes_exchanged=max(result.bytes_exchanged, status.bytes_received + status.bytes_sent))
+            if (present := mode(status)) not in ("", [*result.modes.values()][-1]):
+                result.modes[update.step] = present
+            result.history.extend(update.points)
+            result.validations.extend(update.validations)
             self.directory.append(update.points, update.validations)
             # Workers can add notes during training.
-            is_new = self._data is None or len(status.stats.notes) > len(self._data.stats.notes)
+            is_new = result.data is None or len(status.stats.notes) > len(result.data.stats.notes)
             if is_new and status.HasField("stats"):
-                self._data = TrainingData.of(status)
-                self.directory.write_data(self._data)
-                if not isinstance(progress, ShowsNotes):
-                    for note in self._data.notes:
+                data = TrainingData.of(status)
+                self._set_data(data)
+                if not isinstance(progress, WithNotes):
+                    for note in data.notes:
                         warn_once(log, in_python(note))
             why = "stopped by the function progress" if progress is not None and asks_to_stop(progress(update)) else ""
             why = STOPPED if ctrl_c.is_pressed else why

@@ -83,10 +83,7 @@ class TrainingData:
                     "TfidfVectorizer"
                 )
                 notes.append(f"column {name} has many different categories: {effect}")
-        mean = deviation = None
-        if (scaling := scaling_of(status)) is not None:
-            # Sparse features are not centred, so that zeros stay zeros.
-            mean, deviation = scaling.mean * (not stats.sparse), scaling.std if job.data.standardize else None
+        scaling = scaling_tensors(job, stats, scaling_of(status))
         return cls(
             rows=stats.rows,
             features=stats.features,
@@ -95,8 +92,8 @@ class TrainingData:
             label=stats.label,
             classes=classes if is_class else (),
             notes=tuple(notes),
-            mean=mean,
-            deviation=deviation,
+            mean=scaling.get("mean"),
+            deviation=scaling.get("deviation"),
             encoded=Encoding(job.data, stats).feature_names() if stats.categories and stats.features else (),
             keys=_keys(stats) if job.data.hash else {},
             stats=stats,
@@ -165,6 +162,14 @@ def _keys(stats: pb.DatasetStats) -> dict[str, int]:
         keys = hashed(name, each.values, np.arange(len(each.values)))
         found |= {f"{name}={category}": key for category, key in zip(each.values, keys.tolist(), strict=True)}
     return found
+
+
+def scaling_tensors(job: Job, stats: pb.DatasetStats, scaling: Standardizer | None) -> dict[str, NDArray[np.float64]]:
+    """Return `mean` and `deviation` of the columns, as far as the job uses them."""
+    if scaling is None:
+        return {}
+    # Sparse features are not centred, so that zeros stay zeros.
+    return {"mean": scaling.mean * (not stats.sparse)} | ({"deviation": scaling.std} if job.data.standardize else {})
 
 
 def write_scaling(path: Path, data: TrainingData) -> bool:

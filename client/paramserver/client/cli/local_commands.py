@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from paramserver.client.cli.output import print_demo, print_json, print_result
+from paramserver.client.cli.output import print_json, print_result
 from paramserver.client.cli.progress import progress_on_stderr
 from paramserver.client.cli.server_commands import AsJson
 from paramserver.client.result import Result
@@ -52,7 +52,7 @@ def demo(
     With --mode or --json, it only trains and compares the result with the exact solution.
     """
     from paramserver.client.cli.stage import show_demo
-    from paramserver.client.selftest.demo import run_demo
+    from paramserver.client.selftest.demo import print_demo, run_demo
 
     if mode is None and workers > 1 and not as_json:
         show_demo(workers, servers)

@@ -7,22 +7,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from paramserver.client.result import Result
-from paramserver.client.selftest.demo import DemoResult
 from paramserver.v1 import paramserver_pb2 as pb
 
 
 def print_json(found: Mapping[str, Any]) -> None:
     """Print a JSON object on one line."""
     print(json.dumps(found), flush=True)
-
-
-def print_demo(found: DemoResult) -> None:
-    """Print the trained and the exact solution."""
-    print(f"{'':12}{'trained':>20}{'exact':>20}{'difference':>12}")
-    for name, meaning in (("w", "slope w"), ("b", "intercept b")):
-        trained, exact = found.theta[name], found.closed_form[name]
-        print(f"{meaning:12}{trained:20.15f}{exact:20.15f}{abs(trained - exact):12.1e}")
-    print(f"loss {found.loss:.9f}, {found.round_ms:.3f} ms per round")
 
 
 def print_result(result: Result) -> None:

@@ -9,7 +9,6 @@ from contextlib import contextmanager
 from paramserver.client.cli.plain import PlainLines
 from paramserver.client.client import Update
 from paramserver.client.progress import Progress
-from paramserver.client.training import ShowsNotes
 from paramserver.client.training_data import TrainingData
 
 
@@ -28,13 +27,13 @@ def progress_on_stderr(server: str | None = None, is_live: bool = True) -> Itera
 
         view = LiveView(server or "")
         with Live(view, console=Console(stderr=True), refresh_per_second=8):
-            yield _WithNotes(view.show)
+            yield WithNotes(view.show)
     else:
-        yield _WithNotes(PlainLines(server=server or "").show)
+        yield WithNotes(PlainLines(server=server or "").show)
 
 
-class _WithNotes(ShowsNotes):
-    """Also prints a description of the data, and the notes about it, when they are known."""
+class WithNotes:
+    """Also prints a description of the data, and the notes about it. With other views, the notes are logged."""
 
     def __init__(self, show: Progress) -> None:
         self._show = show

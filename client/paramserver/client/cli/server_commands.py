@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
 
@@ -91,7 +92,7 @@ def verify(
 
     found = recompute(run, base, start)
     if as_json:
-        print_json(found.summary())
+        print_json(asdict(found))
     else:
         print(f"{'SAME' if found.same else 'DIFFERENT'}: {found.reason}")
         print(f"{found.losses} losses and {found.hashes} hashes compared")

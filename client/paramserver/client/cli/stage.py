@@ -11,8 +11,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from paramserver.client.cli.output import print_demo
-from paramserver.client.selftest.demo import DemoResult, exact_line
+from paramserver.client.selftest.demo import DemoResult, exact_line, print_demo
 from paramserver.client.selftest.show import SCENE_S, SLOW_STEP_S, STEP_S, Draw, Frame, ModeResult, overlap, run_show
 
 _SHADES = "·▒█"

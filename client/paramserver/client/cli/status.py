@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 from collections import deque
+from collections.abc import Mapping
 from dataclasses import asdict
-from typing import Any, Literal
+from typing import Any
 
 from paramserver.client.client import as_validation
 from paramserver.client.privacy import Privacy, privacy_of
@@ -49,78 +50,45 @@ def summary(status: pb.StatusResponse) -> dict[str, Any]:
         "loss": status.loss if status.HasField("loss") else None,
         "seconds": status.seconds,
         "samples": status.samples,
-        "validation": _validation_record(status, "validation"),
-        "best": _validation_record(status, "best"),
+        "validation": as_validation(status.validation).record() if status.HasField("validation") else None,
+        "best": as_validation(status.best).record() if status.HasField("best") else None,
         "privacy": asdict(private) if isinstance(private := privacy(status), Privacy) else private,
         "clock": list(status.clock),
         "workers": [
-            {
-                "name": worker.name,
-                "host": worker.host,
-                "pid": worker.pid,
-                "state": worker.state,
-                "shards": list(worker.shards),
-                "lag": worker.lag,
-                "silent_s": worker.silent_s,
-                "activity": worker.activity or None,
-                "activity_s": worker.activity_s if worker.activity else None,
-                "work": worker.work or None,
-                "waits_for": list(worker.waits_for),
-                "waits": worker.waits or None,
-                **_counts(worker),
-            }
+            _fields(worker, "activity", "work", "waits") | ({} if worker.activity else {"activity_s": None})
             for worker in status.workers
         ],
-        "left": [
-            {
-                "name": worker.name,
-                "state": worker.state,
-                "left_s": worker.activity_s,
-                "work": worker.work or None,
-                **_counts(worker),
-            }
-            for worker in status.left
-        ],
-        "shards": [
-            {
-                "shard": shard.shard,
-                "clock": shard.clock,
-                "worker": shard.worker or None,
-                "term": shard.term,
-                "rows": shard.rows,
-            }
-            for shard in status.shards
-        ],
-        "waiting_for": [
-            {
-                "shard": wait.shard,
-                "worker": wait.worker or None,
-                "since_s": wait.since_s,
-                "heard_s": wait.heard_s if wait.HasField("heard_s") else None,
-                "then": wait.then,
-                "due_s": wait.due_s if wait.HasField("due_s") else None,
-                "reason": wait.reason,
-            }
-            for wait in status.waiting_for
-        ],
+        "left": [_left(worker) for worker in status.left],
+        "shards": [_fields(shard, "worker") for shard in status.shards],
+        "waiting_for": [_fields(wait, "worker") for wait in status.waiting_for],
         "staleness": {str(delay): count for delay, count in sorted(status.staleness.items())},
         "rejected": dict(sorted(status.rejected.items())),
         "bytes": {"received": status.bytes_received, "sent": status.bytes_sent},
         "tables": dict(sorted(status.table_rows.items())),
         "durability": status.durability or None,
-        "partitions": [
-            {
-                "partition": partition.partition,
-                "address": partition.address or None,
-                "state": partition.state,
-                "version": partition.version,
-                "start": partition.start,
-                "elements": partition.elements,
-                "bytes": {"received": partition.bytes_received, "sent": partition.bytes_sent},
-            }
-            for partition in status.partitions
-        ],
+        "partitions": [_fields(partition, "address") for partition in status.partitions],
     }
+
+
+def _fields(message: Any, *optional: str) -> dict[str, Any]:
+    """Return the fields of a message for JSON; None for those that are unset, or `optional` and empty."""
+    found: dict[str, Any] = {}
+    for field in message.DESCRIPTOR.fields:
+        name, value = field.name, getattr(message, field.name)
+        if (field.has_presence and not message.HasField(name)) or (name in optional and not value):
+            found[name] = None
+        elif name.startswith("bytes_"):
+            found.setdefault("bytes", {})[name.removeprefix("bytes_")] = value
+        elif isinstance(value, Mapping):
+            found[name] = dict(sorted(value.items()))
+        else:
+            found[name] = value if isinstance(value, str | int | float) else list(value)
+    return found
+
+
+def _left(worker: pb.WorkerStatus) -> dict[str, Any]:
+    found = _fields(worker, "work") | {"left_s": worker.activity_s}
+    return {key: found[key] for key in ("name", "state", "left_s", "work", "pushes", "rejected", "reasons")}
 
 
 def privacy(status: pb.StatusResponse) -> Privacy | str | None:
@@ -134,11 +102,6 @@ def privacy(status: pb.StatusResponse) -> Privacy | str | None:
         return privacy_of(Job.from_json(status.job_json), rows)
     except RequestError as error:
         return str(error)
-
-
-def _validation_record(status: pb.StatusResponse, field: Literal["validation", "best"]) -> dict[str, Any] | None:
-    """Return one of the validations in a status for JSON; None if there is none."""
-    return as_validation(getattr(status, field)).record() if status.HasField(field) else None
 
 
 def validation(status: pb.StatusResponse) -> str:
@@ -180,11 +143,6 @@ def slowest_first(status: pb.StatusResponse) -> list[pb.WorkerStatus]:
         return (done - min(clock, default=0)) // coarse, -(computed_s // _COARSE_S)
 
     return sorted(status.workers, key=progress)
-
-
-def _counts(worker: pb.WorkerStatus) -> dict[str, Any]:
-    reasons = dict(sorted(worker.reasons.items()))
-    return {"pushes": worker.pushes, "rejected": worker.rejected, "reasons": reasons}
 
 
 def step(status: pb.StatusResponse) -> int:

@@ -18,7 +18,7 @@ from paramserver.wire.errors import JobFailed, RequestError, nearest
 from paramserver.wire.security import ensure_key, new_key, own_key, use_key_for
 from paramserver.worker.session import TRANSPORTS
 
-#: Longest start of a process.
+#: How long a process may take to start.
 START_S = 30.0
 #: Time between SIGTERM and SIGKILL.
 GRACE_S = 5.0
@@ -78,7 +78,7 @@ class LocalCluster:
         transport: how workers exchange tensors with the server: `shm` (shared memory), `stream` (TCP), `grpc`, or
             `auto`, which is shm if possible. With `mixed`, workers alternate between auto and stream.
         servers: number of server processes, which share the parameters. Jobs need the same `server.partitions`.
-        others: workers beside those of this cluster.
+        others: workers that other processes start.
 
     Raises:
         RequestError: if the transport is unknown.
@@ -107,6 +107,7 @@ class LocalCluster:
         self._supervisor = Supervisor(self._logs / "supervisor.log", restarts)
         #: In descending order of their partitions, the coordinator last.
         self._servers: list[LocalProcess] = []
+        self._addresses: list[str] = []
         self._workers: list[LocalProcess] = []
         #: A separate key for these processes if the user has turned keys off. If empty, they use the user's key.
         self._key = ""
@@ -119,41 +120,32 @@ class LocalCluster:
             # The workers run any code, and every account of this machine can reach the port.
             self._key = new_key()
         try:
-            if self._partitions == 1 and self._others is None:
-                # Processes take about a second to start, so the workers do not wait for the server.
-                server = self._launch_server(0, [])
-                self._start_workers([f"@{self._address_file(server)}"])
-                self.address = self._wait_for(server)
-            else:
-                self._start_one_after_the_other()
+            self._start()
         except BaseException:
             self.stop()
             raise
         return self
 
-    def _start_one_after_the_other(self) -> None:
-        addresses: list[str] = []
+    def _start(self) -> None:
+        peers: list[str] = []
         # The coordinator starts last, because it needs the addresses of the others.
-        for partition in reversed(range(self._partitions)):
-            addresses.insert(0, self._wait_for(self._launch_server(partition, addresses)))
-        self.address = addresses[0]
-        self._start_workers(addresses)
+        for partition in reversed(range(1, self._partitions)):
+            peers.insert(0, self._wait_for(self._launch_server(partition)))
+        coordinator = self._launch_server(0, peers)
+        if not peers and self._others is None:
+            # Processes take about a second to start, so the workers do not wait for the server.
+            self._start_workers(f"@{self._address_file(coordinator.name)}")
+            self.address = self._wait_for(coordinator)
+        else:
+            self.address = self._wait_for(coordinator)
+            self._start_workers(",".join([self.address, *peers]))
 
-    def _start_workers(self, addresses: Sequence[str]) -> None:
+    def _start_workers(self, servers: str) -> None:
         for number in range(self._count):
             name = f"worker-{number}"
-            arguments = (
-                "--unrestricted",
-                "--server",
-                ",".join(addresses),
-                "--name",
-                name,
-                "--base",
-                str(self._base),
-                "--transport",
-                ("auto", "stream")[number % 2] if self._transport == MIXED else self._transport,
-            )
-            self._workers.append(LocalProcess(name, self._logs, "paramserver.worker", *arguments, key=self._key))
+            transport = ("auto", "stream")[number % 2] if self._transport == MIXED else self._transport
+            arguments = "--server", servers, "--name", name, "--transport", transport
+            self._workers.append(self._launch(name, "paramserver.worker", *arguments))
 
     def __exit__(self, *_: object) -> None:
         self.stop()
@@ -216,59 +208,48 @@ class LocalCluster:
                 member.process.kill()
             for member in members:
                 member.process.wait()
-            for server in self._servers:
-                use_key_for(_listens_at(server), "")
+            for address in self._addresses:
+                use_key_for(address, "")
             if self._has_own_logs:
                 shutil.rmtree(self._logs, ignore_errors=True)
 
-    def _address_file(self, server: LocalProcess) -> Path:
-        return self._logs / f"{server.name}.address"
+    def _address_file(self, name: str) -> Path:
+        return self._logs / f"{name}.address"
 
-    def _launch_server(self, partition: int, others: list[str]) -> LocalProcess:
-        """Start a server. `others` are the addresses of the higher partitions."""
-        state, name = self._state, "server"
-        place: tuple[str, ...] = ()
-        if self._partitions > 1:
-            name = f"server-{partition}"
-            place = ("--partition", f"{partition}/{self._partitions}")
-            if partition == 0:
-                place += ("--peers", ",".join(others))
-            state = None if state is None else state / name
-        file = self._logs / f"{name}.address"
-        file.unlink(missing_ok=True)
-        keep = place if state is None else (*place, "--state", str(state))
+    def _launch(self, name: str, module: str, *arguments: str) -> LocalProcess:
+        code = "--base", str(self._base), "--unrestricted"
+        return LocalProcess(name, self._logs, module, *arguments, *code, key=self._key)
+
+    def _launch_server(self, partition: int, peers: Sequence[str] = ()) -> LocalProcess:
+        """Start a server. The coordinator gets the addresses of its `peers`."""
+        is_alone = self._partitions == 1
+        name = "server" if is_alone else f"server-{partition}"
+        self._address_file(name).unlink(missing_ok=True)
         listen = "127.0.0.1:0" if self._others is None else self._others.listen
-        code = ("--base", str(self._base), "--unrestricted")
-        arguments = ("--listen", listen, "--address-file", str(file), *code, *keep)
-        server = LocalProcess(name, self._logs, "paramserver.client.local.server", *arguments, key=self._key)
-        self._servers.append(server)
-        return server
+        arguments = ["--listen", listen, "--address-file", str(self._address_file(name))]
+        if not is_alone:
+            arguments += "--partition", f"{partition}/{self._partitions}"
+        if peers:
+            arguments += "--peers", ",".join(peers)
+        if self._state is not None:
+            arguments += "--state", str(self._state if is_alone else self._state / name)
+        self._servers.append(self._launch(name, "paramserver.client.local.server", *arguments))
+        return self._servers[-1]
 
     def _wait_for(self, server: LocalProcess) -> str:
         """Return the address of a server once it listens."""
-        port = _wait_for_address(server, self._address_file(server)).rpartition(":")[2]
+        file, deadline = self._address_file(server.name), time.monotonic() + START_S
+        while not file.exists():
+            if not server.alive:
+                raise JobFailed(server.exit_report())
+            if time.monotonic() > deadline:
+                raise JobFailed(f"{server.name} has not started within {START_S:g} s; see {self._logs}")
+            time.sleep(_POLL_S)
+        port = file.read_text(encoding="utf-8").strip().rpartition(":")[2]
         # Workers and clients look for a restarted server at the same address.
         _, listen, *others = server.arguments
         server.arguments = ("--listen", f"{listen.rpartition(':')[0]}:{port}", *others)
-        use_key_for(_listens_at(server), self._key)
-        return f"127.0.0.1:{port}"
-
-
-def _listens_at(server: LocalProcess) -> str:
-    """Return the address in the arguments of a server."""
-    return server.arguments[1]
-
-
-def _wait_for_address(process: LocalProcess, file: Path) -> str:
-    """Return the address that a process writes to a file when it listens."""
-    deadline = time.monotonic() + START_S
-    while not file.exists():
-        if time.monotonic() > deadline:
-            raise JobFailed(f"{process.name} has not started within {START_S:g} s; see {file.parent}")
-        try:
-            # A pause that ends at once if the process dies.
-            process.process.wait(_POLL_S)
-        except subprocess.TimeoutExpired:
-            continue
-        raise JobFailed(process.exit_report())
-    return file.read_text(encoding="utf-8").strip()
+        address = f"127.0.0.1:{port}"
+        self._addresses.append(address)
+        use_key_for(address, self._key)
+        return address

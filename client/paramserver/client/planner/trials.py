@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import tempfile
 import time
-import uuid
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from paramserver.client.client import ENDED, Client, Point, Update
+from paramserver.client.client import ENDED, Client, Point, Update, new_job_id
 from paramserver.client.local.cluster import LocalCluster
 from paramserver.client.local.in_process import InProcessClient
 from paramserver.client.planner.recipes import changed
@@ -169,7 +168,7 @@ def on_server(job: Job, workers: int, seconds: float, server: str) -> Trial:
     """
     # The limit ends the job if this process dies.
     limited = changed(job, {"stop.max_seconds": seconds + LONGEST_S, "server.durability": "none"})
-    job_id, points = uuid.uuid4().hex[:12], list[Point]()
+    job_id, points = new_job_id(), list[Point]()
     with Client(server) as client:
         # `stop` must not end the job of another client if this one is refused.
         client.follow(job_id)

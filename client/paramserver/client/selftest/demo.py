@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import statistics
-import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -12,9 +11,11 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.client.client import Client, Point
-from paramserver.client.local.cluster import LocalCluster, check_counts
+from paramserver.client.client import Point
+from paramserver.client.local.cluster import check_counts
 from paramserver.client.progress import Progress
+from paramserver.client.run_directory import Unrecorded
+from paramserver.client.training import TrainingRun
 from paramserver.data import open_source
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.job import Job
@@ -74,24 +75,20 @@ def run_demo(mode: str = "sync", workers: int = 4, progress: Progress | None = N
         JobFailed: if training fails.
     """
     check_counts(workers, servers)
-    job = demo_job(mode, servers)
-    history: list[Point] = []
-    with (
-        tempfile.TemporaryDirectory(prefix="paramserver-demo-") as folder,
-        LocalCluster(workers, Path(folder), Path(folder), servers=servers) as cluster,
-        Client(cluster.address) as client,
-    ):
-        # If workers start at different times, the last updates of an async job come from only some of the shards.
-        cluster.wait_for_workers(client)
-        client.submit(job)
-        for update in client.watch(cluster.check):
-            history += update.points
-            if progress is not None:
-                progress(update)
-        if update.status.state != "done":
-            raise JobFailed(update.status.reason)
-        theta, _ = client.pull()
-    return compare(theta, history)
+    with TrainingRun(demo_job(mode, servers), Unrecorded(), Path.cwd()) as training:
+        result = training.here(workers, progress)
+    if result.status != "done":
+        raise JobFailed(result.reason)
+    return compare(result.theta, result.history)
+
+
+def print_demo(found: DemoResult) -> None:
+    """Print the trained and the exact solution."""
+    print(f"{'':12}{'trained':>20}{'exact':>20}{'difference':>12}")
+    for name, meaning in (("w", "slope w"), ("b", "intercept b")):
+        trained, exact = found.theta[name], found.closed_form[name]
+        print(f"{meaning:12}{trained:20.15f}{exact:20.15f}{abs(trained - exact):12.1e}")
+    print(f"loss {found.loss:.9f}, {found.round_ms:.3f} ms per round")
 
 
 def compare(theta: dict[str, Array], history: Sequence[Point]) -> DemoResult:

@@ -7,11 +7,10 @@ recomputation uses nothing else of the run: it computes each gradient at its own
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -22,7 +21,6 @@ from paramserver.client.run_directory import own_record
 from paramserver.data.user.access import Access, restricted
 from paramserver.server.engine.events import Apply, GradientHeader
 from paramserver.server.job.run import Run
-from paramserver.server.parameters.embeddings.tablestore import TableStore
 from paramserver.server.storage.provenance import Origins, origin_of
 from paramserver.server.storage.snapshot import Snapshot, hash_parameters
 from paramserver.server.storage.state_directory import read_snapshots
@@ -54,10 +52,6 @@ class Verification:
     #: Hash of the last recomputed θ.
     theta_sha256: str
 
-    def summary(self) -> dict[str, Any]:
-        """Return what `paramserver verify --json` prints."""
-        return asdict(self)
-
 
 def state_of(run: Path) -> Path:
     """Return the state directory of a run directory, or `run` itself if it is a state directory.
@@ -71,13 +65,7 @@ def state_of(run: Path) -> Path:
     raise RequestError(f"{run} is neither a state directory nor a run directory that has one")
 
 
-def verify(
-    run: str | Path,
-    base: str | Path | None = None,
-    start: int = 0,
-    to: int | None = None,
-    progress: Callable[[int], None] = lambda _: None,
-) -> Verification:
+def verify(run: str | Path, base: str | Path | None = None, start: int = 0, to: int | None = None) -> Verification:
     """Recompute a run and compare it with the record.
 
     Args:
@@ -86,7 +74,6 @@ def verify(
             `base` is given, and only from there.
         start: 0, or the version of an existing snapshot.
         to: the last version; by default the newest in the record.
-        progress: called with each recomputed version.
 
     Raises:
         RequestError: if the run cannot be recomputed.
@@ -104,7 +91,7 @@ def verify(
         with _trusted(path, origins.job, base) as root:
             load_own_methods(origins.job, root)
             recomputation = _Recomputation(origins, folder, root, start)
-            return recomputation.compare(origins.newest if to is None else to, progress)
+            return recomputation.compare(origins.newest if to is None else to)
 
 
 @contextmanager
@@ -143,39 +130,32 @@ class _Recomputation:
         else:
             run, self._computation = initialise(self._policy(0), base)
         assert run.store is not None
-        self._store, self._tables = run.store, run.store.tables
-        self._layout = self._store.layout
+        self._store = run.store
         #: θ of older versions that later gradients need.
         self._window: dict[int, Array] = {}
         self._last_uses = origins.last_uses(start)
+        self._hashes = origins.hashes()
+        self._compared_hashes = 0
 
-    def compare(self, to: int, progress: Callable[[int], None]) -> Verification:
+    def compare(self, to: int) -> Verification:
         """Recompute the versions up to `to`. Stop at the first difference."""
-        hashes = self._origins.hashes()
-        version, losses, compared = self._start, 0, 0
-        self._keep(version)
-        fault, differs = "", None
-        if version in hashes:
-            compared, fault = 1, self._hash_fault(hashes[version])
+        version, losses = self._start, 0
+        fault = self._check_hash(version)
         for update in () if fault else self._updates(to):
-            version = update.version
-            fault = self._make(update)
-            losses += len(update.gradients)
-            if not fault and version in hashes:
-                compared, fault = compared + 1, self._hash_fault(hashes[version])
-            if fault:
-                break
             self._keep(version)
-            progress(version)
-        if not fault and self._job.optimizer.searches and version == self._origins.newest and version + 1 in hashes:
+            version = update.version
+            losses += len(update.gradients)
+            if fault := self._apply(update) or self._check_hash(version):
+                break
+        has_one_more = version == self._origins.newest and version + 1 in self._hashes
+        if not fault and self._job.optimizer.searches and has_one_more:
             # The job ended with the best θ of its search, which needs no new gradients.
             version += 1
             self._store.settle(version)
-            compared, fault = compared + 1, self._hash_fault(hashes[version])
-        if fault:
-            differs = version
+            fault = self._check_hash(version)
         reason = fault or f"versions {self._start} to {version} are as recorded"
-        return Verification(not fault, reason, self._start, version, losses, compared, differs, self._hash())
+        differs, last_hash = version if fault else None, hash_parameters(self._store)
+        return Verification(not fault, reason, self._start, version, losses, self._compared_hashes, differs, last_hash)
 
     def _updates(self, to: int) -> Iterator[Apply]:
         expected = self._start + 1
@@ -192,7 +172,7 @@ class _Recomputation:
                 self._store.switch_policy(policy)
             yield update
 
-    def _make(self, update: Apply) -> str:
+    def _apply(self, update: Apply) -> str:
         """Compute the gradients of an update and apply them. Describe the first wrong loss, if there is one."""
         for header in update.gradients:
             loss, flat = self._compute(header)
@@ -206,26 +186,19 @@ class _Recomputation:
         return ""
 
     def _compute(self, header: GradientHeader) -> tuple[float, Array]:
-        theta = self._layout.views(self._theta_at(header.version))
-        flat = np.empty(self._layout.size, self._layout.dtype)
-        views = self._layout.views(flat)
-        if self._store.tables is not None:
-            return self._compute_with_rows(self._store.tables, header, theta, flat)
-        gradient = shard_gradient(self._computation, theta, header.shard, header.step, views)
-        pack(gradient.arrays, views, scale=gradient.samples)
-        return gradient.loss, flat
-
-    def _compute_with_rows(
-        self, tables: TableStore, header: GradientHeader, theta: dict[str, Array], flat: Array
-    ) -> tuple[float, Array]:
-        """Compute a gradient of a job with embedding tables, and hold its rows for the update."""
-        views = self._layout.views(flat)
-        wanted = [(name, Wanted.of(keys)) for name, keys in self._computation.keys(header.shard, header.step).items()]
-        rows = {name: w.spread(tables.rows_of(number, w.keys)) for number, (name, w) in enumerate(wanted)}
-        gradient = shard_gradient(self._computation, theta | rows, header.shard, header.step, views)
+        """Return the loss and the flat gradient. Gradients of embedding tables are held for the update."""
+        layout, tables, shard, step = self._store.layout, self._store.tables, header.shard, header.step
+        theta = layout.views(self._theta_at(header.version))
+        flat = np.empty(layout.size, layout.dtype)
+        views = layout.views(flat)
+        if tables is not None:
+            wanted = [(name, Wanted.of(keys)) for name, keys in self._computation.keys(shard, step).items()]
+            theta = theta | {name: w.spread(tables.rows_of(n, w.keys)) for n, (name, w) in enumerate(wanted)}
+        gradient = shard_gradient(self._computation, theta, shard, step, views)
         arrays, scale = gradient.arrays, gradient.samples
         pack(arrays, views, scale=scale)
-        tables.hold(header.shard, {n: (w.keys, w.gather(arrays[name], scale)) for n, (name, w) in enumerate(wanted)})
+        if tables is not None:
+            tables.hold(shard, {n: (w.keys, w.gather(arrays[name], scale)) for n, (name, w) in enumerate(wanted)})
         return gradient.loss, flat
 
     def _theta_at(self, version: int) -> Array:
@@ -250,12 +223,13 @@ class _Recomputation:
         trains = [train for since, train in self._policies if since <= version]
         return self._origins.job.model_copy(update={"train": trains[-1]}) if trains else self._origins.job
 
-    def _hash(self) -> str:
-        return hash_parameters(self._store)
-
-    def _hash_fault(self, expected: str) -> str:
-        found = self._hash()
-        return "" if found == expected else f"version {self._store.version}: θ has hash {found}, recorded is {expected}"
+    def _check_hash(self, version: int) -> str:
+        """Describe the difference if θ does not have the hash that was recorded for its version."""
+        if version not in self._hashes:
+            return ""
+        self._compared_hashes += 1
+        found, expected = hash_parameters(self._store), self._hashes[version]
+        return "" if found == expected else f"version {version}: θ has hash {found}, recorded is {expected}"
 
 
 def _snapshot(folder: Path, version: int) -> Snapshot:
@@ -286,13 +260,13 @@ def read_origin(run: str | Path, version: int) -> Origin:
     return Origin(version, made, theta_hash)
 
 
-def hash_of(run: str | Path, version: int, base: str | Path | None = None) -> str:
+def hash_of(run: str | Path, version: int) -> str:
     """Recompute the hash of θ of a version.
 
     Raises:
         ParamserverError: if the run cannot be recomputed up to the version.
     """
-    found = verify(run, base, to=version)
+    found = verify(run, to=version)
     if not found.same or found.version != version:
         raise ParamserverError(found.reason)
     return found.theta_sha256

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
-import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
-from pathlib import Path
 from typing import NamedTuple, Self
 
 from paramserver.client.client import ENDED, Client, Point, Update
@@ -105,12 +103,8 @@ def run_show(workers: int, servers: int, stage: Stage) -> tuple[list[ModeResult]
     check_counts(workers, servers)
     slow, victim = f"worker-{workers - 1}", f"worker-{workers - 2}"
     modes = []
-    with (
-        tempfile.TemporaryDirectory(prefix="paramserver-demo-") as folder,
-        # The killed worker stays dead.
-        LocalCluster(workers, Path(folder), Path(folder), restarts=0, servers=servers) as cluster,
-        Client(cluster.address) as client,
-    ):
+    # The killed worker stays dead.
+    with LocalCluster(workers, restarts=0, servers=servers) as cluster, Client(cluster.address) as client:
         cluster.wait_for_workers(client)
         for number, (mode, text) in enumerate(_modes(slow).items(), 1):
             # Without rounds, each gradient changes the parameters separately.
@@ -119,7 +113,7 @@ def run_show(workers: int, servers: int, stage: Stage) -> tuple[list[ModeResult]
             job = _job(workers, servers, mode, rate, 10**6, SCENE_S, **pace)
             with stage(f"{number}. {text}") as draw:
                 for frame in _train(client, job, cluster.check, SCENE_S):
-                    # The end cuts the last steps off, and then nobody knows who was computing.
+                    # The end cuts the last steps off, so the final status does not say who was computing.
                     if frame.status.state not in ENDED:
                         draw(frame)
                         last = frame
