@@ -11,11 +11,11 @@ from collections.abc import Callable
 from numbers import Real
 from typing import Any
 
-from paramserver.client.defaults import OPTAX_DEFAULTS
-from paramserver.client.familiar_names import with_our_names
 from paramserver.client.privacy import check_separate
-from paramserver.client.result import Result
-from paramserver.client.train_call import train as _train
+from paramserver.client.results.result import Result
+from paramserver.client.settings.defaults import OPTAX_DEFAULTS
+from paramserver.client.settings.familiar_names import with_our_names
+from paramserver.client.training.train_call import train as _train
 from paramserver.wire.errors import RequestError
 
 try:

@@ -15,13 +15,13 @@ from typing import Any
 import numpy as np
 from pydantic import ValidationError
 
-from paramserver.client.client import Client
-from paramserver.client.defaults import ADAMW_DECAY, RATES
+from paramserver.client.connection.client import Client
 from paramserver.client.privacy import check_separate
-from paramserver.client.result import Result
-from paramserver.client.torch_optimizers import translated
-from paramserver.client.train_call import train as _train
-from paramserver.client.trained_model import load as load_trained
+from paramserver.client.results.result import Result
+from paramserver.client.results.trained_model import load as load_trained
+from paramserver.client.settings.defaults import ADAMW_DECAY, RATES
+from paramserver.client.settings.torch_optimizers import translated
+from paramserver.client.training.train_call import train as _train
 from paramserver.data.user.access import Access, restricted
 from paramserver.wire.errors import JobError, ModelError, RequestError
 from paramserver.wire.job import Job

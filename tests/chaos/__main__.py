@@ -11,8 +11,8 @@ import typer
 
 from chaos.faults import ChaosReport, run_chaos
 from paramserver.client.cli.output import print_json
-from paramserver.client.cli.progress import progress_on_stderr
-from paramserver.client.run_directory import new_run
+from paramserver.client.progress.terminal import progress_on_stderr
+from paramserver.client.results.run_directory import new_run
 from paramserver.wire.job import Job
 
 

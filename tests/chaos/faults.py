@@ -15,13 +15,13 @@ from typing import Any
 from unittest.mock import patch
 
 from chaos.message_proxy import LOSE, REPEAT
-from paramserver.client.client import Update
+from paramserver.client.connection.client import Update
 from paramserver.client.local.cluster import LocalCluster
 from paramserver.client.local.process import LocalProcess
 from paramserver.client.privacy import refuse_repeats
-from paramserver.client.progress import Progress
-from paramserver.client.result import Result
-from paramserver.client.train_call import train
+from paramserver.client.progress.callbacks import Progress
+from paramserver.client.results.result import Result
+from paramserver.client.training.train_call import train
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job import Job
 from processes.cluster import until

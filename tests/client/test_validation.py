@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from client.test_training import run_cli
+from client.training.test_training import run_cli
 from paramserver.client.local.cluster import LocalCluster
 from paramserver.client.local.in_process import Training, at_once
 from paramserver.server.storage.snapshot import named

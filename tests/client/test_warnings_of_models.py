@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from paramserver.client.cli.progress import progress_on_stderr
+from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.v1 import paramserver_pb2 as pb
 
 

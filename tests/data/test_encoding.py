@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from scipy.sparse import csr_array
 
-from paramserver.client.evaluate import evaluate
 from paramserver.client.local.in_process import Training, at_once
-from paramserver.client.training_data import TrainingData
+from paramserver.client.results.evaluate import evaluate
+from paramserver.client.results.training_data import TrainingData
 from paramserver.data.encoding import Encoding
 from paramserver.data.standardize import Standardizer
 from paramserver.v1 import paramserver_pb2 as pb

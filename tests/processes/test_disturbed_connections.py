@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from paramserver import Client
-from paramserver.client import retry
+from paramserver.client.connection import retry
 from paramserver.v1 import paramserver_pb2 as pb
 from processes.cluster import Cluster, Control, until
 from processes.forked import Forked, Process

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import paramserver as ps
-from paramserver.client.kubernetes import FILES, MOST_BYTES, RUNS, manifest
+from paramserver.client.clusters.kubernetes import FILES, MOST_BYTES, RUNS, manifest
 from processes.cluster import DEADLINE_S, Cluster
 from processes.forked import Process
 

@@ -7,8 +7,8 @@ import shutil
 import pytest
 
 import paramserver as ps
-from paramserver.client.cli.status import summary
 from paramserver.client.privacy import epsilon_of
+from paramserver.client.progress.status import summary
 from processes.cluster import Cluster
 from processes.test_recovery_processes import STEPS, kill, slow_job, start
 from processes.test_training_processes import ROWS

@@ -17,7 +17,7 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from jobs import make_job
 from paramserver import Client, Unreachable
-from paramserver.client import retry
+from paramserver.client.connection import retry
 from paramserver.server.app import is_news
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.security import INSECURE, KEY_VARIABLE

@@ -13,7 +13,7 @@ import pytest
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from paramserver.client.defaults import RATES, complete
+from paramserver.client.settings.defaults import RATES, complete
 from paramserver.wire.job import Job
 from paramserver.wire.optimizer_section import OPTIMIZER_OPTIONS
 from paramserver.wire.privacy import PrivacySection

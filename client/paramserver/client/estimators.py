@@ -12,13 +12,13 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import issparse
 
-from paramserver.client.arguments import Arguments
-from paramserver.client.ctrl_c import STOPPED
-from paramserver.client.defaults import are_few
-from paramserver.client.python_words import in_python
-from paramserver.client.train_call import train
-from paramserver.client.trained_model import TrainedModel
-from paramserver.client.training_data import read_encoding
+from paramserver.client.results.trained_model import TrainedModel
+from paramserver.client.results.training_data import read_encoding
+from paramserver.client.settings.arguments import Arguments
+from paramserver.client.settings.defaults import are_few
+from paramserver.client.settings.python_words import in_python
+from paramserver.client.training.ctrl_c import STOPPED
+from paramserver.client.training.train_call import train
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job import DataSection, Job
 from paramserver.wire.logs import warn_once

@@ -18,16 +18,16 @@ from typing import Any, TypeAlias, Unpack
 
 import numpy as np
 
-from paramserver.client.arguments import Arguments
-from paramserver.client.client import Point
-from paramserver.client.evaluate import encoding_of
+from paramserver.client.connection.client import Point
 from paramserver.client.local.in_process import InProcessClient, LocalStream, Training
-from paramserver.client.progress import ProgressArgument, asks_to_stop, progress_function
-from paramserver.client.result import Result
-from paramserver.client.run_directory import Unrecorded
-from paramserver.client.settings import Settings
-from paramserver.client.train_call import check_model, warn_of_idle_workers
-from paramserver.client.training import TrainingRun
+from paramserver.client.progress.callbacks import ProgressArgument, asks_to_stop, progress_function
+from paramserver.client.results.evaluate import encoding_of
+from paramserver.client.results.result import Result
+from paramserver.client.results.run_directory import Unrecorded
+from paramserver.client.settings.arguments import Arguments
+from paramserver.client.settings.keywords import Settings
+from paramserver.client.training.train_call import check_model, warn_of_idle_workers
+from paramserver.client.training.training_run import TrainingRun
 from paramserver.server.engine import events as ev
 from paramserver.server.job.timeline import Span
 from paramserver.v1 import paramserver_pb2 as pb

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from paramserver import Client, RequestError
 from paramserver.client.cli.app import app
-from paramserver.client.selftest.replay import read_origin
+from paramserver.client.verify import read_origin
 
 
 @pytest.mark.parametrize("version", [-1, 0, 2**63, 2**64, 2**200])

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from scipy.sparse import csr_array
 
-from paramserver.client.evaluate import evaluate
 from paramserver.client.local.in_process import Training, at_once
+from paramserver.client.results.evaluate import evaluate
 from paramserver.data.encoding import Encoding
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.embeddings import initial_rows, tensor_names

@@ -16,7 +16,7 @@ from paramserver.client.cli import local_commands, model_commands, server_comman
 from paramserver.client.cli.key_command import key
 from paramserver.client.cli.manifest_command import manifest
 from paramserver.client.cli.plan_command import plan
-from paramserver.client.ctrl_c import Terminated
+from paramserver.client.training.ctrl_c import Terminated
 from paramserver.data.user.user_code import check_may_start, only_the_main_thread_starts
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.security import use_no_key

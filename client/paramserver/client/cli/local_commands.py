@@ -11,9 +11,9 @@ from typing import Annotated
 import typer
 
 from paramserver.client.cli.output import print_json, print_result
-from paramserver.client.cli.progress import progress_on_stderr
 from paramserver.client.cli.server_commands import AsJson
-from paramserver.client.result import Result
+from paramserver.client.progress.terminal import progress_on_stderr
+from paramserver.client.results.result import Result
 from paramserver.wire.errors import JobFailed, RequestError
 from paramserver.wire.job import Job
 from paramserver.wire.signals import exit_now
@@ -51,8 +51,8 @@ def demo(
 
     With --mode or --json, it only trains and compares the result with the exact solution.
     """
-    from paramserver.client.cli.stage import show_demo
-    from paramserver.client.selftest.demo import print_demo, run_demo
+    from paramserver.client.demo.regression import print_demo, run_demo
+    from paramserver.client.demo.stage import show_demo
 
     if mode is None and workers > 1 and not as_json:
         show_demo(workers, servers)
@@ -104,9 +104,9 @@ def train(
     as_json: AsJson = False,
 ) -> None:
     """Train a job on this machine, or on a running server."""
-    from paramserver.client import run_directory, training
-    from paramserver.client.run_directory import new_run
-    from paramserver.client.train_call import train as train_job
+    from paramserver.client.results.run_directory import RESULT, new_run
+    from paramserver.client.training import training_run
+    from paramserver.client.training.train_call import train as train_job
 
     if (job_file is None) == (resume is None) or (resume and (server or run)):
         raise RequestError("give either a job file, or --resume RUN_DIR without --server and --run")
@@ -124,7 +124,7 @@ def train(
             # A live view would overwrite the prompt of a debugger.
             with progress_on_stderr(server, is_live=workers != 0) as progress:
                 if job is None:
-                    result = training.resume(directory, workers, progress, transport=transport)
+                    result = training_run.resume(directory, workers, progress, transport=transport)
                 else:
                     result = train_job(
                         job,
@@ -138,7 +138,7 @@ def train(
                     )
         except JobFailed:
             # The file is missing if the disk is full.
-            if as_json and (written := directory / run_directory.RESULT).exists():
+            if as_json and (written := directory / RESULT).exists():
                 print_json(json.loads(written.read_text(encoding="utf-8")))
             raise
     _print(result, as_json)
@@ -160,7 +160,7 @@ def run(
     Rank 0 runs the server and a worker, and prints the result. The other ranks run a worker each, and end with the
     job. The same command continues an interrupted run.
     """
-    from paramserver.client.launcher import assist, find_launch, lead
+    from paramserver.client.clusters.launcher import assist, find_launch, lead
 
     launch = find_launch(os.environ)
     job, base = Job.from_toml(job_file), job_file.parent.resolve()

@@ -24,7 +24,7 @@ def manifest(
 
     The output contains a key, which only this job uses. Keep it secret.
     """
-    from paramserver.client import kubernetes
+    from paramserver.client.clusters import kubernetes
 
     ensure_key()
     print(json.dumps(kubernetes.manifest(job_file, image, workers, name, gpus), indent=2))

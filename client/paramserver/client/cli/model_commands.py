@@ -11,7 +11,7 @@ import typer
 
 from paramserver.client.cli.output import print_json, print_metrics
 from paramserver.client.cli.server_commands import SERVER, TIMEOUT_S, AsJson, Server, Timeout
-from paramserver.client.client import Client
+from paramserver.client.connection.client import Client
 from paramserver.wire.errors import RequestError
 from paramserver.wire.new_files import atomically
 
@@ -31,7 +31,7 @@ def predict(
     ] = None,
 ) -> None:
     """Predict the label of new rows with a trained model."""
-    from paramserver.client.trained_model import load
+    from paramserver.client.results.trained_model import load
 
     model = load(run)
     # If a prediction has several values, each gets its own cell.
@@ -75,7 +75,7 @@ def evaluate(
 
     Without RUN_DIR, score the current parameters of a server on the test data of its job.
     """
-    from paramserver.client.trained_model import load
+    from paramserver.client.results.trained_model import load
 
     if run is None:
         with Client(server, timeout) as client:

@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from paramserver.client.result import Result
+from paramserver.client.results.result import Result
 from paramserver.v1 import paramserver_pb2 as pb
 
 
@@ -39,7 +39,7 @@ def print_status(status: pb.StatusResponse, server: str = "") -> None:
     """Print the status of a server as text."""
     from rich.console import Console
 
-    from paramserver.client.cli.live import fitted
+    from paramserver.client.progress.live import fitted
 
     console = Console(highlight=False)
     console.print(fitted(console, status, server=server))

@@ -9,9 +9,9 @@ from typing import Annotated
 import typer
 
 from paramserver.client.cli.output import print_json, print_status
-from paramserver.client.cli.progress import progress_on_stderr
-from paramserver.client.cli.status import summary
-from paramserver.client.client import Client, user_and_host
+from paramserver.client.connection.client import Client, user_and_host
+from paramserver.client.progress.status import summary
+from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, RequestError
 
@@ -46,7 +46,7 @@ def log_(
     as_json: AsJson = False,
 ) -> None:
     """Show which gradients made a version of the parameters."""
-    from paramserver.client.selftest.replay import hash_of, read_origin
+    from paramserver.client.verify import hash_of, read_origin
 
     if run is not None:
         origin = read_origin(run, version)
@@ -88,7 +88,7 @@ def verify(
 
     The exit status is 1 if they differ.
     """
-    from paramserver.client.selftest.replay import verify as recompute
+    from paramserver.client.verify import verify as recompute
 
     found = recompute(run, base, start)
     if as_json:
@@ -145,8 +145,8 @@ def export(
 
     If the job sets data.standardize, the mean and deviation of each feature are written to NAME.scaling.npz.
     """
-    from paramserver.client.files import check_format, write_theta
-    from paramserver.client.training_data import TrainingData, write_scaling
+    from paramserver.client.results.files import check_format, write_theta
+    from paramserver.client.results.training_data import TrainingData, write_scaling
     from paramserver.wire.fingerprint import theta_sha256
 
     check_format(out)

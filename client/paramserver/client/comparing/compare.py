@@ -9,11 +9,11 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Unpack
 
-from paramserver.client import notebook
 from paramserver.client.comparing.comparison import Comparison
 from paramserver.client.comparing.processes import Case, run_all
 from paramserver.client.privacy import refuse_repeats
-from paramserver.client.settings import Settings
+from paramserver.client.progress import notebook
+from paramserver.client.settings.keywords import Settings
 from paramserver.client.simulation import Duration, Moment, SimulatedWorker
 from paramserver.data.user.user_code import check_may_start
 from paramserver.wire.errors import RequestError

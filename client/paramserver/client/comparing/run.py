@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from paramserver.client.progress import asks_to_stop
+from paramserver.client.progress.callbacks import asks_to_stop
 from paramserver.client.simulation import Moment, simulate
 from paramserver.wire.errors import JobFailed, RequestError
 from paramserver.wire.watched import Watched

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple, Self
 
-from paramserver.client.client import Client
+from paramserver.client.connection.client import Client
 from paramserver.client.local.process import LocalProcess
 from paramserver.client.local.supervisor import MAX_RESTARTS, Supervisor
 from paramserver.data.user.user_code import check_may_start

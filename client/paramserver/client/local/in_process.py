@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from paramserver.client.client import Point, Update, as_update
+from paramserver.client.connection.client import Point, Update, as_update
 from paramserver.client.local.direct_run import DirectRun
 from paramserver.client.planner.speed import Speed
 from paramserver.server.engine import events as ev

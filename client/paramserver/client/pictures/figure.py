@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.client.client import Point, Validation
+from paramserver.client.connection.client import Point, Validation
 from paramserver.client.pictures.loss_curve import FEW, FURTHEST, Axis, is_wide, smoothed, thinned
 from paramserver.client.pictures.workers import begin, busy_shares, mean_seconds, readable_seconds, steps_by_worker
-from paramserver.client.result import Result
+from paramserver.client.results.result import Result
 from paramserver.server.job.timeline import Span
 from paramserver.wire.errors import RequestError
 

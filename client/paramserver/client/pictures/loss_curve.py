@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.client.client import Point, Validation
+from paramserver.client.connection.client import Point, Validation
 from paramserver.wire.job import Job
 
 #: Size of the picture, and of the space around the axes: left, top, right, bottom. Each line of the title needs more.

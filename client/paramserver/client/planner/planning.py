@@ -12,8 +12,7 @@ from functools import partial
 from textwrap import indent
 from typing import Any, NamedTuple
 
-from paramserver.client.client import Point
-from paramserver.client.defaults import complete
+from paramserver.client.connection.client import Point
 from paramserver.client.local.cluster import check_counts
 from paramserver.client.local.in_process import likely_steps
 from paramserver.client.planner import trials
@@ -31,6 +30,7 @@ from paramserver.client.planner.recipes import Changes, as_toml, changed, for_wo
 from paramserver.client.planner.speed import Network, Speed, fixed_part
 from paramserver.client.planner.trials import Trial
 from paramserver.client.privacy import refuse_repeats
+from paramserver.client.settings.defaults import complete
 from paramserver.client.simulation import SimulatedWorker
 from paramserver.data.user.user_code import check_may_start
 from paramserver.wire.errors import NotFinite, RequestError

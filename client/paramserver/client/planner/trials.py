@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from paramserver.client.client import ENDED, Client, Point, Update, new_job_id
+from paramserver.client.connection.client import ENDED, Client, Point, Update, new_job_id
 from paramserver.client.local.cluster import LocalCluster
 from paramserver.client.local.in_process import InProcessClient
 from paramserver.client.planner.recipes import changed

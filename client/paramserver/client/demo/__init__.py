@@ -1,0 +1,1 @@
+"""`paramserver demo`: shows what a parameter server does, with a linear regression."""

@@ -1,0 +1,165 @@
+"""The result of a training."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Collection, Sequence
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+from numpy.typing import NDArray
+
+from paramserver.client.connection.client import Point, Validation
+from paramserver.client.pictures.trace import chrome_trace
+from paramserver.client.privacy import Privacy, privacy_of
+from paramserver.client.progress import notebook
+from paramserver.client.results.trained_model import TrainedModel
+from paramserver.client.results.training_data import TrainingData
+from paramserver.server.job.timeline import Span
+from paramserver.wire.errors import NotReady
+from paramserver.wire.job import Job
+from paramserver.wire.new_files import write_text
+from paramserver.worker.models.saved import SCALING
+
+
+@dataclass(frozen=True, eq=False, repr=False, kw_only=True)
+class Result:
+    """The result of a run. In a notebook, it shows the loss curve, the scores, and what each worker did.
+
+    Attributes:
+        status: `done`, or `stopped` if a client stopped the job. The file `result.json` can also say `failed` or
+            `interrupted`.
+        reason: why the job ended, in one sentence.
+        theta: the parameters by name. If the job has validation data, those with the best validation score. For a
+            module of PyTorch, this is its whole `state_dict`.
+        history: one point for each step that all shards have finished.
+        metrics: metrics on the test data, with names that start with `test_`; empty if the job has no test data.
+        steps: number of steps that all shards have finished.
+        seconds: duration of training, without start-up and evaluation.
+        theta_sha256: hash of the trained parameters, see `paramserver.wire.fingerprint`.
+        run: the run directory; None if the run left no files.
+        job: model, data and settings.
+        gradient_counts: number of gradients that each worker computed; empty if the run was in this process.
+        bytes_exchanged: bytes that the servers received and sent during training. Tensors in shared memory do not
+            count.
+        data: columns, classes and scaling of the data; None if the run ended before the workers had read them.
+        model: the model with these parameters, which predicts new data; None if there are no parameters.
+        validations: the scores on the validation data, in order; empty if the job has none.
+        timeline: which worker computed which step, and when, as `Client.timeline` returns it; empty if the run was in
+            this process. `plot` draws it.
+        modes: the mode, by the step at which this client first saw it: `{0: "sync", 120: "async"}` if it was changed
+            after about 120 steps.
+        best: the validation of the parameters in `theta`, which says from which epoch they are; None without validation
+            data.
+    """
+
+    job: Job
+    run: Path | None
+    status: str = ""
+    reason: str = ""
+    theta: dict[str, NDArray[Any]] = field(default_factory=dict)
+    history: list[Point] = field(default_factory=list)
+    metrics: dict[str, float] = field(default_factory=dict)
+    steps: int = 0
+    seconds: float = 0.0
+    theta_sha256: str = ""
+    gradient_counts: dict[str, int] = field(default_factory=dict)
+    bytes_exchanged: int = 0
+    data: TrainingData | None = None
+    model: TrainedModel | None = None
+    validations: list[Validation] = field(default_factory=list)
+    best: Validation | None = None
+    timeline: Sequence[Span] = ()
+    modes: dict[int, str] = field(default_factory=dict)
+
+    @property
+    def loss(self) -> float | None:
+        """The last training loss; None if no step was finished, or if the training was private."""
+        return self.history[-1].loss if self.history and self.job.privacy is None else None
+
+    @property
+    def privacy(self) -> Privacy | None:
+        """ε and what it covers; None if the training was not private."""
+        return None if self.data is None else privacy_of(self.job, self.data.rows)
+
+    @property
+    def contributions(self) -> dict[str, int]:
+        """The former name of `gradient_counts`."""
+        warnings.warn("result.contributions is deprecated: use result.gradient_counts", FutureWarning, stacklevel=2)
+        return self.gradient_counts
+
+    @property
+    def bytes_saved(self) -> int:
+        """Bytes that `local_steps` saved: an exchange after every batch would have needed this many more."""
+        return self.bytes_exchanged * (self.job.train.local_steps - 1)
+
+    @property
+    def coefficients(self) -> Any:
+        """The weights of a linear model by the name of the feature, see `TrainedModel.coefficients`."""
+        return self._trained().coefficients
+
+    def predict(self, x: Any) -> NDArray[Any]:
+        """Return the predicted label of each row of new data, see `TrainedModel.predict`."""
+        return self._trained().predict(x)
+
+    def predict_proba(self, x: Any) -> NDArray[Any]:
+        """Return the probability of each class for each row, in the order of `model.classes`."""
+        return self._trained().predict_proba(x)
+
+    def recommend(self, user: Any, n: int = 10, exclude: Collection[Any] = ()) -> NDArray[Any]:
+        """Return the best items for a user, see `TrainedModel.recommend`."""
+        return self._trained().recommend(user, n, exclude)
+
+    def save(self, folder: str | Path) -> None:
+        """Write the trained model to a directory, from which `load` reads it. An earlier model there is replaced."""
+        self._trained().save(folder)
+
+    def export_chrome_trace(self, file: str | Path) -> None:
+        """Write which worker computed which step, and when, as JSON for trace viewers such as https://ui.perfetto.dev.
+
+        Raises:
+            NotReady: if the run was in this process, and so has no timeline.
+        """
+        if not self.timeline:
+            raise NotReady("the run has no timeline, because it was in this process: train with worker processes")
+        write_text(Path(file), chrome_trace(self.timeline))
+
+    def _trained(self) -> TrainedModel:
+        if self.model is None:
+            raise NotReady(
+                f"the run has no trained model: it {self.status} before the first parameters ({self.reason})"
+            )
+        return self.model
+
+    def summary(self) -> dict[str, Any]:
+        """Return the content of `result.json`: everything except parameters and history."""
+        is_scaled = self.data is not None and self.data.deviation is not None
+        return {
+            "status": self.status,
+            "reason": self.reason,
+            "steps": self.steps,
+            "seconds": self.seconds,
+            "loss": self.loss,
+            "bytes_exchanged": self.bytes_exchanged,
+            "bytes_saved": self.bytes_saved,
+            "metrics": self.metrics,
+            **({} if self.privacy is None else {"privacy": asdict(self.privacy)}),
+            "best": None if self.best is None else self.best.record(),
+            "theta_sha256": self.theta_sha256,
+            "scaling": {"file": SCALING, "features": "(x - mean) / deviation"} if is_scaled else None,
+            "run": None if self.run is None else str(self.run),
+        }
+
+    def _repr_html_(self) -> str:
+        return notebook.result_html(self)
+
+    def __repr__(self) -> str:
+        count = len(self.gradient_counts)
+        where = f"{count} worker{'s' * (count != 1)}" if count else "this process"
+        found = {} if self.loss is None else {"loss": self.loss}
+        if self.best is not None:
+            found |= {f"validation_{name}": value for name, value in self.best.scores.items()}
+        scores = "".join(f", {name} {value:.6g}" for name, value in (found | self.metrics).items())
+        scores += "" if self.privacy is None else f", {self.privacy.bound}"
+        return f"Result({self.status}: {self.steps} steps in {self.seconds:.3g} s in {where}{scores})"

@@ -1,1 +1,0 @@
-"""Commands that show that the product keeps its promises: demo, chaos, verify."""

@@ -1,0 +1,1 @@
+"""`train` and `resume`: one training from the call to its result."""

@@ -1,0 +1,128 @@
+"""Warnings after a training that has probably learnt nothing, or less than it could; one function for each."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.client.connection.client import Point
+from paramserver.client.results.evaluate import encoding_of
+from paramserver.data.sparse import take_rows
+from paramserver.data.user.session_objects import PREFIX
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import ParamserverError
+from paramserver.wire.job import Job
+from paramserver.wire.labels import kind_of_labels
+from paramserver.worker.models import Model, with_rows
+from paramserver.worker.models.loading import BUILT_IN
+from paramserver.worker.models.model import call
+from paramserver.worker.shards.batches import Batch
+from paramserver.worker.shards.shard import features_of, have_gaps, open_data
+
+#: Losses at the end of a training that must all be above the first. A single one may be that of an unusual batch.
+LAST = 10
+#: Rows of the training data whose predictions are compared.
+SAMPLE = 1000
+#: Training data with more values are not read again.
+SMALL_VALUES = 1 << 21
+
+
+def not_converged(job: Job, status: pb.StatusResponse) -> str:
+    """Warn if the search for the minimum ended at its last step."""
+    steps = min(status.clock, default=0)
+    if not job.optimizer.searches or steps < status.total_steps or "converged" in status.reason:
+        return ""
+    return (
+        f"lbfgs has not found the minimum after {steps} steps: set train.epochs = {10 * steps}, or a higher penalty l2 "
+        "in the options of the model"
+    )
+
+
+def loss_has_risen(job: Job, stats: pb.DatasetStats, history: Sequence[Point]) -> str:
+    """Warn if the loss is higher at the end than at the start."""
+    if len(history) < 2 or job.privacy is not None:
+        return ""
+    first, last = history[0].loss, history[-min(LAST, len(history) // 2) :]
+    # After an earlier training, the first loss is low, and that of other batches may be a little higher. After a few
+    # steps, a small difference is chance.
+    is_vague = job.task.start or len(history) < 2 * LAST
+    if min(point.loss for point in last) <= first + abs(first) * bool(is_vague):
+        return ""
+    scaling = "" if job.data.standardize or not stats.features else ", or set data.standardize = true"
+    return (
+        f"the loss has risen from {first:.6g} to {last[-1].loss:.6g}: lower optimizer.learning_rate = "
+        f"{job.optimizer.learning_rate:g}{scaling}"
+    )
+
+
+def one_label(job: Job, stats: pb.DatasetStats) -> str:
+    """Warn if all labels are the same; this is known before training. Your own model may not need labels."""
+    if job.task.use not in BUILT_IN or stats.classes != 1:
+        return ""
+    # Estimators have scaled the labels, so only names mean something to the user.
+    found = repr(stats.names[0]) if stats.names else "the same"
+    return f"all labels are {found}, so there is nothing to learn: check the column of labels"
+
+
+def one_value(stats: pb.DatasetStats, labels: NDArray[Any]) -> str:
+    """Warn if all labels are the same fraction, which is not known before training."""
+    if stats.classes or not len(labels) or (labels != labels[0]).any():
+        return ""
+    return "all labels are the same, so there is nothing to learn: check the column of labels"
+
+
+def same_prediction(predicted: NDArray[Any], labels: NDArray[Any]) -> str:
+    """Warn if the model predicts the same for all rows, although their labels differ."""
+    if not len(predicted) or (predicted != predicted[0]).any() or (labels == labels[0]).all():
+        return ""
+    other = (
+        "the learning rate is too high" if predicted.dtype.kind == "f" else "a class is so rare that it needs weights"
+    )
+    return (
+        f"the model predicts the same for all of {len(predicted)} rows of the training data, although their labels "
+        f"differ: either the features say nothing about the label, or {other}"
+    )
+
+
+def after_training(
+    job: Job,
+    status: pb.StatusResponse,
+    history: Sequence[Point],
+    model: Model,
+    theta: Mapping[str, NDArray[Any]],
+    base: Path,
+) -> list[str]:
+    """Return all warnings about a training that has ended."""
+    found = [*filter(None, [not_converged(job, status), loss_has_risen(job, status.stats, history)])]
+    if found:
+        # They explain the predictions too.
+        return found
+    # Other machines may have the data, or read them in another way.
+    with suppress(ParamserverError, OSError):
+        predicted, labels = _sample(job, status, model, theta, base)
+        found += [one_value(status.stats, labels), same_prediction(predicted, labels)]
+    return [*filter(None, found)]
+
+
+def _sample(
+    job: Job, status: pb.StatusResponse, model: Model, theta: Mapping[str, NDArray[Any]], base: Path
+) -> tuple[NDArray[Any], NDArray[Any]]:
+    """Return predictions for rows from all parts of the training data, and all labels; none if reading takes long."""
+    name, stats = job.data.source, status.stats
+    is_here = name.startswith((PREFIX, "builtin:")) or (base / name).expanduser().exists()
+    is_small = 0 < stats.rows * stats.features <= SMALL_VALUES
+    if job.task.use not in BUILT_IN or job.data.sites or not is_here or not is_small:
+        return np.empty(0), np.empty(0)
+    source = open_data(job, base, stats)
+    x, y = source.read(0, source.rows)
+    rows = np.unique(np.linspace(0, source.rows - 1, SAMPLE, dtype=np.int64))
+    if job.data.missing == "drop":
+        rows = rows[~have_gaps(x)[rows]]
+    x = features_of(take_rows(x, rows), source, encoding_of(job, status), job, name)
+    batch = Batch(x, np.zeros(len(rows), job.train.dtype), stats.classes, kind=kind_of_labels(stats))
+    return np.asarray(call(model, "predict", with_rows(model, theta, batch, job.train.seed), batch)), y

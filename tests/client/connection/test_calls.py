@@ -1,0 +1,95 @@
+"""Calls: streams end when the other side falls silent, and attempts when the server stays away."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+
+import grpc
+import pytest
+
+from paramserver.client.connection import retry
+from paramserver.client.connection.retry import RetryPolicy, replies
+from paramserver.wire.errors import Unreachable
+
+
+class Counting(Iterator[int]):
+    """A call with so many replies, and silence behind them."""
+
+    def __init__(self, count: int) -> None:
+        self._left = count
+        self.cancelled = threading.Event()
+
+    def __next__(self) -> int:
+        self._left -= 1
+        if self._left < 0:
+            assert self.cancelled.wait(5.0), "nobody ends a call that has fallen silent"
+            raise ConnectionError
+        return self._left
+
+    def cancel(self) -> None:
+        self.cancelled.set()
+
+
+def test_one_thread_watches_over_all_replies_of_a_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    started: list[threading.Thread] = []
+    start = threading.Thread.start
+
+    def note(self: threading.Thread) -> None:
+        started.append(self)
+        start(self)
+
+    monkeypatch.setattr(threading.Thread, "start", note)
+    received: list[int] = []
+    with pytest.raises(ConnectionError):
+        received.extend(replies(Counting(500), silence_s=0.1))
+    assert len(received) == 500
+    assert len(started) == 1
+    started[0].join(5.0)
+    assert not started[0].is_alive()
+
+
+def test_who_takes_long_to_use_a_reply_does_not_end_the_call() -> None:
+    call = Counting(2)
+    received = replies(call, silence_s=0.02)
+    next(received)
+    assert not call.cancelled.wait(0.1)
+    assert next(received) == 0
+    received.close()
+    assert call.cancelled.is_set()
+
+
+class Refused(grpc.RpcError):
+    """The failure of a call to a server that is not there."""
+
+    def code(self) -> grpc.StatusCode:
+        return grpc.StatusCode.UNAVAILABLE
+
+    def details(self) -> str:
+        return "refused"
+
+
+def test_the_timeout_does_not_include_the_time_in_which_a_server_moves(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 0.0
+
+    class Clock:
+        monotonic = staticmethod(lambda: now)
+        sleep = staticmethod(lambda _: None)
+
+    def pass_time(function_s: float, other_s: float) -> None:
+        nonlocal now
+
+        def locate() -> str:
+            nonlocal now
+            now += function_s
+            return "127.0.0.1:1"
+
+        policy = RetryPolicy(locate, timeout_s=10)
+        now += other_s
+        policy.pause_after(Refused())
+
+    monkeypatch.setattr(retry, "time", Clock)
+    monkeypatch.setattr(retry, "check_key", lambda _: None)
+    pass_time(function_s=100, other_s=9)
+    with pytest.raises(Unreachable):
+        pass_time(function_s=0, other_s=11)

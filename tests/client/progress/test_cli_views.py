@@ -1,0 +1,262 @@
+"""What people and programs see of a status."""
+
+from __future__ import annotations
+
+import io
+import json
+from contextlib import redirect_stderr
+from unittest.mock import patch
+
+import pytest
+from rich.console import Console
+
+from paramserver import Update
+from paramserver.client.progress.live import LiveView, fitted, ranges, render
+from paramserver.client.progress.plain import PlainLines
+from paramserver.client.progress.status import StepRate, activity, missing_workers, summary
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.transport.address import own_host
+
+
+def text_of(view: object, width: int = 120) -> str:
+    console = Console(file=io.StringIO(), width=width, color_system=None)
+    console.print(view)
+    return console.file.getvalue()  # type: ignore[attr-defined]
+
+
+def test_the_summary_has_every_documented_key_and_is_json(status: pb.StatusResponse) -> None:
+    found = json.loads(json.dumps(summary(status)))
+    documented = {
+        "job",
+        "mode",
+        "version",
+        "clock",
+        "workers",
+        "shards",
+        "waiting_for",
+        "staleness",
+        "rejected",
+        "bytes",
+    }
+    assert documented <= found.keys()
+    assert (found["job"], found["mode"], found["version"], found["clock"]) == ("j1", "sync", 7, [7, 8, 7, 8])
+    assert (found["step"], found["steps"], found["loss"]) == (7, 20, 0.25)
+    assert found["staleness"] == {"0": 30, "2": 10}
+    assert found["bytes"] == {"received": 480, "sent": 960}
+    assert found["tables"] == {"emb": 1_234_567}
+    assert found["waiting_for"][0]["worker"] == "w1"
+
+
+def test_several_servers_are_told_one_by_one(status: pb.StatusResponse) -> None:
+    assert summary(status)["partitions"] == []
+    status.partitions.add(state="ready", version=7, elements=65_536)
+    status.partitions.add(partition=1, address="b:1", state="no server answers at b:1", start=65_536, elements=1000)
+    first, second = summary(status)["partitions"]
+    assert (first["partition"], first["address"], first["version"]) == (0, None, 7)
+    assert (second["address"], second["start"], second["elements"]) == ("b:1", 65_536, 1000)
+    shown = text_of(render(status))
+    assert "65,536" in shown
+    assert "no server answers at b:1" in shown
+
+
+def test_the_summary_of_an_idle_server_says_that_there_is_no_job() -> None:
+    found = summary(pb.StatusResponse(state="idle", reason="no job was submitted"))
+    assert (found["job"], found["mode"], found["loss"], found["clock"]) == (None, None, None, [])
+
+
+def test_the_view_shows_job_workers_and_whom_the_barrier_waits_for(status: pb.StatusResponse) -> None:
+    shown = text_of(render(status, steps_per_s=2.0))
+    for part in (
+        "linear_regression · sync · 4 shards · job j1 · train",
+        "7/20 steps",
+        "loss 0.25",
+        "2 steps/s · 0:00:06 left",
+        "staleness 0.5, most 2",
+        "480 B in, 960 B out",
+        "rows of tables: emb 1,234,567",
+        "refused pushes: 2 FENCED",
+    ):
+        assert part in shown
+    late, early = (line for line in shown.splitlines() if line.startswith(("w0", "w1")))
+    assert late.split() == ["w1", "0,", "2", "7", "1", "14", "computes", "step", "7", "2.5", "s"]
+    assert early.split() == ["w0", "1,", "3", "8", "0", "16", "waits", "for", "w1", "2.4", "s"]
+
+
+def test_the_view_says_what_was_refused_of_whom(status: pb.StatusResponse) -> None:
+    status.workers[0].waits = "shard 1 at step 8 waits: round 7 misses shards 0, 2"
+    status.workers[1].reasons["not_finite"] = 2
+    status.left.append(pb.WorkerStatus(name="gone", rejected=3, reasons={"norm": 3}, state="left", activity_s=9))
+    console = Console(file=io.StringIO(), width=200, color_system=None)
+    console.print(render(status))
+    shown = console.file.getvalue()  # type: ignore[attr-defined]
+    assert "computes step 7; refused: 2 not_finite" in shown
+    assert "of gone, which has left: 3 norm" in shown
+    found = summary(status)
+    assert found["workers"][0]["waits"] == status.workers[0].waits
+    assert found["workers"][1]["reasons"] == {"not_finite": 2}
+    left = {"name": "gone", "state": "left", "left_s": 9, "work": None, "pushes": 0}
+    assert found["left"] == [{**left, "rejected": 3, "reasons": {"norm": 3}}]
+
+
+def test_every_worker_says_what_it_does(status: pb.StatusResponse) -> None:
+    waits, computes = summary(status)["workers"]
+    assert (waits["activity"], waits["activity_s"], waits["waits_for"]) == ("waits", 2.4, ["w1"])
+    assert (computes["activity"], computes["activity_s"], computes["work"]) == ("computes", 2.5, "step 7")
+    for change, expected in (
+        ({"waits_for": ["b", "c"]}, "waits for w1, b, …"),
+        ({"state": "silent"}, "silent"),
+        ({"activity": "finished"}, "has finished all its steps"),
+        ({"activity": ""}, "ready"),
+    ):
+        worker = pb.WorkerStatus.FromString(status.workers[0].SerializeToString())
+        worker.MergeFrom(pb.WorkerStatus(**change))
+        worker.activity = change.get("activity", worker.activity)
+        assert activity(worker) == expected
+    status.workers[0].ClearField("waits_for")
+    assert "waits for a worker to join" in text_of(render(status))
+
+
+def test_a_worker_that_died_is_said_to_have_died(status: pb.StatusResponse) -> None:
+    status.left.append(pb.WorkerStatus(name="w2", state="died", work="step 6", pushes=6, activity_s=65))
+    status.left.append(pb.WorkerStatus(name="w3", state="left"))
+    shown = text_of(render(status))
+    assert "died at step 6 0:01:05 ago" in " ".join(shown.split())
+    assert "w3" not in shown
+    assert [line.strip() for line in lines_of([(0.0, status), (1.0, status)]) if "died" in line] == [
+        "worker w2 died at step 6"
+    ]
+
+
+def test_the_view_takes_brackets_in_names_as_they_are(status: pb.StatusResponse) -> None:
+    status.workers[0].name = "[red]w[/red]"
+    status.waiting_for[0].reason, status.waiting_for[0].worker = "[bold]", ""
+    assert "[red]w[/red]" in text_of(render(status))
+    assert "[bold]" in text_of(render(status))
+
+
+@pytest.mark.parametrize("height", [24, 60])
+def test_the_view_of_many_workers_fills_the_terminal_and_begins_with_the_slowest(
+    status: pb.StatusResponse, height: int
+) -> None:
+    late = status.workers.pop()
+    status.workers.extend(
+        pb.WorkerStatus(name=f"x{n}", shards=[1], state="ready", activity="waits", waits_for=["w1"]) for n in range(500)
+    )
+    status.workers.append(late)
+    status.waiting_for.extend(pb.Wait(since_s=1.0, reason="r") for _ in range(500))
+    console = Console(file=io.StringIO(), width=80, height=height, force_terminal=True, color_system=None)
+    console.print(fitted(console, status))
+    shown = console.file.getvalue().splitlines()  # type: ignore[attr-defined]
+    assert height - 3 <= len(shown) < height
+    headings = next(number for number, line in enumerate(shown) if line.startswith("worker"))
+    assert shown[headings + 1].startswith("w1 ")
+    workers = sum(line.startswith(("w0", "w1", "x")) for line in shown)
+    assert f"… and {502 - workers} more" in [line.strip() for line in shown]
+    assert text_of(fitted(Console(file=io.StringIO()), status)).count("waits for w1") == 501, "a pipe gets them all"
+
+
+def test_the_view_of_nothing_is_no_error() -> None:
+    assert "starting" in text_of(LiveView())
+    assert "no worker is connected" in text_of(render(pb.StatusResponse(state="idle")))
+
+
+@pytest.mark.parametrize(
+    ("numbers", "short"), [([], ""), ([4], "4"), ([0, 1, 2, 3], "0-3"), ([0, 2, 3, 7], "0, 2-3, 7")]
+)
+def test_ranges(numbers: list[int], short: str) -> None:
+    assert ranges(numbers) == short
+
+
+def test_the_pace_is_that_of_the_last_seconds() -> None:
+    rate = StepRate()
+    assert rate.steps_per_s == 0
+    for second in range(100):
+        steps = 10 * second if second < 50 else 500 + 3 * (second - 50)
+        rate.add(pb.StatusResponse(seconds=second, clock=[steps, steps + 1]))
+    assert rate.steps_per_s == pytest.approx(3)
+    rate.add(pb.StatusResponse(seconds=0, clock=[0]))
+    assert rate.steps_per_s == 0
+
+
+def test_the_pace_is_never_negative_when_a_server_continues_from_its_snapshot() -> None:
+    rate = StepRate()
+    for seconds, step in ((8.0, 800), (9.0, 900), (11.0, 850)):
+        rate.add(pb.StatusResponse(seconds=seconds, clock=[step]))
+    assert rate.steps_per_s == 0
+    rate.add(pb.StatusResponse(seconds=12.0, clock=[950]))
+    assert rate.steps_per_s == pytest.approx(100)
+
+
+def test_on_a_narrow_terminal_a_long_wait_does_not_squeeze_the_numbers_out(status: pb.StatusResponse) -> None:
+    for worker in status.workers:
+        worker.state = "failed: the data file of this shard is missing: copy it from another machine, or leave it out"
+    lines = text_of(render(status), width=80).splitlines()
+    first = next(line for line in lines if line.startswith("w1"))
+    assert first.split()[:10] == ["w1", "0,", "2", "7", "1", "14", "failed:", "the", "data", "file"]
+    assert max(map(len, lines)) <= 80
+    assert "or leave it out" in " ".join(" ".join(lines).split())
+
+
+def lines_of(updates: list[tuple[float, pb.StatusResponse]]) -> list[str]:
+    plain = PlainLines()
+    with redirect_stderr(io.StringIO()) as out:
+        for second, status in updates:
+            with patch("paramserver.client.progress.plain.monotonic", return_value=second):
+                plain.show(Update(status, []))
+    return out.getvalue().splitlines()
+
+
+def progress(step: int, state: str = "train") -> pb.StatusResponse:
+    return pb.StatusResponse(state=state, clock=[step], total_steps=1000, seconds=step / 1000)
+
+
+def test_a_fast_run_writes_its_states_and_not_every_tenth() -> None:
+    lines = lines_of([(step / 1000, progress(step)) for step in range(1000)] + [(1.0, progress(1000, "done"))])
+    assert [line.split()[:3] for line in lines] == [["train", "step", "0/1000"], ["done", "step", "1000/1000"]]
+
+
+def test_a_run_of_minutes_writes_a_line_a_tenth() -> None:
+    lines = lines_of([(step / 20, progress(step)) for step in range(1000)])
+    assert [line.split()[2] for line in lines] == [f"{step}/1000" for step in range(0, 1000, 100)]
+
+
+def test_a_run_that_stands_still_says_so_and_whom_it_waits_for() -> None:
+    stuck = progress(5)
+    stuck.waiting_for.add(since_s=9.0, reason="shard 0 is awaited")
+    lines = lines_of([(second, stuck) for second in range(25)])
+    assert [line.strip() for line in lines if "awaited" in line] == ["shard 0 is awaited"] * 3
+    assert len(lines) == 6
+
+
+def test_a_job_without_workers_says_how_to_start_one() -> None:
+    alone = progress(0, "statistics")
+    alone.waiting_for.add(since_s=9.9, reason="the shard statistics of shard 0 waits")
+    assert "paramserver work" not in text_of(render(alone, server="host:1"))
+    alone.waiting_for[0].since_s = 10.0
+    command = "no worker has joined; start one with: paramserver work --server host:1"
+    assert command in text_of(render(alone, server="host:1"))
+    assert "paramserver work" not in text_of(render(alone))
+    lines = PlainLines(server="host:1")
+    with redirect_stderr(io.StringIO()) as out:
+        for _ in range(3):
+            lines.show(Update(alone, []))
+    assert out.getvalue().count(command) == 1
+    alone.left.add(name="w0")
+    assert missing_workers(alone, "host:1").startswith("no worker is connected any more: find out why")
+    alone.workers.add(name="w0", state="failed: no such file")
+    advice = missing_workers(alone, "host:1")
+    assert advice.startswith("no worker takes shard 0")
+    assert "w0 (failed: no such file); start one with: " in advice
+    assert "work --server unix:/run/p" in missing_workers(alone, "unix:/run/p")
+    assert f"work --server {own_host()}:1" in missing_workers(alone, "0.0.0.0:1")
+
+
+def test_the_last_validation_and_the_best_are_shown(status: pb.StatusResponse) -> None:
+    assert (summary(status)["validation"], summary(status)["best"]) == (None, None)
+    for found, epoch, loss in ((status.validation, 5.0, 0.75), (status.best, 3.0, 0.5)):
+        found.epoch, found.loss = epoch, loss
+        found.metrics.add(name="accuracy", value=0.875)
+    expected = "validation after epoch 5: loss 0.75, accuracy 0.875 (best: epoch 3)"
+    assert expected in text_of(render(status))
+    assert lines_of([(0.0, status)])[0].endswith(expected)
+    assert summary(status)["best"]["validation"] == {"loss": 0.5, "accuracy": 0.875}
