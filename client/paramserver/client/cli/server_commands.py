@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from paramserver.client.cli.output import print_json, print_status
-from paramserver.client.cli.progress import progress_on_stderr
-from paramserver.client.cli.status import summary
-from paramserver.client.client import Client, user_and_host
+from paramserver.client.connection.client import Client, user_and_host
+from paramserver.client.progress.status import summary
+from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, RequestError
 
@@ -45,10 +46,10 @@ def log_(
     as_json: AsJson = False,
 ) -> None:
     """Show which gradients made a version of the parameters."""
-    from paramserver.client.selftest.replay import gradients, hash_of
+    from paramserver.client.verify import hash_of, read_origin
 
     if run is not None:
-        origin = gradients(run, version)
+        origin = read_origin(run, version)
         if recompute and not origin.theta_sha256:
             origin = origin._replace(theta_sha256=hash_of(run, version))
     else:
@@ -57,14 +58,14 @@ def log_(
         with Client(server, timeout) as client:
             origin = client.origin(version)
     if as_json:
-        rows = [header._asdict() for header in origin.gradients]
+        rows = [gradient._asdict() for gradient in origin.gradients]
         print_json({"version": version, "theta_sha256": origin.theta_sha256 or None, "gradients": rows})
         return
     print(f"version {version}: {len(origin.gradients)} gradients")
-    for c in origin.gradients:
+    for each in origin.gradients:
         print(
-            f"  shard {c.shard}, step {c.step} by {c.worker}: {c.samples} samples, loss {c.loss:.6g}, "
-            f"computed at version {c.computed_at}"
+            f"  shard {each.shard}, step {each.step} by {each.worker}: {each.samples} samples, loss {each.loss:.6g}, "
+            f"computed at version {each.computed_at}"
         )
     print(f"θ sha256 {origin.theta_sha256 or 'not recorded; --run DIR --hash recomputes it'}")
 
@@ -87,11 +88,11 @@ def verify(
 
     The exit status is 1 if they differ.
     """
-    from paramserver.client.selftest.replay import verify as recompute
+    from paramserver.client.verify import verify as recompute
 
     found = recompute(run, base, start)
     if as_json:
-        print_json(found.summary())
+        print_json(asdict(found))
     else:
         print(f"{'SAME' if found.same else 'DIFFERENT'}: {found.reason}")
         print(f"{found.losses} losses and {found.hashes} hashes compared")
@@ -144,8 +145,8 @@ def export(
 
     If the job sets data.standardize, the mean and deviation of each feature are written to NAME.scaling.npz.
     """
-    from paramserver.client.files import check_format, write_theta
-    from paramserver.client.training_data import TrainingData, write_scaling
+    from paramserver.client.results.files import check_format, write_theta
+    from paramserver.client.results.training_data import TrainingData, write_scaling
     from paramserver.wire.fingerprint import theta_sha256
 
     check_format(out)

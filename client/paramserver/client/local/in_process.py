@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from paramserver.client.client import Point, Update, as_update
+from paramserver.client.connection.client import Point, Update, as_update
 from paramserver.client.local.direct_run import DirectRun
 from paramserver.client.planner.speed import Speed
 from paramserver.server.engine import events as ev
@@ -62,7 +62,7 @@ class Training:
     """A job with workers w0, w1, … in this process.
 
     Args:
-        job: the job, or its tables.
+        job: the job, or its sections.
         base: where relative paths of the job start; the working directory if left out.
         on_message: called with the training after every message that the server has handled.
         shares_memory: whether workers put gradients into shared memory instead of messages.

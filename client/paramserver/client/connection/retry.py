@@ -1,0 +1,151 @@
+"""Repeats calls while a server restarts, up to a deadline."""
+
+from __future__ import annotations
+
+import math
+import os
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
+
+import grpc
+
+from paramserver.wire.errors import Unreachable, from_rpc_error
+from paramserver.wire.transport.address import likely_cause
+from paramserver.wire.transport.grpc_channels import PINGS
+from paramserver.wire.transport.grpc_channels import open_channel as new_channel
+from paramserver.wire.transport.handshake import check_key
+
+T = TypeVar("T")
+
+#: By default gRPC waits up to two minutes between attempts to connect. A server restarts much faster.
+_OPTIONS = (
+    ("grpc.initial_reconnect_backoff_ms", 50),
+    ("grpc.min_reconnect_backoff_ms", 1000),
+    ("grpc.max_reconnect_backoff_ms", 250),
+    # Pings also end calls without a deadline if the server is dead or frozen, see `Client._call`.
+    *PINGS,
+    # Otherwise the first call after a pause could find a dead connection, and wait for its ping.
+    ("grpc.keepalive_permit_without_calls", 1),
+    # The status of a job with tens of thousands of shards is long.
+    ("grpc.max_receive_message_length", -1),
+)
+
+#: Milliseconds between attempts to connect without a waiting call. gRPC before 1.80 needs it; the default is 5 s. gRPC
+#: reads the variable when the process opens its first channel, and has no channel option for it.
+_POLL_VARIABLE = "GRPC_CLIENT_CHANNEL_BACKUP_POLL_INTERVAL_MS"
+
+_FIRST_PAUSE_S = 0.05
+_LONGEST_PAUSE_S = 0.5
+
+
+def open_channel(address: str) -> grpc.Channel:
+    """Return a channel to a server. The environment of the process does not change."""
+    before = os.environ.get(_POLL_VARIABLE)
+    os.environ.setdefault(_POLL_VARIABLE, "200")
+    try:
+        return new_channel(address, _OPTIONS)
+    finally:
+        if before is None:
+            os.environ.pop(_POLL_VARIABLE, None)
+
+
+class RetryPolicy:
+    """The deadline of a call, and the pauses between attempts.
+
+    Args:
+        locate: returns the server's address. Called after each failed attempt, because the server may have moved.
+        timeout_s: seconds without an answer after which the server counts as unreachable.
+        check: called before each pause; may raise to stop waiting.
+    """
+
+    def __init__(self, locate: Callable[[], str], timeout_s: float, check: Callable[[], None] | None = None) -> None:
+        self._locate = locate
+        self.timeout_s = timeout_s
+        self._check = check
+        self.reset()
+
+    def reset(self, timeout_s: float | None = None) -> None:
+        """Restart the deadline after an answer, with a new `timeout_s` if given."""
+        self.timeout_s = self.timeout_s if timeout_s is None else timeout_s
+        self._deadline = time.monotonic() + self.timeout_s
+        self._pause_s = _FIRST_PAUSE_S
+
+    @property
+    def left_s(self) -> float:
+        """Seconds until the deadline. Never 0, because gRPC fails at once then."""
+        return max(self._deadline - time.monotonic(), 0.001)
+
+    def call(self, attempt: Callable[[float], T]) -> T:
+        """Repeat an idempotent call until the server answers. `attempt` gets the remaining seconds.
+
+        Raises:
+            Unreachable: if the server does not answer in time.
+            ParamserverError: if the server answers with an error.
+        """
+        while True:
+            try:
+                return attempt(self.left_s)
+            except grpc.RpcError as failure:
+                self.pause_after(failure)
+
+    def pause_after(self, failure: grpc.RpcError) -> None:
+        """Pause after a failed attempt, if another one can succeed.
+
+        Raises:
+            ParamserverError: if the server answered with an error or has another key, or the deadline has passed.
+        """
+        before = time.monotonic()
+        address = self._locate()
+        # A function for the address may wait while the server moves.
+        self._deadline += time.monotonic() - before
+        error = from_rpc_error(failure, address)
+        # `replies` cancels a call if the server is silent.
+        is_timeout = failure.code() in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
+        if not is_timeout and not isinstance(error, Unreachable):
+            raise error from None
+        # Each time, because the server may have been restarted with another key.
+        check_key(address)
+        if self._check is not None:
+            self._check()
+        if time.monotonic() >= self._deadline:
+            reason = likely_cause(address) or ("" if is_timeout else failure.details() or failure.code().name)
+            waited = f"no server answers at {address} within {self.timeout_s:g} s"
+            raise Unreachable(f"{waited}: {reason}" if reason else waited) from None
+        self.pause()
+
+    def pause(self) -> None:
+        """Pause before the next attempt, longer each time, with jitter so that clients do not return all at once."""
+        time.sleep(min(self._pause_s * random.uniform(0.5, 1.0), self.left_s))
+        self._pause_s = min(2 * self._pause_s, _LONGEST_PAUSE_S)
+
+
+def replies(call: Any, silence_s: float) -> Iterator[Any]:
+    """Yield the replies of a streaming call. Cancel it after `silence_s` seconds without a reply.
+
+    gRPC itself only has a deadline for the whole stream.
+
+    Raises:
+        grpc.RpcError: if the call fails; with code CANCELLED after a timeout.
+    """
+    #: Monotonic time; infinity while the caller handles a reply.
+    deadline = time.monotonic() + silence_s
+    ended = threading.Event()
+
+    def guard() -> None:
+        while not ended.wait(min(max(deadline - time.monotonic(), 0.0), silence_s)):
+            if time.monotonic() >= deadline:
+                call.cancel()
+                return
+
+    threading.Thread(target=guard, name="silence", daemon=True).start()
+    try:
+        for reply in call:
+            deadline = math.inf
+            yield reply
+            deadline = time.monotonic() + silence_s
+    finally:
+        ended.set()
+        call.cancel()
