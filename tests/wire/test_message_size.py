@@ -23,7 +23,7 @@ def test_statistics_that_are_too_large_name_the_largest_part(kind: type[pb.Shard
     with pytest.raises(DataError) as caught:
         check_statistics(found, 0)
     assert str(caught.value) == (
-        "the different categories of column 'body' take 12 MiB; 16 MiB are allowed for all statistics of the data: leave "
+        "the categories of column 'body' take 12 MiB; 16 MiB are allowed for all statistics of the data: leave "
         "the column out: ignore = ['body']"
     )
 
@@ -31,7 +31,7 @@ def test_statistics_that_are_too_large_name_the_largest_part(kind: type[pb.Shard
 def test_means_and_class_names_count_too() -> None:
     with pytest.raises(DataError, match=r"means and deviations of the features take 22.9 MiB; .* use fewer features"):
         check_statistics(pb.ShardStats(counts=[1.0] * 1_000_000), 16_000_000)
-    with pytest.raises(DataError, match="the different categories of the label 'y' take 17 MiB"):
+    with pytest.raises(DataError, match="the class names of the label 'y' take 17 MiB"):
         check_statistics(pb.DatasetStats(names=categories(17 << 20), label="y"), 0)
 
 

@@ -55,7 +55,7 @@ def test_texts_that_are_too_long_to_send_are_a_failure(tmp_path: Path) -> None:
     (tmp_path / "long.csv").write_text("\n".join(["title,text,y", *rows]))
     job = JOB.model_copy(update={"data": JOB.data.model_copy(update={"source": "long.csv", "label": "y", "shards": 1})})
     [reason] = failures(job_json=job.to_json(), base=tmp_path)
-    assert reason.startswith("the different texts of column 'text' take 9.54 MiB; 16 MiB are allowed")
+    assert reason.startswith("the categories of column 'text' take 9.54 MiB; 16 MiB are allowed")
 
 
 def test_parameters_that_no_worker_can_hold_are_a_failure() -> None:

@@ -50,7 +50,7 @@ def test_an_async_worker_never_waits_and_has_finished_at_the_end() -> None:
 def test_a_shard_stats_that_no_worker_can_make_is_awaited_from_nobody() -> None:
     cluster = Cluster(shards=2)
     cluster.join("a", accepts=frozenset({0}))
-    assert activities(cluster.engine)["a"].work == "the shard statistics"
+    assert activities(cluster.engine)["a"].work == "the statistics step"
     cluster.finish("a")
     assert activities(cluster.engine)["a"] == Activity("waits", START)
 

@@ -77,7 +77,7 @@ class Fleet:
 @pytest.mark.parametrize(
     ("kind", "shard", "step", "what"),
     [
-        (Kind.STATISTICS, 2, 0, "the shard statistics of shard 2"),
+        (Kind.STATISTICS, 2, 0, "the statistics step of shard 2"),
         (Kind.INITIAL, 0, 0, "the first θ of shard 0"),
         (Kind.GRADIENT, 3, 5, "step 5 of shard 3"),
         (Kind.VALIDATION, 0, 2, "the validation before step 2 of shard 0"),

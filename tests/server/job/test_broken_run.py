@@ -65,7 +65,7 @@ def test_an_update_that_fails_ends_the_job_with_the_reason(
     training.read()
     store = training.run.store
     assert store is not None
-    before = int(store._segment.sequence[0])
+    before = int(store._shared.sequence[0])
     assert store.is_whole
 
     def fail(*_: object) -> None:
@@ -80,7 +80,7 @@ def test_an_update_that_fails_ends_the_job_with_the_reason(
     assert [(e.status, e.reason) for e in ended] == [("failed", engine.reason)]
     assert "no room for the gradient" in caplog.text
     # A reader of the shared memory must not wait for the end of this update.
-    assert int(store._segment.sequence[0]) == before + 2
+    assert int(store._shared.sequence[0]) == before + 2
     assert not store.is_whole, "θ may be changed in part"
     assert training.run.snapshot().parameters is None, "and must not be kept"
     # The server goes on: what still comes is refused, not a new failure.

@@ -1,4 +1,4 @@
-"""Tables of rows, such as embeddings: which server has a row, and its initial values.
+"""Embedding tables: which server has a row, and its initial values.
 
 All of this is computed from keys and the seed with 64-bit integers, so it is the same on every machine, in any order
 and for any number of servers. docs/embeddings.md has the formulas.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from paramserver.wire.job import Job
 from paramserver.wire.methods import is_own
 
-#: Needed if the model declares tables. There is no job key for it.
+#: Needed if the model declares embedding tables. There is no job key for it.
 TABLES = "tables"
 
 #: Each feature has the name of the job key that needs it, with a value if values need different abilities. Else every
@@ -39,11 +39,11 @@ def needed(job: Job, has_tables: bool = False) -> list[str]:
 
 def _needs(job: Job, feature: str) -> bool:
     key, _, value = feature.partition("=")
-    section, _, name = key.partition(".")
-    table = getattr(job, section)
+    section_name, _, name = key.partition(".")
+    section = getattr(job, section_name)
     if not name:
-        return table is not None
-    found = getattr(table, name)
+        return section is not None
+    found = getattr(section, name)
     if value == "own":
         return is_own(found)
-    return bool(found == value if value else found != type(table).model_fields[name].default)
+    return bool(found == value if value else found != type(section).model_fields[name].default)

@@ -87,7 +87,7 @@ class DataSection(Section):
     ignore: list[str] = Field(default_factory=list, fail_fast=True)
     #: Columns of numbers that are categories.
     categories: list[str] = Field(default_factory=list, fail_fast=True)
-    #: Most texts of a column that have a feature each: the most frequent. The others share one more.
+    #: Most categories of a column that have a feature each: the most frequent. The others share one more.
     max_categories: int = Field(default=FEW_CATEGORIES, ge=1, le=MAX_CATEGORIES)
     #: Columns of text that are numbers, such as `12%`.
     numbers: list[str] = Field(default_factory=list, fail_fast=True)
@@ -262,7 +262,7 @@ class ServerSection(Section):
     absent_s: float = Field(default=3600.0, ge=0)
     #: A worker gets no more work after this many invalid pushes.
     max_bad_pushes: int = Field(default=3, ge=1)
-    #: Maximum number of rows in a table; the rows that were updated least recently are dropped. 0: no limit.
+    #: Maximum number of rows in an embedding table; the least recently updated are dropped. 0: no limit.
     table_max_rows: int = Field(default=0, ge=0)
     #: A row is dropped after this many updates of θ without one of its own; 0: never.
     table_max_age: int = Field(default=0, ge=0, le=MAX_STEPS)
@@ -448,16 +448,16 @@ class Job(Section):
         return self
 
     @classmethod
-    def from_dict(cls, tables: dict[str, Any], origin: str = "job") -> Job:
+    def from_dict(cls, sections: dict[str, Any], origin: str = "job") -> Job:
         """Return the job from nested dicts, as in a parsed job file; `origin` starts every error message."""
-        match tables:
+        match sections:
             case {"train": dict(train), "data": dict(data)}:
                 if train.get("quorum"):
                     # The client must not choose another number of shards afterwards.
                     data = {"shards": DataSection.model_fields["shards"].default} | data
-                tables = tables | {"data": data, "train": with_new_names(train, data.get("shards"))}
+                sections = sections | {"data": data, "train": with_new_names(train, data.get("shards"))}
         try:
-            return cls.model_validate(tables)
+            return cls.model_validate(sections)
         except ValidationError as error:
             raise JobError(explain_all(error, cls, origin)) from None
 
@@ -466,7 +466,7 @@ class Job(Section):
         """Read a job file. Relative paths in it start in its folder."""
         path = Path(path)
         try:
-            tables = tomllib.loads(_text(path.read_bytes()))
+            sections = tomllib.loads(_text(path.read_bytes()))
         except FileNotFoundError:
             raise JobError(f"{path}: no such job file") from None
         except (OSError, UnicodeDecodeError) as error:
@@ -475,19 +475,19 @@ class Job(Section):
         except tomllib.TOMLDecodeError as error:
             hint = "" if path.suffix == ".toml" else ". A job file is expected, which names the data in data.source"
             raise JobError(f"{path}: not valid TOML: {error}{hint}") from None
-        return cls.from_dict(tables, origin=str(path)).in_folder(path.parent)
+        return cls.from_dict(sections, origin=str(path)).in_folder(path.parent)
 
     @classmethod
     def from_json(cls, text: str) -> Job:
         """Return the job from JSON, the form in messages and files."""
         try:
-            tables = json.loads(text)
+            sections = json.loads(text)
         except (ValueError, RecursionError) as error:
             raise JobError(f"job: not valid JSON: {error}") from None
-        if not isinstance(tables, dict):
-            raise JobError(f"job: a JSON object is expected, found {type(tables).__name__}")
+        if not isinstance(sections, dict):
+            raise JobError(f"job: a JSON object is expected, found {type(sections).__name__}")
         try:
-            return cls.from_dict(tables).with_all_set()
+            return cls.from_dict(sections).with_all_set()
         except JobError as error:
             # The sender has checked the job, so its version of paramserver probably differs.
             here = f"job: this process has paramserver {version('paramserver')}; the job may need another version"

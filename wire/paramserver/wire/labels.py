@@ -20,7 +20,7 @@ MAX_CLASSES = 1 << 16
 #: Labels with more distinct integers than this may be values, such as minutes or prices, so the user must decide.
 MANY_CLASSES = 20
 
-#: Up to this many different categories of a column have a feature each, even if they occur only once.
+#: Up to this many categories of a column have a feature each, even if they occur only once.
 FEW_TEXTS = 100
 #: Default and limit of `data.max_categories`.
 FEW_CATEGORIES, MAX_CATEGORIES = 1000, 100_000
@@ -39,13 +39,13 @@ def distinct_labels(y: NDArray[Any]) -> list[int]:
     return [int(label) for label in found] if found.size <= MAX_CLASSES else []
 
 
-def labels_of(described: pb.ShardStats | pb.DatasetStats) -> Sequence[int]:
-    """Return the distinct labels of a shard statistics or dataset statistics in ascending order."""
-    return described.labels or range(described.classes)
+def labels_of(stats: pb.ShardStats | pb.DatasetStats) -> Sequence[int]:
+    """Return the distinct labels of a shard or a dataset in ascending order."""
+    return stats.labels or range(stats.classes)
 
 
 def to_send(labels: Sequence[int]) -> Sequence[int]:
-    """Return the field `labels` of a shard statistics or dataset statistics: empty if they are 0, 1, 2, …"""
+    """Return the field `labels` of shard or dataset statistics: empty if they are 0, 1, 2, …"""
     return () if len(labels) > 0 and (labels[0], labels[-1]) == (0, len(labels) - 1) else labels
 
 
@@ -64,17 +64,17 @@ def common_type(types: Collection[str]) -> str:
     return next(iter(types)) if len({*types}) == 1 else "float" if "float" in types else "integer"
 
 
-def kind_of_labels(described: pb.ShardStats | pb.DatasetStats) -> Literal["classes", "values", "unknown"]:
+def kind_of_labels(stats: pb.ShardStats | pb.DatasetStats) -> Literal["classes", "values", "unknown"]:
     """Return what labels are for a model that learns classes and values; "unknown" if the user must say it.
 
     Two different whole numbers are always classes, since nobody predicts an amount that is either 0 or 1. The type
     "whole" says that the model gets whole numbers as they are, and knows what they mean.
     """
-    if described.names or described.label_type in ("bool", "whole") or described.classes in (1, 2):
+    if stats.names or stats.label_type in ("bool", "whole") or stats.classes in (1, 2):
         return "classes"
-    if not described.classes or described.label_type == "float":
+    if not stats.classes or stats.label_type == "float":
         return "values"
-    return "classes" if described.classes <= MANY_CLASSES else "unknown"
+    return "classes" if stats.classes <= MANY_CLASSES else "unknown"
 
 
 def class_numbers(y: NDArray[Any], labels: Sequence[int]) -> NDArray[np.int64]:

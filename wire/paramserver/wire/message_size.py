@@ -50,18 +50,18 @@ def check_statistics(found: pb.ShardStats | pb.DatasetStats, moments_nbytes: int
     parts = [
         (moments_nbytes, "the means and deviations of the features take", "use fewer features"),
         (_length(found.columns), "the names of the columns take", "use shorter names"),
-        (_length(found.names), f"the different categories of the label {found.label!r} take", "use shorter categories"),
+        (_length(found.names), f"the class names of the label {found.label!r} take", "use shorter names"),
     ]
     for each in found.categories:
         name = repr(found.columns[each.column]) if each.column < len(found.columns) else str(each.column)
         advice = f"leave the column out: ignore = [{name}]"
-        parts.append((_length(each.values), f"the different categories of column {name} take", advice))
+        parts.append((_length(each.values), f"the categories of column {name} take", advice))
     nbytes, what, advice = max(parts)
     raise DataError(f"{what} {_mib(nbytes)}; {_mib(MAX_BYTES)} are allowed for all statistics of the data: {advice}")
 
 
-def _length(categories: Iterable[str]) -> int:
-    return sum(len(text.encode()) for text in categories)
+def _length(strings: Iterable[str]) -> int:
+    return sum(len(text.encode()) for text in strings)
 
 
 def _mib(nbytes: int) -> str:

@@ -1,6 +1,6 @@
 """How θ is divided over several servers.
 
-The flat vector is cut into consecutive ranges, one for each server. The rows of tables are divided by their keys.
+The flat vector is cut into consecutive ranges, one for each server. Embedding tables are divided by their keys.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ OR_OWN = WrapValidator(_own_or_built_in), PlainSerializer(str, return_type=str)
 
 
 class Section(BaseModel):
-    """A table of the job file. It is immutable, and refuses wrong types and unknown keys."""
+    """A section of the job file. It is immutable, and refuses wrong types and unknown keys."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
 

@@ -53,7 +53,7 @@ class FollowerEngine:
     """The state machine of one job on a follower; its leases have terms above `term`."""
 
     def __init__(self, job: Job, term: int = 0) -> None:
-        #: shard statistics, initialise, train or done.
+        #: statistics, initialise, train or done.
         self.phase = "statistics"
         self.reason = ""
         self.version = 0

@@ -50,7 +50,7 @@ def check_step(
 
 
 def check_numbers(c: GradientHeader, version: int, max_samples: int, policy: Policy) -> Refuse | None:
-    """Return why a gradient to a step that was accepted is refused; None if it counts.
+    """Return why the gradient of an accepted step is refused; None if it counts.
 
     Args:
         version: the current version of θ.

@@ -1,9 +1,9 @@
 """The consistency engine: assigns work, decides which gradients count, when θ changes and when the job ends.
 
 `handle` is the only method that changes state. It returns effects, which the caller carries out in order. The engine
-never sees gradients or parameters: a gradient is its name (shard, step) and a few numbers.
+never sees arrays. It knows a gradient by its header: shard, step and a few other numbers.
 
-The step counters does three jobs. `clocks[s]`, the next step expected of shard s, finds duplicates, bounds how far
+The step counters do three jobs. `clocks[s]`, the next step expected of shard s, finds duplicates, bounds how far
 shards drift apart (staleness), and is all that recovery needs.
 
 This module imports no grpc, no threading, no time and no random. The rules themselves are functions beside it:
@@ -53,7 +53,7 @@ class Engine:
         self._deadlines = Deadlines(job.server)
         #: Interval of heartbeats for a worker that joins.
         self.longest_heartbeat_s = self._deadlines.longest_heartbeat_s
-        #: shard statistics, initialise, train, done, failed or stopped.
+        #: statistics, initialise, train, done, failed or stopped.
         self.phase = "statistics"
         #: Why the job has ended, or, in phase train, why it will once the last θ is validated.
         self.reason = ""
@@ -66,7 +66,7 @@ class Engine:
         self.shards: list[ShardState] = self.leases.shards
         self.workers: dict[str, WorkerState] = self.leases.workers
         self.total_steps = 0
-        #: 0 until the shard statistics is complete.
+        #: 0 until the statistics of all shards have arrived.
         self.steps_per_epoch = 0.0
         self.validation = Validation(job, math.inf)
         self.staleness: Counter[int] = Counter()
@@ -223,7 +223,7 @@ class Engine:
         )
 
     def check_gradient(self, c: GradientHeader) -> ev.Refuse | None:
-        """Return why a gradient is refused, by its name and numbers; None if it counts. Changes nothing."""
+        """Return why a gradient is refused, judging by its header; None if it counts. Changes nothing."""
         refusal = self.check(c.worker, c.shard, c.term, c.step)
         if refusal is not None:
             return refusal

@@ -85,7 +85,7 @@ class Pulled(NamedTuple):
 
 
 class StatsReceived(NamedTuple):
-    """A worker has described a shard."""
+    """A worker has sent the statistics of a shard."""
 
     worker: str
     shard: int
@@ -307,7 +307,7 @@ class SwitchPolicy(NamedTuple):
 
 
 class CombineStats(NamedTuple):
-    """All shards are described. Combine the shard statistics in shard order."""
+    """The statistics of all shards have arrived. Combine them in shard order."""
 
 
 class End(NamedTuple):

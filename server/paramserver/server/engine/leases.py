@@ -28,11 +28,11 @@ class ShardState:
     term: int = 0
     #: The holder has an assignment that it has neither pushed nor given up.
     busy: bool = False
-    #: The holder has loaded the data: it has described the shard or pushed a step.
+    #: The holder has loaded the data: it has sent the shard's statistics or pushed a step.
     is_loaded: bool = False
     #: Step of the last assignment. No other step may be pushed.
     assigned_step: int = -1
-    #: 0 until described.
+    #: 0 until its statistics have arrived.
     rows: int = 0
     #: The only worker that can read the shard, if one has claimed it.
     pinned_to: str | None = None

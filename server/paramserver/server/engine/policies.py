@@ -18,9 +18,9 @@ class Policy(NamedTuple):
     name: str
     #: `may_start(shard, clocks, slowest)` decides whether a shard gets θ for its next step; `slowest` is `min(clocks)`.
     may_start: Callable[[int, Sequence[int], int], bool]
-    #: Whether the gradients of all shards to one step are applied together.
+    #: Whether the gradients of all shards for one step are applied together.
     rounds: bool
-    #: Gradients that close a round; later ones are superseded. 0: one of every shard.
+    #: Number of gradients that close a round; later ones are superseded. 0: one of every shard.
     enough: int = 0
     #: A gradient that is more versions old than this is refused; 0 is no bound.
     max_delay: int = 0

@@ -60,7 +60,7 @@ def name_of_work(phase: str, step: int, is_finishing: bool, validates: bool = Fa
         return "the last validation"
     if phase == "train":
         return f"the validation before step {step}" if validates else f"step {step}"
-    return "the shard statistics" if phase == "statistics" else "the first θ"
+    return "the statistics step" if phase == "statistics" else "the first θ"
 
 
 def longest_waits(leases: Leases, late: Sequence[int]) -> list[int]:

@@ -1,4 +1,4 @@
-"""Statistics of the data before training: workers shard statistics their shards, and the server combines the shard statistics."""
+"""Statistics of the data before training: workers compute them for each shard, and the server combines them."""
 
 from __future__ import annotations
 
@@ -35,43 +35,43 @@ EXAMPLE = " (for example "
 
 
 class _Held(NamedTuple):
-    shard_stats: pb.ShardStats
+    stats: pb.ShardStats
     moments: Moments | None
     worker: str
 
     def __str__(self) -> str:
-        return f"shard {self.shard_stats.shard}" + (f" (worker {self.worker})" if self.worker else "")
+        return f"shard {self.stats.shard}" + (f" (worker {self.worker})" if self.worker else "")
 
 
 class CollectedStats:
-    """The shard statistics of all shards. The last one of each shard counts."""
+    """The statistics that workers have sent: the newest of each shard."""
 
     def __init__(self) -> None:
         self._all: dict[int, _Held] = {}
 
-    def hold(self, shard_stats: pb.ShardStats, moments: Moments | None, worker: str = "") -> None:
-        """Hold the shard statistics of a shard, the moments that `moments_of` returned, and the name of its worker."""
-        self._all[shard_stats.shard] = _Held(shard_stats, moments, worker)
+    def hold(self, stats: pb.ShardStats, moments: Moments | None, worker: str = "") -> None:
+        """Hold the statistics of a shard, the moments that `moments_of` returned, and the name of its worker."""
+        self._all[stats.shard] = _Held(stats, moments, worker)
 
     def receive(
-        self, worker: str, shard_stats: pb.ShardStats, payload: memoryview, needs_moments: bool, is_expected: bool
+        self, worker: str, stats: pb.ShardStats, payload: memoryview, needs_moments: bool, is_expected: bool
     ) -> ev.Event:
-        """Check the shard statistics that a worker sent, hold it if it is expected, and return the event for the engine."""
+        """Check the statistics that a worker sent, hold them if expected, and return the event for the engine."""
         try:
-            moments = moments_of(shard_stats, payload)
+            moments = moments_of(stats, payload)
             if moments is not None and not needs_moments:
-                raise TensorError("it holds means and deviations, but the job does not need them")
+                raise TensorError("they include means and deviations, but the job does not need them")
         except ParamserverError as error:
-            reason = f"shard statistics of worker {worker}, shard {shard_stats.shard}: {error}"
-            return ev.Misbehaved(worker, shard_stats.shard, 0, reason)
+            reason = f"statistics of worker {worker}, shard {stats.shard}: {error}"
+            return ev.Misbehaved(worker, stats.shard, 0, reason)
         if is_expected:
-            self.hold(shard_stats, moments, worker)
-        return ev.StatsReceived(worker, shard_stats.shard, shard_stats.term, shard_stats.rows)
+            self.hold(stats, moments, worker)
+        return ev.StatsReceived(worker, stats.shard, stats.term, stats.rows)
 
     def combine(
         self, needs_moments: bool, max_categories: int = FEW_CATEGORIES
     ) -> tuple[pb.DatasetStats, Moments | None]:
-        """Return the dataset statistics and the moments of all shards, and forget the shard statistics; for `max_categories` see `Job.data`.
+        """Return the dataset statistics and moments, and forget those of the shards.
 
         Raises:
             DataError: if the shards are not parts of the same data, if moments are missing, or if the result is too
@@ -80,10 +80,10 @@ class CollectedStats:
         # In shard order, since the bits of the moments depend on it.
         held = [self._all[shard] for shard in sorted(self._all)]
         self._all.clear()
-        held = [held[0], *(_reordered(each, held[0].shard_stats.columns) for each in held[1:])]
+        held = [held[0], *(_reordered(each, held[0].stats.columns) for each in held[1:])]
         for other in held[1:]:
             _check_alike(held[0], other)
-        stats = _dataset_stats([each.shard_stats for each in held], max_categories)
+        stats = _dataset_stats([each.stats for each in held], max_categories)
         moments = _moments(held, stats) if needs_moments else None
         # The statistics of each shard may be small enough to send, but not those of all shards together.
         check_statistics(stats, 0 if moments is None else moments.to_flat().nbytes)
@@ -91,7 +91,7 @@ class CollectedStats:
 
 
 def with_warnings(stats: pb.DatasetStats, warnings: Sequence[str]) -> pb.DatasetStats:
-    """Return a dataset statistics that also has the warnings of a worker; the same one if there is nothing new, or no room."""
+    """Return the statistics with a worker's warnings added; the same object if there is nothing new, or no room."""
     notes = [*stats.notes]
     known = {kind_of(note) for note in notes}
     for warning in (each[:MAX_WARNING] for each in warnings[:MAX_WARNINGS]):
@@ -106,52 +106,48 @@ def with_warnings(stats: pb.DatasetStats, warnings: Sequence[str]) -> pb.Dataset
     return longer
 
 
-def moments_of(shard_stats: pb.ShardStats, payload: memoryview) -> Moments | None:
-    """Check a shard statistics and return the moments in its payload: 2 · features float64 values, or none.
+def moments_of(stats: pb.ShardStats, payload: memoryview) -> Moments | None:
+    """Check the statistics of a shard and return the moments in their payload: 2 · features float64 values, or none.
 
     Raises:
-        TensorError: if its numbers or the length of the payload are impossible.
+        TensorError: if their numbers or the length of the payload are impossible.
         DataError: if the payload holds invalid moments.
     """
     if (
-        not shard_stats.rows
-        or shard_stats.rows > MAX_ROWS
-        or shard_stats.features > MAX_FEATURES
-        or payload.nbytes not in (0, 16 * _scaled(shard_stats))
+        not stats.rows
+        or stats.rows > MAX_ROWS
+        or stats.features > MAX_FEATURES
+        or payload.nbytes not in (0, 16 * _scaled(stats))
     ):
         raise TensorError(
-            f"{shard_stats.rows} rows, {shard_stats.features} features and {payload.nbytes} bytes of moments; "
+            f"{stats.rows} rows, {stats.features} features and {payload.nbytes} bytes of moments; "
             f"1 to {MAX_ROWS} rows, up to {MAX_FEATURES} features, and none or 16 bytes for each feature are expected"
         )
-    if shard_stats.classes > MAX_CLASSES or len(shard_stats.labels) not in (0, shard_stats.classes):
+    if stats.classes > MAX_CLASSES or len(stats.labels) not in (0, stats.classes):
         raise TensorError(
-            f"{shard_stats.classes} classes with {len(shard_stats.labels)} labels; up to {MAX_CLASSES} classes are expected, "
+            f"{stats.classes} classes with {len(stats.labels)} labels; up to {MAX_CLASSES} classes are expected, "
             "with no labels or one for each"
         )
-    counts = np.array(shard_stats.counts)
-    if (
-        len(counts) not in (0, _scaled(shard_stats))
-        or not 0 <= shard_stats.weight < math.inf
-        or not (counts >= 0).all()
-    ):
+    counts = np.array(stats.counts)
+    if len(counts) not in (0, _scaled(stats)) or not 0 <= stats.weight < math.inf or not (counts >= 0).all():
         raise TensorError(
-            f"{len(counts)} counts for {shard_stats.features} features, and the weight {shard_stats.weight:g}; numbers of 0 or "
+            f"{len(counts)} counts for {stats.features} features, and the weight {stats.weight:g}; numbers of 0 or "
             "more are expected, and no counts or one for each feature"
         )
     if not payload.nbytes:
         return None
-    moments = Moments.from_flat(shard_stats.rows, np.frombuffer(payload, dtype="<f8"))
+    moments = Moments.from_flat(stats.rows, np.frombuffer(payload, dtype="<f8"))
     return replace(moments, count=counts) if len(counts) else moments
 
 
-def _scaled(described: pb.ShardStats | pb.DatasetStats) -> int:
+def _scaled(stats: pb.ShardStats | pb.DatasetStats) -> int:
     """Return how many columns have a mean and a deviation: the features, or with `hash` all columns."""
-    return described.features or len(described.columns)
+    return stats.features or len(stats.columns)
 
 
 def _check_alike(one: _Held, other: _Held) -> None:
     """Refuse shards of different data, for example if every worker has its own file."""
-    a, b = one.shard_stats, other.shard_stats
+    a, b = one.stats, other.stats
     if a.columns and b.columns and a.columns != b.columns:
         raise DataError(f"the shards differ in their columns: {_difference(one, other)}")
     if a.label and b.label and a.label != b.label:
@@ -161,9 +157,9 @@ def _check_alike(one: _Held, other: _Held) -> None:
         raise DataError(f"the shards differ in their label {a.label!r}: it is text in {text} and numbers in {numbers}")
     if differ := {*_kinds(a).items()} ^ {*_kinds(b).items()}:
         column = min(differ)[0]
-        title = repr(a.columns[column]) if column < len(a.columns) else str(column)
-        kinds = [_kinds(shard_stats).get(column, "numbers") for shard_stats in (a, b)]
-        raise DataError(f"the shards differ in column {title}: it holds {kinds[0]} in {one} and {kinds[1]} in {other}")
+        name = repr(a.columns[column]) if column < len(a.columns) else str(column)
+        kinds = [_kinds(stats).get(column, "numbers") for stats in (a, b)]
+        raise DataError(f"the shards differ in column {name}: it holds {kinds[0]} in {one} and {kinds[1]} in {other}")
     # Sparse rows do not show features beyond their last.
     if a.features != b.features and not (a.sparse and b.sparse):
         raise DataError(
@@ -182,74 +178,70 @@ def _check_alike(one: _Held, other: _Held) -> None:
         )
 
 
-def _reordered(held: _Held, titles: Sequence[str]) -> _Held:
-    """Return statistics with the columns in the order of `titles`. Sites may have the same columns in another order."""
-    shard_stats, moments = held.shard_stats, held.moments
-    if shard_stats.columns == titles or sorted(shard_stats.columns) != sorted(titles) or len({*titles}) < len(titles):
+def _reordered(held: _Held, names: Sequence[str]) -> _Held:
+    """Return statistics with the columns in the order of `names`. Sites may have the same columns in another order."""
+    stats, moments = held.stats, held.moments
+    if stats.columns == names or sorted(stats.columns) != sorted(names) or len({*names}) < len(names):
         return held
-    order = [list(shard_stats.columns).index(title) for title in titles]
+    order = [list(stats.columns).index(name) for name in names]
     place = {old: new for new, old in enumerate(order)}
     new = pb.ShardStats()
-    new.CopyFrom(shard_stats)
-    new.columns[:], new.dates[:] = titles, sorted(place[column] for column in shard_stats.dates)
+    new.CopyFrom(stats)
+    new.columns[:], new.dates[:] = names, sorted(place[column] for column in stats.dates)
     for each in new.categories:
         each.column = place[each.column]
     new.categories.sort(key=lambda each: each.column)
     if moments is not None:
         count = moments.count if isinstance(moments.count, int) else moments.count[order]
         moments = Moments(count, moments.mean[order], moments.m2[order])
-    return held._replace(shard_stats=new, moments=moments)
+    return held._replace(stats=new, moments=moments)
 
 
-def _kinds(shard_stats: pb.ShardStats) -> dict[int, str]:
-    """Return what the columns hold that are no numbers."""
-    return {each.column: "text" for each in shard_stats.categories} | dict.fromkeys(shard_stats.dates, "dates")
+def _kinds(stats: pb.ShardStats) -> dict[int, str]:
+    """Return the kind of each column that does not hold numbers."""
+    return {each.column: "text" for each in stats.categories} | dict.fromkeys(stats.dates, "dates")
 
 
 def _difference(one: _Held, other: _Held) -> str:
-    a, b = list(one.shard_stats.columns), list(other.shard_stats.columns)
-    for has, lacks, titles in ((one, other, [t for t in a if t not in b]), (other, one, [t for t in b if t not in a])):
-        if titles:
-            more = f" and {len(titles) - 3} more" if len(titles) > 3 else ""
-            return f"{has} has {', '.join(map(repr, titles[:3]))}{more}, which {lacks} does not have"
+    a, b = list(one.stats.columns), list(other.stats.columns)
+    for has, lacks, names in ((one, other, [t for t in a if t not in b]), (other, one, [t for t in b if t not in a])):
+        if names:
+            more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+            return f"{has} has {', '.join(map(repr, names[:3]))}{more}, which {lacks} does not have"
     place = next((place for place, (x, y) in enumerate(zip(a, b, strict=False)) if x != y), min(len(a), len(b)))
     return f"feature {place} is {_at(a, place)} in {one} and {_at(b, place)} in {other}"
 
 
-def _at(titles: list[str], place: int) -> str:
-    return repr(titles[place]) if place < len(titles) else "missing"
+def _at(names: list[str], place: int) -> str:
+    return repr(names[place]) if place < len(names) else "missing"
 
 
-def _dataset_stats(all_stats: list[pb.ShardStats], max_categories: int) -> pb.DatasetStats:
-    names = sorted({name for shard_stats in all_stats for name in shard_stats.names})
-    labels = () if names else combined(map(labels_of, all_stats))
-    notes = {
-        note.partition(EXAMPLE)[0]: note for shard_stats in reversed(all_stats) for note in reversed(shard_stats.notes)
-    }
+def _dataset_stats(shards: list[pb.ShardStats], max_categories: int) -> pb.DatasetStats:
+    names = sorted({name for shard in shards for name in shard.names})
+    labels = () if names else combined(map(labels_of, shards))
+    notes = {note.partition(EXAMPLE)[0]: note for shard in reversed(shards) for note in reversed(shard.notes)}
     return pb.DatasetStats(
-        rows=sum(shard_stats.rows for shard_stats in all_stats),
-        features=max(shard_stats.features for shard_stats in all_stats),
+        rows=sum(shard.rows for shard in shards),
+        features=max(shard.features for shard in shards),
         classes=len(names or labels),
-        columns=next((shard_stats.columns for shard_stats in all_stats if shard_stats.columns), ()),
-        label=next((shard_stats.label for shard_stats in all_stats if shard_stats.label), ""),
+        columns=next((shard.columns for shard in shards if shard.columns), ()),
+        label=next((shard.label for shard in shards if shard.label), ""),
         notes=[*reversed(notes.values())][:MAX_NOTES],
         labels=to_send(labels),
-        sparse=any(shard_stats.sparse for shard_stats in all_stats),
+        sparse=any(shard.sparse for shard in shards),
         names=names,
-        categories=[_categories(each.column, all_stats, max_categories) for each in all_stats[0].categories],
-        weight=sum(shard_stats.weight for shard_stats in all_stats),
-        dates=all_stats[0].dates,
-        label_type=common_type([shard_stats.label_type for shard_stats in all_stats]),
-        source_version=next(
-            (shard_stats.source_version for shard_stats in all_stats if shard_stats.source_version), ""
-        ),
+        categories=[_categories(each.column, shards, max_categories) for each in shards[0].categories],
+        weight=sum(shard.weight for shard in shards),
+        dates=shards[0].dates,
+        label_type=common_type([shard.label_type for shard in shards]),
+        source_version=next((shard.source_version for shard in shards if shard.source_version), ""),
     )
 
 
-def _categories(column: int, all_stats: list[pb.ShardStats], max_categories: int) -> pb.Categories:
-    """Return the categories of a column in all shards. Of many categories, the frequent ones have a feature."""
-    found = [each for shard_stats in all_stats for each in shard_stats.categories if each.column == column]
-    if not all_stats[0].features:
+def _categories(column: int, shards: list[pb.ShardStats], max_categories: int) -> pb.Categories:
+    """Return the categories of a column in all shards. If there are many, only the frequent ones get a feature."""
+    found = [each for shard in shards for each in shard.categories if each.column == column]
+    if not shards[0].features:
         values = {value for each in found for value in each.values}
         if len(values) > max_categories or any(each.many for each in found):
             return pb.Categories(column=column, many=True)
@@ -260,11 +252,11 @@ def _categories(column: int, all_stats: list[pb.ShardStats], max_categories: int
         counts.update(dict(zip(each.values, each.counts or [2] * len(each.values), strict=True)))
     rest = any(each.rest for each in found)
     if len(counts) > min(FEW_TEXTS, max_categories) and (not rest or any(each.counts for each in found)):
-        # If features are few, a text that occurs once is not worth one.
+        # If features are few, a category that occurs once is not worth one.
         least = 2 if max_categories <= FEW_CATEGORIES else 1
-        chosen = sorted((-count, text) for text, count in counts.items() if count >= least)[:max_categories]
+        chosen = sorted((-count, value) for value, count in counts.items() if count >= least)[:max_categories]
         rest |= len(chosen) < len(counts)
-        counts = Counter({text: -count for count, text in chosen})
+        counts = Counter({value: -count for count, value in chosen})
     return pb.Categories(column=column, values=sorted(counts), rest=rest)
 
 
@@ -275,11 +267,11 @@ def _moments(held: list[_Held], stats: pb.DatasetStats) -> Moments:
         if each.moments is None:
             raise DataError(f"the job needs the means of {each}, which sent none")
         # Features beyond the last of a sparse shard are zero in all its rows.
-        missing = np.zeros(features - _scaled(each.shard_stats))
+        missing = np.zeros(features - _scaled(each.stats))
         mean, m2 = (np.concatenate([part, missing]) for part in (each.moments.mean, each.moments.m2))
         count = each.moments.count
         if not isinstance(count, int):
-            count = np.concatenate([count, missing + (each.shard_stats.weight or each.shard_stats.rows)])
+            count = np.concatenate([count, missing + (each.stats.weight or each.stats.rows)])
         parts.append(Moments(count, mean, m2))
     total = combine(parts)
     if not isinstance(total.count, int):
@@ -287,13 +279,13 @@ def _moments(held: list[_Held], stats: pb.DatasetStats) -> Moments:
             raise DataError("the weights of all rows are 0, or all cells are empty, so there is nothing to learn")
         if (total.count == 0).any():
             column = int(np.argmin(total.count))
-            title = repr(stats.columns[column]) if column < len(stats.columns) else str(column)
-            raise DataError(f"column {title} has no value in any row. Leave it out: ignore = [{title}]")
+            name = repr(stats.columns[column]) if column < len(stats.columns) else str(column)
+            raise DataError(f"column {name} has no value in any row. Leave it out: ignore = [{name}]")
         total = Moments(stats.rows, total.mean, total.m2 * (stats.rows / (stats.weight or stats.rows)))
     if total.overflown.size:
         number = int(total.overflown[0])
-        titles = next((each.shard_stats.columns for each in held if each.shard_stats.columns), ())
-        what = f"feature {titles[number]!r}" if number < len(titles) else f"feature {number}"
+        names = next((each.stats.columns for each in held if each.stats.columns), ())
+        what = f"feature {names[number]!r}" if number < len(names) else f"feature {number}"
         largest = max((part.mean[number] for part in parts), key=abs)
         raise DataError(
             f"{what} has no finite deviation over all shards: its mean is {largest:g} in one of them. Scale the column "

@@ -62,7 +62,7 @@ def send_parameters(session: Session, store: Store, message: pb.TrainResponse) -
 
 
 def send_rows(session: Session, pull: pb.PullRows, payload: memoryview, store: Store | None) -> ev.Event:
-    """Send the rows of a table that a worker needs for its batch; return the event for the engine."""
+    """Send the rows of an embedding table that a worker needs for its batch; return the event for the engine."""
     try:
         if store is None or store.tables is None:
             raise TensorError("the job has no tables")

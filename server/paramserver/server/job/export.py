@@ -1,4 +1,4 @@
-"""θ at one version, on its way to a reader: the flat vector, then the tables in the order of their keys."""
+"""θ at one version, on its way to a reader: the flat vector, then the embedding tables in the order of their keys."""
 
 from __future__ import annotations
 

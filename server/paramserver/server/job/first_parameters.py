@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 def receive_parameters(
     session: Session, initial: pb.Initial, payload: memoryview, job: Job, partition: int, total_steps: int
 ) -> Store | ev.Event:
-    """Receive a chunk of the first parameters: a part of the vector, or rows of a table.
+    """Receive a chunk of the first parameters: a part of the vector, or rows of an embedding table.
 
     Returns:
         A store once they are complete; before that, or if something is wrong, the event for the engine.

@@ -30,7 +30,7 @@ class Received(NamedTuple):
     blocks: list[Array]
     #: The blocks are in memory that the worker shares.
     is_lent: bool
-    #: Gradients of table rows; None if the job has no tables.
+    #: Gradients of embedding table rows; None if the job has no tables.
     rows: Parts | None
 
 
@@ -176,14 +176,14 @@ def _read_shared(session: Session, shard: int, store: Store, copies: bool) -> li
     """Return the gradient in the worker's slot for a shard, in blocks."""
     if shard not in session.slots:
         raise TensorError(f"the gradient is in a slot for shard {shard}, but the worker has offered none")
-    header = store.layout.part_of(session.slots[shard].values)
+    gradient = store.layout.part_of(session.slots[shard].values)
     if copies:
-        header = header.copy()
-    offset = store.update.first_not_finite(header)
+        gradient = gradient.copy()
+    offset = store.update.first_not_finite(gradient)
     if offset is not None:
-        where = describe_not_finite(store.layout.whole, store.layout.start + offset, header[offset:])
+        where = describe_not_finite(store.layout.whole, store.layout.start + offset, gradient[offset:])
         raise TensorError(where, "not_finite")
-    return store.cut(header)
+    return store.cut(gradient)
 
 
 def _check_norm(layout: Layout, push: PushInProgress, refuse_norm: float) -> None:

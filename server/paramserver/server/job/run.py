@@ -117,7 +117,7 @@ class Run:
 
     @property
     def table_rows(self) -> dict[str, int]:
-        """Number of rows of each table, by name."""
+        """Number of rows of each embedding table, by name."""
         return {} if self.store is None or self.store.tables is None else self.store.tables.counts
 
     @property
@@ -202,9 +202,9 @@ class Run:
         Raises:
             JobError: if the job would be invalid. Nothing changes then.
         """
-        tables = self.job.model_dump()
-        tables["train"] |= changes
-        changed = Job.from_dict(tables)
+        sections = self.job.model_dump()
+        sections["train"] |= changes
+        changed = Job.from_dict(sections)
         load_methods(changed)
         self.feed(ev.PolicyChanged(changed.train))
 

@@ -43,7 +43,7 @@ class PushInProgress:
     header: GradientHeader
     next_offset: int = 0
     chunks: list[Array] = field(default_factory=list)
-    #: Gradients of table rows that travelled ahead of it; None if the job has no tables.
+    #: Gradients of embedding table rows that travelled ahead of it; None if the job has no tables.
     rows: Arriving | None = None
 
     @property

@@ -1,1 +1,1 @@
-"""The parameters: storage, aggregation, optimizers and tables."""
+"""The parameters: storage, aggregation, optimizers and embedding tables."""

@@ -1,4 +1,4 @@
-"""Robust aggregation: the gradient of a round in which some gradients may be wrong, broken or hostile.
+"""Robust aggregation: combines the gradients of a round, some of which may be wrong, broken or hostile.
 
 Pure functions over a stack of mean gradients, shape (n, size), one row per gradient in shard order, float32 or
 float64. Each returns one gradient of shape (size,) in the same dtype. All values are finite: the server refuses others.
@@ -24,10 +24,10 @@ from paramserver.wire.methods import checked, explained, generator, is_own, new
 def aggregate(
     train: TrainSection, chunks: Sequence[Sequence[Array]], samples: Sequence[int], layout: Layout, step: int
 ) -> Array:
-    """Return the gradient of a round by the job's method.
+    """Return the combined gradient of a round by the job's method.
 
     Args:
-        chunks: consecutive pieces of the gradient, each a sequence of that piece of every gradient.
+        chunks: for each block of θ, that block of every shard's gradient.
         samples: examples of each gradient, which is a sum over them.
         step: number of the round.
     """
@@ -55,7 +55,7 @@ def aggregate(
 
 
 def _by_own(train: TrainSection, stack: Array, samples: Sequence[int], step: int) -> Array:
-    """Return the gradient of a round by a class of the user."""
+    """Return the combined gradient of a round by a class of the user."""
     what = f"{train.aggregate}.aggregate"
     with explained(what):
         found = new(train.aggregate).aggregate(stack, np.array(samples), generator(train.seed, step))

@@ -1,4 +1,4 @@
-"""θ on this server: the flat vector, tables beside it, and the gradients that wait for their update."""
+"""θ on this server: the flat vector, embedding tables, and the gradients that wait for their update."""
 
 from __future__ import annotations
 
@@ -78,8 +78,8 @@ class Store:
             pieces, theta = theta, draft_of(layout)
             for values in pieces:
                 theta.append(values)
-        self._segment = theta.finish(owner_writes_only=True)
-        self.theta = self._segment.values
+        self._shared = theta.finish(owner_writes_only=True)
+        self.theta = self._shared.values
         self.version = 0
         #: False if an update has failed halfway, so that θ is neither the old nor the new version.
         self.is_whole = True
@@ -129,7 +129,7 @@ class Store:
                 raise StateError(f"the optimizer's state {name!r} does not fit the parameters: the snapshot is damaged")
         self.version = version
         self.update.state = type(state)(**{name: optimizer_state[name].copy() for name in state._fields})
-        self._segment.sequence[0] = 2 * version
+        self._shared.sequence[0] = 2 * version
 
     def copy_theta(self) -> Array:
         """Return a copy of θ. All who ask for one version share it, so that slow readers cannot fill the memory."""
@@ -159,7 +159,7 @@ class Store:
         return pieces if self.decoder is None else [piece.copy() for piece in pieces]
 
     def replay(self, shard: int, gradient: Array, squares: float | None = None) -> None:
-        """Hold a gradient again as `gradient` returned it, joined to one vector; `squares` is for its update.
+        """Hold a gradient from the write-ahead log; `squares` is for its update.
 
         Raises:
             StateError: if its length is wrong.
@@ -192,7 +192,7 @@ class Store:
     @property
     def shares_theta(self) -> bool:
         """Whether workers on this machine can read θ in shared memory."""
-        return self._segment.descriptor >= 0
+        return self._shared.descriptor >= 0
 
     def measure(self, headers: Sequence[GradientHeader]) -> tuple[Array, list[float]]:
         """Return this server's share of the squared norm of the next update's gradient.
@@ -229,12 +229,12 @@ class Store:
         rows = self.tables.sum_up(headers) if self.tables is not None and gradient is None else ()
         self._copy_lent()
         self.is_whole = False
-        self._segment.sequence[0] += 1
+        self._shared.sequence[0] += 1
         try:
             norm = self.update.apply(self.theta, blocks, version, step, headers, rows, gradient, squares)
         finally:
             # Readers would wait forever for an odd number to change.
-            self._segment.sequence[0] += 1
+            self._shared.sequence[0] += 1
         if self.tables is not None:
             self.tables.apply(version, step, headers, norm)
         self.is_whole = True
@@ -244,16 +244,16 @@ class Store:
     def settle(self, version: int) -> None:
         """Return to the best θ that the optimizer has found, as a new version."""
         self._copy_lent()
-        self._segment.sequence[0] += 1
+        self._shared.sequence[0] += 1
         self.update.settle(self.theta)
-        self._segment.sequence[0] += 1
+        self._shared.sequence[0] += 1
         self.version = version
 
     def describe(self, shared: bool) -> pb.Layout:
         """Return the layout for a worker that does or does not share memory with this process."""
         layout = pb.Layout(tensors=self.layout.whole.to_proto(), chunk_bytes=self._times * CHUNK_BYTES)
         if shared and self.shares_theta:
-            layout.theta.pid, layout.theta.descriptor = os.getpid(), self._segment.descriptor
+            layout.theta.pid, layout.theta.descriptor = os.getpid(), self._shared.descriptor
             layout.moves = self.is_volatile
         if self.tables is not None:
             layout.tables.extend(tables_to_proto(self.tables.tables))

@@ -1,4 +1,4 @@
-"""One update of θ: sum the gradients, clip the gradient and run the optimizer, block by block in cache.
+"""One update of θ: sum the gradients, clip the result and run the optimizer, block by block in cache.
 
 Every operation is elementwise or sums in a fixed order, so the bits depend on neither block size nor threads.
 """
@@ -80,7 +80,7 @@ class Updater:
         self._work = [(np.empty(block, layout.dtype), np.empty((rows, block), layout.dtype)) for _ in self.shares]
 
     def gradient(self, blocks: list[Terms], headers: Sequence[GradientHeader]) -> Array:
-        """Return the gradient that the gradients make as one vector; `blocks` are the terms to sum."""
+        """Combine the shards' gradients into one vector; `blocks` are the terms to sum."""
         if self._job.train.is_robust:
             samples, step = [c.samples for c in headers], headers[0].step
             return aggregate(self._job.train, blocks, samples, self._layout, step)
@@ -106,12 +106,12 @@ class Updater:
     ) -> float | None:
         """Update `theta` in place; return the norm of the gradient if the job needs it.
 
-        The gradient is the sum of the gradients, divided by their samples if the job reduces by mean.
+        The shards' gradients are summed, and divided by their samples if the job reduces by mean.
 
         Args:
             step: number of the update in the learning-rate schedule.
             rows: see `sum_of_squares`.
-            gradient: what `gradient` returned for these gradients, if it was computed before.
+            gradient: the combined gradient, if it was computed before.
             squares: the gradient's sum of squares over all servers, if this server holds only a part.
         """
         info, scale, freshness = update_scalars(self._job, self._total_steps, version, step, headers)
@@ -211,7 +211,7 @@ class Updater:
 def update_scalars(
     job: Job, total_steps: int, version: int, step: int, headers: Sequence[GradientHeader]
 ) -> tuple[StepInfo, float, float]:
-    """Return the optimizer's step info, the factor from summed gradients to the gradient, and one for staleness.
+    """Return the optimizer's step info, the `mean_scale`, and a factor for staleness.
 
     With `staleness_scaling` the learning rate is divided by 1 + delay, after Zhang et al., "Staleness-aware Async-SGD
     for Distributed Deep Learning", 2015. The last factor is 1 except for `ftrl`: its state assumes one learning rate
@@ -236,7 +236,7 @@ def _sweep(info: StepInfo, state: State, work: Array) -> None:
 
 
 def mean_scale(job: Job, headers: Sequence[GradientHeader]) -> float:
-    """Return the factor from the sum of gradients to the gradient."""
+    """Return the factor that turns a sum of gradients into their mean; 1 if the job reduces by sum."""
     return 1.0 / sum([c.samples for c in headers]) if job.train.reduce == "mean" else 1.0
 
 

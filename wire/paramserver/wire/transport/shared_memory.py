@@ -1,6 +1,6 @@
 """Memory that processes of the same user on the same machine share.
 
-A segment is an anonymous memory file. Another process opens it through the owner's file descriptor table in /proc. The
+A shared vector is an anonymous memory file. Another process opens it through the owner's file descriptors in /proc. The
 kernel frees it when no process maps it any more, however they end. It is sealed, so that it cannot shrink while
 another process reads it, and with `owner_writes_only` only its creator can write to it.
 """
@@ -44,12 +44,12 @@ AVAILABLE = hasattr(os, "memfd_create")
 class SharedVector:
     """A vector of `size` elements in shared memory, preceded by a sequence number.
 
-    `SharedVector.create` maps it for writing, `SharedVector.open` maps another process's segment for reading.
+    `SharedVector.create` maps it for writing, `SharedVector.open` maps another process's vector for reading.
     """
 
     def __init__(self, descriptor: int, memory: mmap.mmap, size: int, dtype: np.dtype[Any]) -> None:
         self._memory = memory
-        #: The descriptor that other processes open; -1 if the segment belongs to another process or cannot be shared.
+        #: The descriptor that other processes open; -1 if the vector belongs to another process or cannot be shared.
         self.descriptor = descriptor
         #: The shared vector.
         self.values: Array = np.frombuffer(memory, dtype=dtype, count=size, offset=HEADER_BYTES)
@@ -58,7 +58,7 @@ class SharedVector:
 
     @classmethod
     def create(cls, size: int, dtype: np.dtype[Any], owner_writes_only: bool = False) -> SharedVector:
-        """Create a segment filled with zeros. Its pages are allocated now, not at the first access.
+        """Create a vector filled with zeros. Its pages are allocated now, not at the first access.
 
         Raises:
             OSError: if there is not enough memory.
@@ -67,7 +67,7 @@ class SharedVector:
 
     @classmethod
     def open(cls, pid: int, descriptor: int, size: int, dtype: np.dtype[Any]) -> SharedVector:
-        """Map another process's segment for reading.
+        """Map another process's vector for reading.
 
         Raises:
             ProtocolError: if it does not exist, is too short, or could shrink.
@@ -114,10 +114,10 @@ class SharedVector:
 
 
 class SharedVectorWriter:
-    """Writes a segment piece by piece. It only takes memory for what was written.
+    """Writes a vector piece by piece. It only takes memory for what was written.
 
     So a peer that announces a large vector cannot make this process allocate it. If the system has no anonymous memory
-    files, the segment is private.
+    files, the vector is private.
 
     Raises:
         OSError: if there is not enough memory; every method can raise it.
@@ -151,7 +151,7 @@ class SharedVectorWriter:
         self.written += values.size
 
     def finish(self, owner_writes_only: bool = False) -> SharedVector:
-        """Return the segment. Elements that were not written are zero."""
+        """Return the vector. Elements that were not written are zero."""
         memory = self._memory
         if memory is None:
             os.posix_fallocate(self._descriptor, 0, self._length)
@@ -167,7 +167,7 @@ class SharedVectorWriter:
 
 
 def make_probe(content: bytes = b"") -> SharedVector | None:
-    """Return a segment with the content of another process's probe, or with random bytes; None if the system cannot
+    """Return a vector with the content of another process's probe, or with random bytes; None if the system cannot
     share memory."""
     if not AVAILABLE:
         return None
@@ -177,7 +177,7 @@ def make_probe(content: bytes = b"") -> SharedVector | None:
 
 
 def is_copied(probe: SharedVector | None, pid: int, descriptor: int) -> bool:
-    """Return whether another process's segment holds the bytes of this process's probe: both see each other's
+    """Return whether another process's vector holds the bytes of this process's probe: both see each other's
     memory."""
     with contextlib.suppress(ProtocolError):
         return probe is not None and read_probe(pid, descriptor) == probe.values.tobytes()
@@ -194,7 +194,7 @@ def read_probe(pid: int, descriptor: int) -> bytes:
 
 
 def _open_sealed(pid: int, descriptor: int, length: int) -> int:
-    """Open another process's segment, and check that it always has at least `length` bytes.
+    """Open another process's vector, and check that it always has at least `length` bytes.
 
     Raises:
         ProtocolError: if it does not exist, is too short, or could shrink.

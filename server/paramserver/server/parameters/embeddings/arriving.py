@@ -1,4 +1,4 @@
-"""Gradients of table rows, which arrive ahead of the push that they belong to."""
+"""Gradients of embedding table rows, which arrive ahead of the push that they belong to."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from paramserver.wire.partitioning import ALONE, Place, partition_of
 #: Most bytes for the rows of one gradient.
 MAX_BYTES = 1 << 30
 
-#: The rows of one gradient by table number: strictly increasing keys (n,), and gradients (n, dim).
+#: The rows of one gradient by table number: strictly increasing keys (n,), and values (n, dim).
 Parts = dict[int, tuple[Keys, Array]]
 
 

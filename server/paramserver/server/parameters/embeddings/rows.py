@@ -1,4 +1,4 @@
-"""The rows of one table on one server.
+"""The rows of one embedding table on one server.
 
 Nothing depends on the order in which keys arrive: a row depends only on its key and its updates, and any necessary
 order is that of the keys.

@@ -1,4 +1,4 @@
-"""The tables of one job on one server, and the gradients to them that wait for their update."""
+"""The embedding tables of one job on one server, and their gradients that wait for an update."""
 
 from __future__ import annotations
 

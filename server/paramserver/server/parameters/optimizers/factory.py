@@ -1,4 +1,4 @@
-"""From a job's `[optimizer]` table to the functions that apply it.
+"""From a job's `[optimizer]` section to the functions that apply it.
 
 A new optimizer also needs its name and options in `wire.job`.
 """

@@ -1,4 +1,4 @@
-"""Updates groups of tensors, or tables, with settings of their own."""
+"""Updates groups of tensors, or embedding tables, with settings of their own."""
 
 from __future__ import annotations
 
