@@ -16,6 +16,7 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
 import paramserver as ps
 from paramserver.server.parameters.optimizers import StepInfo, make_optimizer
+from paramserver.server.parameters.optimizers.lbfgs import outcome as search_outcome
 from paramserver.wire.optimizer_section import OptimizerSection
 
 ROWS, SHOPS = 4000, 700
@@ -69,9 +70,8 @@ def test_rare_features_need_few_steps_if_their_curvature_is_known() -> None:
 
     def steps(has_curvature: bool) -> int:
         optimizer = make_optimizer(OptimizerSection(name="lbfgs", curvature=has_curvature))
-        assert optimizer.search is not None
         theta, state, count = np.zeros(40), optimizer.init(40, "float64"), 0
-        while not optimizer.search.outcome(state):
+        while not search_outcome(state):
             residual, count = x @ theta - y, count + 1
             gradient = 2 * x.T @ residual / 500 + 2 * l2 * theta
             if has_curvature and count == 1:
@@ -80,7 +80,7 @@ def test_rare_features_need_few_steps_if_their_curvature_is_known() -> None:
             optimizer.update(theta, gradient, state, StepInfo(count, 0.1, loss), np.empty(0))
         exact = np.linalg.solve(x.T @ x / 500 + l2 * np.eye(40), x.T @ y / 500)
         seen = np.flatnonzero(x.any(axis=0))
-        assert optimizer.search.best(state)[seen] == pytest.approx(exact[seen], abs=0.02)
+        assert state.point[seen] == pytest.approx(exact[seen], abs=0.02)
         return count
 
     assert steps(True) < steps(False) / 2

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -12,7 +13,7 @@ import pytest
 import paramserver as ps
 from paramserver.data.user.user_code import load_object
 from paramserver.server.parameters.aggregation import median, weighted_mean
-from paramserver.server.parameters.optimizers.adam import MomentState, adam
+from paramserver.server.parameters.optimizers.adam import adam
 from paramserver.server.parameters.optimizers.optimizer import StepInfo
 from paramserver.testing import check
 
@@ -59,7 +60,7 @@ class Adam:
     state = ("mean", "square")
 
     def update(self, theta: Any, gradient: Any, state: Any, step: Any, _rng: Any) -> Any:
-        kept, scratch = MomentState(**state), np.empty((2, theta.size), theta.dtype)
+        kept, scratch = SimpleNamespace(**state), np.empty((2, theta.size), theta.dtype)
         adam().update(theta, gradient, kept, StepInfo(step.number, step.learning_rate), scratch)
         return theta
 

@@ -112,7 +112,7 @@ class Server:
             await self.jobs.run.wal.until_durable()
         await self.jobs.until_idle()
         if self.jobs._checkpointer is not None:
-            await self.jobs._checkpointer.noted()
+            await self.jobs._checkpointer.flush_provenance()
 
     async def end(self) -> None:
         self.jobs.end_streams()

@@ -83,10 +83,10 @@ class _NoNotes:
     def switched(self, *_: object) -> None:
         pass
 
-    def take(self) -> None:
+    def hashed(self, *_: object) -> None:
         pass
 
-    def write(self, _notes: object) -> None:
+    def write(self) -> None:
         pass
 
     def close(self) -> None:

@@ -32,7 +32,7 @@ from paramserver.wire.new_files import PRIVATE, write_text
 from paramserver.wire.partitioning import ALONE, Place
 from paramserver.wire.security import KEY_VARIABLE, own_key
 from paramserver.wire.signals import on_end
-from paramserver.wire.transport.address import check_address, fault_of, is_loopback, reached_at
+from paramserver.wire.transport.address import check_address, fault_of, is_loopback, reached_at, split_address
 from paramserver.wire.transport.data_channel import MAX_BYTES
 from paramserver.wire.transport.grpc_channels import PINGS, add_port
 
@@ -236,7 +236,7 @@ def _open_data_port(listen: str, port: int) -> DataPort | None:
     if listen.startswith("unix:"):
         return None
     try:
-        return DataPort.open(listen.rpartition(":")[0].removeprefix("[").removesuffix("]"), port)
+        return DataPort.open(split_address(listen)[0], port)
     except RequestError as error:
         if port:
             raise

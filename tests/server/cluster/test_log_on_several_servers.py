@@ -127,11 +127,12 @@ def test_an_update_is_replayed_with_the_norm_of_the_time() -> None:
     # The other server's part of the gradient has the square 144: the norm is 13.
     before = store()
     before.measure([header])
-    assert before.header(0)[0].tolist() == [3.0, 4.0]
+    assert before.gradient(0)[0].tolist() == [3.0, 4.0]
     before.apply(1, 1, [header], squares=169.0)
-    again = Store(clipped, part, [np.zeros(2)], 8)
-    again.replay(0, gradient, 169.0)
-    again.apply(1, 1, [header])
+    run = Run("job", clipped, {}, lambda: 0.0, 0)
+    run.engine.phase, run.engine.total_steps = "train", 8
+    run.store = again = Store(clipped, part, [np.zeros(2)], 8)
+    run.replay(Record(1, 1, 0.0, header, [gradient.data], 169.0), clipped.train)
     assert again.theta.tobytes() == before.theta.tobytes()
     np.testing.assert_allclose(before.theta, -0.1 * gradient / 13.0)
 

@@ -275,7 +275,7 @@ def test_a_validation_that_hangs_everywhere_fails_the_job_at_the_announced_time(
     (wait,) = training.engine.waits(training.now)
     assert "the last validation of shard 0" in wait.reason
     assert wait.then == "no other worker can take it over, and the job fails if it does not finish"
-    assert wait.due_s is not None
+    assert wait.HasField("due_s")
     due = training.now + wait.due_s
     pass_time(training, 30 * 24 * 3600)
     assert training.engine.phase == "failed"

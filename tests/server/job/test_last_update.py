@@ -11,7 +11,6 @@ import pytest
 
 from paramserver.client.local.in_process import Training, at_once
 from paramserver.server.job.job_manager import JobManager
-from paramserver.server.job.result_check import why_unusable
 from paramserver.server.parameters.store import Store
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.job import Job, ServerSection
@@ -97,9 +96,9 @@ def test_tables_are_checked_too() -> None:
     store = Training(make_job()).finish(at_once).run.store
     assert store is not None
     assert store.tables is not None
-    assert why_unusable(store) == ""
+    assert store.why_unusable() == ""
     store.tables._rows[0]._rows.values[store.tables.counts["w"] - 1] = np.inf
-    assert why_unusable(store) == "table 'w' holds values that are not finite"
+    assert store.why_unusable() == "table 'w' holds values that are not finite"
 
 
 def test_a_job_is_not_done_if_the_server_fails_at_its_last_update(monkeypatch: pytest.MonkeyPatch) -> None:

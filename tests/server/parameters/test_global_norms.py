@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paramserver.server.parameters.global_norms import partial_squares, sum_of_squares
+from paramserver.server.parameters.norms import partial_squares, sum_of_squares
 from paramserver.wire.layout import GRID, Layout
 from paramserver.wire.partitioning import divide
 

@@ -10,6 +10,7 @@ import pytest
 from sklearn.linear_model import LogisticRegression, PoissonRegressor, Ridge
 
 from paramserver.server.parameters.optimizers import StepInfo, make_optimizer
+from paramserver.server.parameters.optimizers.lbfgs import outcome as search_outcome
 from paramserver.wire.layout import Array
 from paramserver.wire.optimizer_section import OptimizerSection
 
@@ -48,15 +49,14 @@ def softmax(x: Array, y: Array, l2: float, classes: int) -> Loss:
 def search(loss: Loss, size: int, dtype: str = "float64", most: int = 1000) -> tuple[Array, str, list[float]]:
     """Return the best θ, why the search ended, and the loss of every round."""
     optimizer = make_optimizer(OptimizerSection(name="lbfgs"))
-    assert optimizer.search is not None
     theta, losses = np.zeros(size, dtype), []
     state = optimizer.init(size, dtype)
-    while not (outcome := optimizer.search.outcome(state)) and len(losses) < most:
+    while not (outcome := search_outcome(state)) and len(losses) < most:
         value, gradient = loss(theta)
         losses.append(value)
         step = StepInfo(len(losses), 0.1, value)
         optimizer.update(theta, gradient, state, step, np.empty(0))
-    return optimizer.search.best(state), outcome, losses
+    return state.point, outcome, losses
 
 
 def powers(standardised: bool = True) -> tuple[Array, Array]:

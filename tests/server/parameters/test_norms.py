@@ -11,19 +11,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paramserver.server.parameters.optimizers.norms import NORM_BLOCK, block_squares, clip_factor, norm
+from paramserver.server.parameters.norms import block_squares, clip_factor, norm
+from paramserver.wire.layout import GRID
 
 
 @settings(max_examples=20, deadline=None)
 @given(
-    size=st.integers(1, 5 * NORM_BLOCK),
+    size=st.integers(1, 5 * GRID),
     cuts=st.sets(st.integers(1, 4)),
     dtype=st.sampled_from(["float32", "float64"]),
     seed=st.integers(0, 99),
 )
 def test_cuts_between_blocks_do_not_change_a_bit(size: int, cuts: set[int], dtype: str, seed: int) -> None:
     values = np.random.default_rng(seed).normal(size=size).astype(dtype)
-    bounds = [0, *sorted(cut * NORM_BLOCK for cut in cuts if cut * NORM_BLOCK < size), size]
+    bounds = [0, *sorted(cut * GRID for cut in cuts if cut * GRID < size), size]
     parts = [block_squares(values[a:b]) for a, b in pairwise(bounds)]
     whole = block_squares(values)
     assert np.concatenate(parts).tobytes() == whole.tobytes()
@@ -31,7 +32,7 @@ def test_cuts_between_blocks_do_not_change_a_bit(size: int, cuts: set[int], dtyp
 
 
 def test_an_unaligned_start_in_memory_does_not_change_a_bit() -> None:
-    values = np.random.default_rng(3).normal(size=NORM_BLOCK + 77).astype(np.float32)
+    values = np.random.default_rng(3).normal(size=GRID + 77).astype(np.float32)
     shifted = np.empty(values.size + 1, np.float32)[1:]
     shifted[:] = values
     assert block_squares(shifted).tobytes() == block_squares(values).tobytes()

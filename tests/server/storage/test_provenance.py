@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.server.engine.events import Apply, GradientHeader
-from paramserver.server.storage.provenance import FILE, Notes, Origins, Provenance, origin_of
+from paramserver.server.storage.provenance import FILE, Origins, Provenance, origin_of
 from paramserver.wire.errors import RequestError
 from server.storage.test_wal import job
 
@@ -23,7 +23,7 @@ def written(folder: Path, *versions: int, at: int = 0, job_id: str = "j", worker
     provenance = Provenance(folder, job_id, job(), at, job().train)
     for version in versions:
         provenance.applied(update(version, worker))
-    provenance.write(provenance.take())
+    provenance.write()
     provenance.close()
 
 
@@ -59,14 +59,16 @@ def test_what_cannot_be_written_now_is_written_later(tmp_path: Path, caplog: pyt
     folder = tmp_path / "not there yet"
     provenance = Provenance(folder, "j", job(), 0, job().train)
     provenance.applied(update(1))
-    provenance.write(provenance.take())
+    provenance.write()
     assert "training continues" in caplog.text
     folder.mkdir()
-    provenance.write(Notes([update(2)], [(2, "hash")], []))
+    provenance.applied(update(2))
+    provenance.hashed(2, "hash")
+    provenance.write()
     provenance.close()
     with closing(Origins(folder)) as origins:
         assert origins.newest == 2
-        assert origins.update(1) is not None
+        assert origins.oldest == 1
         assert origins.hashes() == {2: "hash"}
 
 
@@ -82,16 +84,16 @@ def test_a_disk_that_stays_full_costs_bounded_memory_and_leaves_a_named_gap(
     monkeypatch.setattr("paramserver.server.storage.provenance.KEPT", 100)
     folder = tmp_path / "not there yet"
     provenance = Provenance(folder, "j", job(), 0, job().train)
-    provenance.full = lambda: provenance.write(provenance.take())
+    provenance.full = provenance.write
     for version in range(1, 1001):
         provenance.applied(update(version))
-    in_memory = sum(len(notes.updates) for notes in [provenance._new, *provenance._unwritten])
+    in_memory = sum(isinstance(entry, Apply) for entry in provenance._unwritten)
     assert 50 <= in_memory < 70
     folder.mkdir()
-    provenance.write(provenance.take())
+    provenance.write()
     for version in range(1001, 1004):
         provenance.applied(update(version))
-    provenance.write(provenance.take())
+    provenance.write()
     provenance.close()
     assert f"the provenance of versions {in_memory + 1} to 1000 was not recorded" in caplog.text
     assert origin_of(folder, in_memory)[0].version == in_memory
@@ -116,7 +118,7 @@ def test_the_file_of_a_long_run_keeps_the_newest_versions_and_says_so(
     for version in range(1001, 2001):
         provenance.applied(update(version))
         provenance.hashed(version, "hash")
-        provenance.write(provenance.take())
+        provenance.write()
     provenance.close()
     with closing(Origins(tmp_path)) as origins:
         assert 1945 <= origins.oldest <= 1951

@@ -10,9 +10,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from paramserver.wire.codecs.codec import GRID, Origin
+from paramserver.wire.codecs.codec import Origin
 from paramserver.wire.codecs.int8 import BUCKET, Int8, uniform
 from paramserver.wire.errors import TensorError
+from paramserver.wire.layout import GRID
 
 Array = np.ndarray[Any, Any]
 CODEC = Int8()

@@ -9,6 +9,9 @@ from __future__ import annotations
 from paramserver.wire.job import Job
 from paramserver.wire.methods import is_own
 
+#: The version of the protocol, see `Join` and `Lead`.
+PROTOCOL = 1
+
 #: Needed if the model declares embedding tables. There is no job key for it.
 TABLES = "tables"
 

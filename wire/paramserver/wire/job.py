@@ -10,6 +10,7 @@ import codecs
 import json
 import tomllib
 from importlib.metadata import version
+from operator import attrgetter
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
@@ -102,37 +103,21 @@ class DataSection(Section):
         return self.standardize or self.missing == "mean"
 
     @model_validator(mode="after")
-    def _a_row_of_every_shard(self) -> Self:
+    def _consistent(self) -> Self:
         if self.batch_of == "step" and 0 < self.batch_size < self.shards:
             raise ValueError(
                 f"batch_size = {self.batch_size} is less than shards = {self.shards}, but a step needs a row of every "
                 f"shard: use a larger batch_size, or shards = {self.batch_size}"
             )
-        return self
-
-    @model_validator(mode="after")
-    def _hash_fits(self) -> Self:
         if self.hash and self.missing == "mean":
             raise ValueError(
                 "missing = 'mean' cannot be combined with hash: set missing = 'drop', which leaves out rows with empty "
                 "cells, or fill the cells first"
             )
-        return self
-
-    @model_validator(mode="after")
-    def _sites_are_shards(self) -> Self:
         if self.sites and self.shard_weights:
             raise ValueError("shard_weights has no meaning with sites = true, where each shard is the data of one site")
-        return self
-
-    @model_validator(mode="after")
-    def _features_or_ignore(self) -> Self:
         if self.features and self.ignore:
             raise ValueError("features and ignore are both set; give the columns to use, or those to leave out")
-        return self
-
-    @model_validator(mode="after")
-    def _a_weight_for_every_shard(self) -> Self:
         if self.shard_weights and len(self.shard_weights) != self.shards:
             raise ValueError(
                 f"shard_weights has {len(self.shard_weights)} weights for {self.shards} shards;"
@@ -223,6 +208,11 @@ class TrainSection(Section):
     def is_robust(self) -> bool:
         """Whether the gradients of a round are combined in another way than by their sum."""
         return self.aggregate != "mean" or self.clip_shard_norm > 0
+
+    @property
+    def compares_whole_gradients(self) -> bool:
+        """Whether the aggregation needs all coordinates at once."""
+        return self.aggregate in ("krum", "multi_krum") or is_own(self.aggregate)
 
 
 class StopSection(Section):
@@ -400,8 +390,7 @@ class Job(Section):
         limit = f"train.clip_shard_norm = {train.clip_shard_norm:g}"
         for is_set, found, instead in (
             (train.reduce != "mean", f"train.reduce = {train.reduce!r}", "'mean'"),
-            (train.aggregate in ("krum", "multi_krum"), f"train.aggregate = {train.aggregate!r}", "'median'"),
-            (is_own(train.aggregate), f"train.aggregate = {train.aggregate!r}", "'median'"),
+            (train.compares_whole_gradients, f"train.aggregate = {train.aggregate!r}", "'median'"),
             (train.clip_shard_norm, limit, "optimizer.clip_norm, or train.aggregate = 'median'"),
             (push not in ("full", "bf16", "fp16"), f"wire.push = {push!r}", "'bf16'"),
         ):
@@ -415,8 +404,7 @@ class Job(Section):
     @model_validator(mode="after")
     def _search_fits(self) -> Self:
         for key, needed in NEEDED_BY_SEARCH.items() if self.optimizer.searches else ():
-            section, _, name = key.partition(".")
-            value = getattr(getattr(self, section), name)
+            value = attrgetter(key)(self)
             # The client fills in the batch size that the user has left open.
             is_open = key == "data.batch_size" and "batch_size" not in self.data.model_fields_set
             if value != needed and not is_open:
@@ -433,8 +421,7 @@ class Job(Section):
             return self
         train, name, push = self.train, self.optimizer.name, self.wire.push
         for is_set, found, instead in (
-            (train.aggregate in ("krum", "multi_krum"), f"train.aggregate = {train.aggregate!r}", "'trimmed_mean'"),
-            (is_own(train.aggregate), f"train.aggregate = {train.aggregate!r}", "'trimmed_mean'"),
+            (train.compares_whole_gradients, f"train.aggregate = {train.aggregate!r}", "'trimmed_mean'"),
             (train.clip_shard_norm, f"train.clip_shard_norm = {train.clip_shard_norm:g}", "optimizer.clip_norm"),
             (train.refuse_norm, f"train.refuse_norm = {train.refuse_norm:g}", "train.aggregate = 'trimmed_mean'"),
             (is_own(name), f"optimizer.name = {name!r}", "'sgd'"),

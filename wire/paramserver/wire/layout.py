@@ -20,7 +20,7 @@ MAX_NAME = 256
 MAX_DIMENSIONS = 8
 MAX_ELEMENTS = 2**40
 
-#: A tensor may be cut at multiples of this many elements, which are the blocks of its norm.
+#: A tensor may be cut at multiples of this many elements, which are the blocks of its norm. A power of two.
 GRID = 65_536
 
 #: See `is_finite`.
@@ -114,6 +114,12 @@ class Layout:
         """Return the name of the tensor at an index of the flat vector, and the index within the tensor."""
         tensor = next(t for t in reversed(self.tensors) if t.offset <= index)
         return tensor.name, index - tensor.offset
+
+    def describe_not_finite(self, offset: int, values: Array) -> str:
+        """Name the first value that is not finite; `values` begin at `offset`, counted from the start of this part."""
+        index = int(np.flatnonzero(~np.isfinite(values))[0])
+        name, element = self.whole.locate(self.start + offset + index)
+        return f"tensor {name!r} holds {values[index]} at element {element}"
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Layout) and (self.dtype, self.tensors) == (other.dtype, other.tensors)

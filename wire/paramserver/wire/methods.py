@@ -13,6 +13,7 @@ import inspect
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
@@ -117,8 +118,7 @@ def is_own(name: str) -> bool:
 
 def own_methods(job: Job) -> dict[str, str]:
     """Return the names of the user's classes in a job, by key."""
-    sections = {key: key.partition(".") for key in METHODS}
-    found = {key: getattr(getattr(job, section), name) for key, (section, _, name) in sections.items()}
+    found = {key: attrgetter(key)(job) for key in METHODS}
     return {key: name for key, name in found.items() if is_own(name)}
 
 

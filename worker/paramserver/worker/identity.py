@@ -8,10 +8,8 @@ from dataclasses import dataclass, field
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
-from paramserver.wire.features import FEATURES
+from paramserver.wire.features import FEATURES, PROTOCOL
 from paramserver.wire.job import Job
-
-PROTOCOL = 1
 
 
 def new_name() -> str:

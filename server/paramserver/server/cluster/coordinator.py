@@ -277,9 +277,7 @@ class Coordinator(JobManager):
             self.run.take_report(client, report)
 
     def _new_run(self, job_id: str, job: Job) -> CoordinatorRun:
-        first = 0 if self._directory is None else self._directory.first_term
-        term = first if self.run is None else self.run.engine.term
-        return CoordinatorRun(job_id, job, self.sessions, time.monotonic, term, self._clients, self._moved)
+        return CoordinatorRun(job_id, job, self.sessions, time.monotonic, self._last_term(), self._clients, self._moved)
 
     def _begin(self, run: Run, recovered: Sequence[ev.Apply] = ()) -> None:
         super()._begin(run, recovered)

@@ -19,14 +19,16 @@ import numpy as np
 from paramserver.server.cluster.arrivals import Arrivals, Name
 from paramserver.server.cluster.follower_client import FollowerClient, fail
 from paramserver.server.engine import events as ev
-from paramserver.server.job.export import Captured, Copied, in_chunks, merged, received, stream
+from paramserver.server.job.export import Captured, in_chunks, merged, received, stream
 from paramserver.server.job.intake import Received
 from paramserver.server.job.run import Run
 from paramserver.server.job.worker_session import Session
-from paramserver.server.parameters.global_norms import needs_norm, sum_of_squares
+from paramserver.server.parameters.norms import needs_norm, sum_of_squares
+from paramserver.server.parameters.store import Frozen
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotFinite, NotReady, ParamserverError, ProtocolError, StateError
 from paramserver.wire.job import Job
+from paramserver.wire.layout import Array
 
 T = TypeVar("T")
 
@@ -162,21 +164,21 @@ class CoordinatorRun(Run):
     async def capture(self, best: bool = False) -> Captured:
         """Return the current θ of all servers; with `best`, the best θ if there is one."""
 
-        async def copy() -> tuple[int, int, Copied]:
+        async def copy() -> tuple[int, Frozen]:
             assert self.store is not None
             number = next(_captures)
-            best_version = self.engine.validation.state.best_version if best else 0
-            await self._command(pb.FollowRequest(capture=pb.Capture(number=number, best=best_version > 0)))
-            return number, best_version or self.store.version, Copied.of(self.store, best=best_version > 0)
+            is_best = best and self.engine.validation.state.best_version > 0
+            await self._command(pb.FollowRequest(capture=pb.Capture(number=number, best=is_best)))
+            return number, self.store.frozen(is_best)
 
-        number, version, own = await self.between(copy)
+        number, own = await self.between(copy)
         # All parts are requested at once, since followers keep copies only for a while.
         theta = [client.read(number) for client in self._clients]
         tables = []
-        for table, contents in enumerate(own.tables):
+        for table, contents in enumerate(own.tables.values()):
             theirs = [received(client.read(number, table), contents) for client in self._clients]
             tables.append(merged([stream(contents), *theirs]))
-        return Captured(version, _joined(own.theta, theta), tables)
+        return Captured(own.version, _joined(own.theta, theta), tables)
 
     @property
     def table_rows(self) -> dict[str, int]:
@@ -429,7 +431,7 @@ class CoordinatorRun(Run):
         return [await client.begin_to_ask("saved", command) for client in self._clients]
 
 
-async def _joined(own: memoryview, others: Sequence[AsyncIterator[pb.ReadResponse]]) -> AsyncIterator[memoryview]:
+async def _joined(own: Array, others: Sequence[AsyncIterator[pb.ReadResponse]]) -> AsyncIterator[memoryview]:
     async for piece in in_chunks(own):
         yield piece
     for replies in others:

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from paramserver.server.cluster.follower_engine import Measure
 from paramserver.server.cluster.follower_run import FollowerRun, Send, answer_over
 from paramserver.server.engine import events as ev
+from paramserver.server.job.worker_host import WorkerHost
 from paramserver.server.job.worker_session import Session
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
@@ -18,12 +19,11 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError, StateError, Unreachable
 from paramserver.wire.job import Job, TrainSection
 from paramserver.wire.partitioning import Place
-from paramserver.wire.transport import shared_memory as sharing
 
 log = logging.getLogger(__name__)
 
 
-class Follower:
+class Follower(WorkerHost):
     """The state that a follower's services share. Belongs to the event loop.
 
     Workers may join only while a coordinator leads this server. When it is gone, they reconnect, to the coordinator
@@ -31,11 +31,8 @@ class Follower:
     """
 
     def __init__(self, place: Place, directory: StateDirectory | None = None) -> None:
-        self.place = place
-        self.sessions: dict[str, Session] = {}
+        super().__init__(place)
         self.run: FollowerRun | None = None
-        #: Random name of the current lead, see `Lead`; empty without a coordinator.
-        self.cluster = b""
         self._send: Send = lambda _: None
         self._end_lead: Callable[[], None] = lambda: None
         self._directory = directory
@@ -46,7 +43,6 @@ class Follower:
             directory.take_newest()
         # One thread, so that snapshots reach the disk in order.
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="snapshot")
-        self.probe = sharing.make_probe()
 
     async def follow(self, lead: pb.Lead, send: Send, end: Callable[[], None]) -> pb.Following:
         """Follow a coordinator, which replaces an earlier one.
@@ -164,15 +160,13 @@ class Follower:
 
     def _save(self, snapshot: Snapshot, common: int | None) -> None:
         send, directory, wal = self._send, self._directory, self._wal
-        if directory is None:
-            error = "it has no state directory (--state)"
-            send(pb.FollowResponse(saved=pb.Saved(version=snapshot.version, error=error)))
-            return
         loop = asyncio.get_running_loop()
 
         def write() -> None:
             error = ""
             try:
+                if directory is None:
+                    raise StateError("it has no state directory (--state)")
                 directory.save(snapshot, common)
             except StateError as failure:
                 error = str(failure)
@@ -203,7 +197,7 @@ class Follower:
             ProtocolError: if it does.
             Unreachable: while no coordinator leads this partition.
         """
-        self.place.check(join)
+        super().check(join)
         if not self.cluster:
             raise Unreachable(f"{self.place} waits for its coordinator")
 
@@ -223,25 +217,11 @@ class Follower:
             if self.run is not None:
                 self.run.engine.leave(session.name)
 
-    def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
-        """Handle a message of a worker."""
-        if message.HasField("share"):
-            copy = message.share.copy
-            session.shares_memory = sharing.is_copied(self.probe, copy.pid, copy.descriptor)
-        elif self.sessions.get(session.name) is not session:
-            return
-        elif self.run is not None:
+    def _pass_to_run(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
+        if self.run is not None:
             self.run.take(session, message, payload)
         else:
             answer_over(session, message)
-
-    def heartbeat(self, _session: Session) -> None:
-        """Do nothing: only the coordinator watches for silent workers."""
-
-    def end_streams(self) -> None:
-        """End the streams of all workers."""
-        for session in self.sessions.values():
-            session.close()
 
     async def close(self) -> None:
         """Finish writing before the process ends."""

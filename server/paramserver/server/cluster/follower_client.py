@@ -15,6 +15,8 @@ import grpc
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import PartitionServiceStub
 from paramserver.wire.errors import ParamserverError, Unreachable, from_rpc_error
+from paramserver.wire.features import PROTOCOL
+from paramserver.wire.transport.address import split_address
 from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.framing import Data
 from paramserver.wire.transport.grpc_channels import PINGS, open_async_channel
@@ -22,7 +24,6 @@ from paramserver.wire.transport.tcp import connect
 
 log = logging.getLogger(__name__)
 
-PROTOCOL = 1
 
 OPTIONS = (
     *PINGS,
@@ -90,7 +91,7 @@ class FollowerClient:
 
     async def _open_channel(self, following: pb.Following) -> None:
         """Move the messages to a data channel, which takes a tenth of gRPC's time."""
-        host = self.address.rpartition(":")[0].removeprefix("[").removesuffix("]")
+        host, _ = split_address(self.address)
         try:
             connection = await connect(host, following.port, following.token)
         except (OSError, TimeoutError):

@@ -10,14 +10,12 @@ from collections.abc import Callable, Mapping, Sequence
 from paramserver.server.cluster.follower_engine import Command, Effect, Fetch, FollowerEngine, Measure, SendParameters
 from paramserver.server.engine import events as ev
 from paramserver.server.job import delivery
-from paramserver.server.job.export import Copied
 from paramserver.server.job.first_parameters import receive_parameters
 from paramserver.server.job.intake import Received, open_slot, receive_push, receive_rows, split_pushes
 from paramserver.server.job.recovery import check_replayed
-from paramserver.server.job.result_check import why_unusable
 from paramserver.server.job.run import hold_logged, log_failure
 from paramserver.server.job.worker_session import Session
-from paramserver.server.parameters.store import Store
+from paramserver.server.parameters.store import Frozen, Store
 from paramserver.server.storage.snapshot import Parameters, Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
@@ -63,7 +61,7 @@ class FollowerRun:
         self._send = send
         self._save = save
         #: Copies of θ by the number of their capture, and how often each was handed out.
-        self._captures: dict[int, asyncio.Future[Copied]] = {}
+        self._captures: dict[int, asyncio.Future[Frozen]] = {}
         self._handed_out: Counter[int] = Counter()
 
     def snapshot(self) -> Snapshot:
@@ -96,7 +94,7 @@ class FollowerRun:
         if self.engine.version != version:
             raise NotReady(f"the log leads to version {self.engine.version} of job {self.job_id}, not to {version}")
 
-    async def captured(self, number: int) -> Copied | None:
+    async def captured(self, number: int) -> Frozen | None:
         """Hand out the copy of θ of a capture, once for the flat vector and once for each table.
 
         None if the capture was too long ago, or does not happen in time.
@@ -111,7 +109,7 @@ class FollowerRun:
             self._drop_capture(number)
         return copied
 
-    def _capture(self, number: int) -> asyncio.Future[Copied]:
+    def _capture(self, number: int) -> asyncio.Future[Frozen]:
         """Return the future copy of a capture. Its reader may come before the command."""
         if number not in self._captures:
             loop = asyncio.get_running_loop()
@@ -276,18 +274,18 @@ class FollowerRun:
             case pb.Keep(version=version):
                 store.keep_best(version)
             case pb.Check():
-                self._send(pb.FollowResponse(checked=pb.Checked(fault=why_unusable(store))))
+                self._send(pb.FollowResponse(checked=pb.Checked(fault=store.why_unusable())))
             case pb.Capture(number=number, best=best):
                 captured = self._capture(number)
                 if not captured.done():
-                    captured.set_result(Copied.of(store, best=best))
+                    captured.set_result(store.frozen(best))
 
     def _switch_policy(self, train: TrainSection) -> None:
         self.job = self.job.model_copy(update={"train": train})
         if self.wal is not None:
             self.wal.pause()
         if self.store is not None:
-            # Unlike the coordinator's, gradients that are held here may still be part of an update.
+            # Unlike on the coordinator, gradients that are held here may still be part of an update.
             self.store.switch_policy(self.job, keeps_gradients=True)
             for session in self._sessions.values():
                 session.knows_layout = False

@@ -11,13 +11,13 @@ from typing import Any
 import grpc
 
 from paramserver.server.cluster.follower import Follower
-from paramserver.server.cluster.follower_client import PROTOCOL
 from paramserver.server.job.export import in_chunks, stream
 from paramserver.server.rpc.caller import Context
 from paramserver.server.rpc.data_port import DataPort
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import NotReady, ParamserverError, ProtocolError, RequestError, status_code
+from paramserver.wire.features import PROTOCOL
 from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.framing import Data
 
@@ -157,7 +157,7 @@ class PartitionService(rpc.PartitionServiceServicer):
             async for piece in in_chunks(copied.theta):
                 yield pb.ReadResponse(payload=bytes(piece))
             return
-        async for rows in stream(copied.tables[table]):
+        async for rows in stream(list(copied.tables.values())[table]):
             chunk, payload = rows.to_proto(table)
             yield pb.ReadResponse(rows=chunk, payload=payload)
 

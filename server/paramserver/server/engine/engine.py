@@ -28,7 +28,8 @@ from paramserver.server.engine.no_progress import MAX_DEATHS, explain_deaths, wh
 from paramserver.server.engine.state import EngineState, ShardRecord
 from paramserver.server.engine.stopping import StopRule, explain_divergence, steps_per_epoch, total_steps
 from paramserver.server.engine.validation import VALIDATING_SHARD, Validation
-from paramserver.server.engine.waiting import Wait, explain, late_shards, longest_waits, name_of_work
+from paramserver.server.engine.waiting import explain, late_shards, longest_waits, name_of_work
+from paramserver.v1.paramserver_pb2 import Wait
 from paramserver.wire.errors import JobError, NotFinite
 from paramserver.wire.job import Job, TrainSection
 

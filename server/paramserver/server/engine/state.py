@@ -29,14 +29,7 @@ class ShardRecord(BaseModel):
     @classmethod
     def of(cls, shard: ShardState, clock: int) -> Self:
         """Return the record of a shard."""
-        return cls(
-            clock=clock,
-            rows=shard.rows,
-            pinned_to=shard.pinned_to,
-            loss=shard.loss,
-            samples=shard.samples,
-            missed=shard.missed,
-        )
+        return cls(clock=clock, **{name: getattr(shard, name) for name in cls.model_fields if name != "clock"})
 
     def restored(self, now: float) -> ShardState:
         """Return the shard without a holder."""

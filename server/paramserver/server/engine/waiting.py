@@ -6,13 +6,13 @@ This module imports no grpc, no threading, no time and no random.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from heapq import nsmallest
 
 from paramserver.server.engine.deadlines import Deadlines
 from paramserver.server.engine.leases import Leases, ShardState
 from paramserver.server.engine.policies import slowest_shards
 from paramserver.server.engine.validation import VALIDATING_SHARD
+from paramserver.v1.paramserver_pb2 import Wait
 
 #: Maximum number of waits that are explained.
 MAX_WAITS = 8
@@ -21,23 +21,6 @@ MAX_WAITS = 8
 _SOON_S = 30.0
 
 _MOST_NAMED = 4
-
-
-@dataclass(frozen=True, slots=True)
-class Wait:
-    """A shard that the job waits for; `reason` explains it."""
-
-    shard: int
-    #: Empty if no worker holds the shard.
-    worker: str
-    since_s: float
-    #: One sentence. It leaves out what happens next if that is far away.
-    reason: str
-    #: Seconds since the worker's last message; None without a worker.
-    heard_s: float | None
-    #: What happens if nothing arrives, and in how many seconds; None if nothing will happen by itself.
-    then: str
-    due_s: float | None
 
 
 def late_shards(
@@ -87,7 +70,7 @@ def explain(leases: Leases, deadlines: Deadlines, shard: int, what: str, absent_
         due_s = max(0.0, absent_s - since_s) if absent_s else None
         then = "the job fails if none does" if absent_s else "there is no time limit"
         reason = f"{what} of shard {shard} waits for {missing_worker(leases, shard)}; {then}{_in(due_s)}"
-        return Wait(shard, "", since_s, reason, None, then, due_s)
+        return Wait(shard=shard, since_s=since_s, reason=reason, then=then, due_s=due_s)
     worker = leases.workers[state.holder]
     heard_s = now - worker.last_seen
     then, due_s = "no other worker can take it over", None
@@ -107,7 +90,9 @@ def explain(leases: Leases, deadlines: Deadlines, shard: int, what: str, absent_
         reason += f", which has computed for {now - worker.assigned_at:.1f} s"
     if due_s is not None and due_s < _SOON_S:
         reason += f"; {then}{_in(due_s)}"
-    return Wait(shard, state.holder, since_s, reason, heard_s, then, due_s)
+    return Wait(
+        shard=shard, worker=state.holder, since_s=since_s, reason=reason, heard_s=heard_s, then=then, due_s=due_s
+    )
 
 
 def missing_worker(leases: Leases, shard: int) -> str:

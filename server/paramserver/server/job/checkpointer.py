@@ -8,7 +8,6 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from paramserver.server.job.run import Run
-from paramserver.server.storage.provenance import Notes
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import Saved, StateDirectory
 from paramserver.wire.errors import NotReady, StateError
@@ -57,8 +56,8 @@ class Checkpointer:
         self._failing_since = 0.0
         self._timer = self._arm()
         if run.provenance is not None:
-            run.provenance.full = self._write_notes
-            self._write_notes()
+            run.provenance.full = self._write_provenance
+            self._write_provenance()
 
     def save_if_due(self) -> None:
         """Take a snapshot if the job has reached a milestone or has a new policy."""
@@ -86,9 +85,9 @@ class Checkpointer:
             except Exception as error:
                 raise StateError(_reason(error)) from error
 
-    async def noted(self) -> None:
+    async def flush_provenance(self) -> None:
         """Wait until the provenance of all versions so far is written."""
-        self._write_notes()
+        self._write_provenance()
         await asyncio.wrap_future(self._thread.submit(lambda: None))
 
     async def until_idle(self) -> None:
@@ -206,7 +205,7 @@ class Checkpointer:
         if self._wal is not None:
             self._wal.snapshot_begun()
         self._taken = (self._run.engine.version, self._run.engine.phase)
-        self._write_notes()
+        self._write_provenance()
         self._pending = pending = loop.run_in_executor(self._thread, self._save, snapshot)
         pending.add_done_callback(lambda done: self._note(done, taken_at))
         return pending
@@ -217,16 +216,17 @@ class Checkpointer:
             return ""
         return "; training waits for the disk" if self._wal is not None and self._wal.error else "; training continues"
 
-    def _write_notes(self) -> None:
+    def _write_provenance(self) -> None:
         """Let the thread write the provenance of the versions so far."""
         if self._run.provenance is not None:
-            self._thread.submit(self._run.provenance.write, self._run.provenance.take())
+            self._thread.submit(self._run.provenance.write)
 
     def _save(self, snapshot: Snapshot) -> Saved:
         provenance = self._run.provenance
         saved = self._directory.save(snapshot)
         if provenance is not None and saved.theta_sha256:
-            provenance.write(Notes([], [(saved.version, saved.theta_sha256)], []))
+            provenance.hashed(saved.version, saved.theta_sha256)
+            provenance.write()
         return saved
 
     def _note(self, done: asyncio.Future[Saved], taken_at: float) -> None:

@@ -284,8 +284,7 @@ def _moments(held: list[_Held], stats: pb.DatasetStats) -> Moments:
         total = Moments(stats.rows, total.mean, total.m2 * (stats.rows / (stats.weight or stats.rows)))
     if total.overflown.size:
         number = int(total.overflown[0])
-        names = next((each.stats.columns for each in held if each.stats.columns), ())
-        what = f"feature {names[number]!r}" if number < len(names) else f"feature {number}"
+        what = f"feature {stats.columns[number]!r}" if number < len(stats.columns) else f"feature {number}"
         largest = max((part.mean[number] for part in parts), key=abs)
         raise DataError(
             f"{what} has no finite deviation over all shards: its mean is {largest:g} in one of them. Scale the column "

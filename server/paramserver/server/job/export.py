@@ -4,34 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
-from typing import NamedTuple, Self
+from typing import NamedTuple
 
 import numpy as np
 
 from paramserver.server.parameters.embeddings.rows import Contents
-from paramserver.server.parameters.store import Store
 from paramserver.server.parameters.update import BLOCK_BYTES
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.embeddings import Keys
 from paramserver.wire.errors import ProtocolError
 from paramserver.wire.layout import Array
-
-
-class Copied(NamedTuple):
-    """A copy of one server's part of θ and of its tables."""
-
-    theta: memoryview
-    tables: list[Contents]
-
-    @classmethod
-    def of(cls, store: Store, stays: bool = False, best: bool = False) -> Self:
-        """Copy the current θ; the flat vector only if it may still change. With `best`, return the best θ instead."""
-        if best:
-            assert store.best is not None
-            return cls(store.best.theta.view(np.uint8).data, list(store.best.tables.values()))
-        values = store.theta if stays else store.copy_theta()
-        tables = [] if store.tables is None else list(store.tables.contents().values())
-        return cls(values.view(np.uint8).data, tables)
 
 
 class Piece(NamedTuple):
@@ -56,8 +38,9 @@ class Captured(NamedTuple):
     tables: list[AsyncIterator[Piece]]
 
 
-async def in_chunks(data: memoryview) -> AsyncIterator[memoryview]:
-    """Yield the bytes in pieces that fit a message."""
+async def in_chunks(theta: Array) -> AsyncIterator[memoryview]:
+    """Yield the bytes of a vector in pieces that fit a message."""
+    data = theta.view(np.uint8).data
     for start in range(0, len(data), BLOCK_BYTES):
         yield data[start : start + BLOCK_BYTES]
 

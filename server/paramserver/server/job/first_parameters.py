@@ -7,17 +7,17 @@ import logging
 import numpy as np
 
 from paramserver.server.engine import events as ev
-from paramserver.server.job.intake import describe_not_finite
 from paramserver.server.job.worker_session import InitialInProgress, Session
 from paramserver.server.parameters.embeddings.arriving import read_rows
 from paramserver.server.parameters.embeddings.tablestore import TableStore
-from paramserver.server.parameters.store import Store, draft_of
+from paramserver.server.parameters.store import Store
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.embeddings import tables_from_proto
 from paramserver.wire.errors import JobError, ModelError, TensorError, failure_kind
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Layout, is_finite, read_values
 from paramserver.wire.partitioning import parts_of
+from paramserver.wire.transport.shared_memory import SharedVectorWriter
 
 log = logging.getLogger(__name__)
 
@@ -90,9 +90,9 @@ def _receive_values(draft: InitialInProgress, offset: int, payload: memoryview) 
     if offset != written:
         raise TensorError(f"initial parameters came with offset {offset}, {written} is expected")
     if not is_finite(values):
-        raise TensorError(describe_not_finite(layout.whole, layout.start + offset, values))
+        raise TensorError(layout.describe_not_finite(offset, values))
     # Written where they will stay. As messages they would take the memory twice.
-    draft.theta = draft.theta or draft_of(layout)
+    draft.theta = draft.theta or SharedVectorWriter(layout.size, layout.dtype)
     draft.theta.append(values)
 
 

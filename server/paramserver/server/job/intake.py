@@ -14,7 +14,7 @@ import numpy as np
 from paramserver.server.engine import events as ev
 from paramserver.server.job.worker_session import PushInProgress, Session
 from paramserver.server.parameters.embeddings.arriving import Parts
-from paramserver.server.parameters.global_norms import partial_squares, sum_of_squares
+from paramserver.server.parameters.norms import partial_squares, sum_of_squares
 from paramserver.server.parameters.store import Store
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError, TensorError
@@ -160,8 +160,8 @@ def _receive_chunk(current: PushInProgress, offset: int, payload: memoryview, st
             f"{min(chunk, size - current.next_offset)} values at offset {current.next_offset} are expected"
         )
     if not finite:
-        start = store.layout.start if decoder is None else decoder.start(step)
-        raise TensorError(describe_not_finite(store.layout.whole, start + offset, values), "not_finite")
+        start = offset if decoder is None else offset - decoder.before
+        raise TensorError(store.layout.describe_not_finite(start, values), "not_finite")
     current.next_offset += count
     current.chunks.append(values)
     if current.next_offset < size:
@@ -179,9 +179,7 @@ def _read_shared(session: Session, shard: int, store: Store, copies: bool) -> li
     gradient = store.layout.part_of(session.slots[shard].values)
     if copies:
         gradient = gradient.copy()
-    offset = store.update.first_not_finite(gradient)
-    if offset is not None:
-        where = describe_not_finite(store.layout.whole, store.layout.start + offset, gradient[offset:])
+    if where := store.find_not_finite(gradient):
         raise TensorError(where, "not_finite")
     return store.cut(gradient)
 
@@ -220,10 +218,3 @@ def open_slot(session: Session, slot: pb.Slot, store: Store | None) -> None:
         raise ProtocolError(f"worker {session.name} offers a slot without sharing memory with this server")
     layout, memory = store.layout.whole, slot.memory
     session.slots[slot.shard] = SharedVector.open(memory.pid, memory.descriptor, layout.size, layout.dtype)
-
-
-def describe_not_finite(layout: Layout, offset: int, values: Array) -> str:
-    """Name the first value that is not finite; `values` begin at an offset in the vector of the layout."""
-    index = int(np.flatnonzero(~np.isfinite(values))[0])
-    name, element = layout.locate(offset + index)
-    return f"tensor {name!r} holds {values[index]} at element {element}"

@@ -10,13 +10,13 @@ import time
 from collections.abc import Mapping, Sequence
 
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.waiting import Wait
 from paramserver.server.job.checkpointer import Checkpointer
 from paramserver.server.job.delivery import send_end
 from paramserver.server.job.earlier_jobs import EarlierJobs, End
 from paramserver.server.job.readers import Readers
 from paramserver.server.job.recovery import replayed
 from paramserver.server.job.run import Run, new_secret
+from paramserver.server.job.worker_host import WorkerHost
 from paramserver.server.job.worker_session import Session
 from paramserver.server.storage.provenance import Provenance, origin_of, remove
 from paramserver.server.storage.snapshot import Snapshot
@@ -28,7 +28,6 @@ from paramserver.wire.errors import Busy, JobFailed, NotReady, NotSaved, Request
 from paramserver.wire.job import Job
 from paramserver.wire.methods import load_methods
 from paramserver.wire.partitioning import ALONE, Place
-from paramserver.wire.transport import shared_memory as sharing
 from paramserver.wire.transport.malloc import release_free_memory
 
 log = logging.getLogger(__name__)
@@ -39,19 +38,13 @@ LATE_S = 0.2
 CATCH_UP_S = 0.1
 
 
-class JobManager:
-    """Accepts jobs and workers. Belongs to the event loop, so it needs no lock.
-
-    With a state directory, the job found there continues at once.
-    """
+class JobManager(WorkerHost):
+    """Accepts jobs and workers. With a state directory, the job found there continues at once."""
 
     _checkpointer_class = Checkpointer
 
     def __init__(self, directory: StateDirectory | None = None, place: Place = ALONE) -> None:
-        self.place = place
-        #: Random name of the connection of several servers, see `Welcome`.
-        self.cluster = b""
-        self.sessions: dict[str, Session] = {}
+        super().__init__(place)
         self.run: Run | None = None
         self._directory = directory
         self.readers = Readers()
@@ -62,8 +55,6 @@ class JobManager:
         self._checkpointer: Checkpointer | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._is_end_logged = False
-        #: Random bytes in shared memory. A worker that sends them back can map it.
-        self.probe = sharing.make_probe()
         #: Set and replaced when the job starts, ends or changes its policy, to wake watchers.
         self.changed = asyncio.Event()
         snapshot = directory.take_newest() if directory is not None else None
@@ -223,7 +214,7 @@ class JobManager:
             why = "as the job asks for" if asked else "its files were removed for the next job"
         return f"none: nothing of this job survives the server process; {why}"
 
-    def waits(self) -> list[Wait]:
+    def waits(self) -> list[pb.Wait]:
         """Return what holds the job up: the disk if the write-ahead log waits for it, otherwise workers."""
         if self.run is None:
             return []
@@ -257,7 +248,7 @@ class JobManager:
             raise RequestError("the server does not record which gradients make the versions of this job")
         if self.run.wal is not None:
             await self.run.wal.until_durable()
-        await self._checkpointer.noted()
+        await self._checkpointer.flush_provenance()
         try:
             return await asyncio.get_running_loop().run_in_executor(None, origin_of, self._directory.path, version)
         except RequestError as error:
@@ -290,9 +281,11 @@ class JobManager:
             await checkpointer.close()
 
     def _new_run(self, job_id: str, job: Job) -> Run:
+        return Run(job_id, job, self.sessions, time.monotonic, self._last_term())
+
+    def _last_term(self) -> int:
         first = 0 if self._directory is None else self._directory.first_term
-        term = first if self.run is None else self.run.engine.term
-        return Run(job_id, job, self.sessions, time.monotonic, term)
+        return first if self.run is None else self.run.engine.term
 
     def _begin(self, run: Run, recovered: Sequence[ev.Apply] = ()) -> None:
         self.run = run
@@ -340,14 +333,6 @@ class JobManager:
         await run.until_handled()
         self._announce()
         return run.engine.version
-
-    def check(self, join: pb.Join) -> None:
-        """Refuse a worker that is meant for another server.
-
-        Raises:
-            ProtocolError: if it takes this server for another.
-        """
-        self.place.check(join)
 
     @property
     def waits_for(self) -> str:
@@ -402,19 +387,9 @@ class JobManager:
             self.run.feed(ev.Left(session.name, reason, died=not session.has_left))
             self._announce()
 
-    def end_streams(self) -> None:
-        """End the streams of all workers, which then try to reconnect."""
-        for session in self.sessions.values():
-            session.close()
-
-    def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
-        """Handle a message of a worker."""
-        if message.HasField("share"):
-            copy = message.share.copy
-            session.shares_memory = sharing.is_copied(self.probe, copy.pid, copy.descriptor)
-            return
+    def _pass_to_run(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
         run = self.run
-        if run is None or self.sessions.get(session.name) is not session:
+        if run is None:
             return
         phase = run.engine.phase
         run.take(session, message, payload)

@@ -13,11 +13,10 @@ from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.job import delivery
 from paramserver.server.job.data_statistics import CollectedStats, with_warnings
-from paramserver.server.job.export import Captured, Copied, in_chunks, stream
+from paramserver.server.job.export import Captured, in_chunks, stream
 from paramserver.server.job.first_parameters import receive_parameters
 from paramserver.server.job.history import History
 from paramserver.server.job.intake import Received, open_slot, receive_push, receive_rows, split_pushes
-from paramserver.server.job.result_check import why_unusable
 from paramserver.server.job.timeline import Timeline
 from paramserver.server.job.worker_session import Session
 from paramserver.server.parameters.noise import Noise
@@ -72,8 +71,8 @@ class Run:
         self._clock = clock
         #: Time of the event that is being handled.
         self._now = clock()
-        #: A gradient of the write-ahead log is counted again.
-        self._is_replaying = False
+        #: The record of the write-ahead log that is being counted again.
+        self._replaying: Record | None = None
         #: None if gradients are not logged.
         self.wal: WriteAheadLog | None = None
         #: None if it is not recorded which gradients made which version.
@@ -146,10 +145,8 @@ class Run:
     async def capture(self, best: bool = False) -> Captured:
         """Return the current θ, which later updates do not change; with `best`, the best θ if there is one."""
         assert self.store is not None
-        best_version = self.engine.validation.state.best_version if best else 0
-        copied = Copied.of(self.store, stays=self.engine.ended, best=best_version > 0)
-        version = best_version or self.store.version
-        return Captured(version, in_chunks(copied.theta), [stream(table) for table in copied.tables])
+        own = self.store.frozen(best and self.engine.validation.state.best_version > 0, is_final=self.engine.ended)
+        return Captured(own.version, in_chunks(own.theta), [stream(table) for table in own.tables.values()])
 
     def feed(self, event: ev.Event) -> None:
         """Let the engine handle an event, and carry out its effects.
@@ -187,9 +184,9 @@ class Run:
         if train != self.job.train:
             self.feed(ev.PolicyChanged(train))
         hold_logged(self.store, record, len(self.engine.shards))
-        self._is_replaying = True
+        self._replaying = record
         self.feed(ev.Replayed(record.header))
-        self._is_replaying = False
+        self._replaying = None
 
     def confirm_end(self) -> None:
         """Check the result of a restored job again: the server may have died before it had checked it."""
@@ -407,8 +404,10 @@ class Run:
                     if name in self.engine.workers and not self.engine.workers[name].failure:
                         self._describe_data(session)
             case ev.End(status):
-                if status == "done" and not self._is_replaying and (reason := why_unusable(self.store)):
-                    return ev.Unusable(reason, NotFinite.__name__)
+                if status == "done" and self._replaying is None:
+                    assert self.store is not None
+                    if reason := self.store.why_unusable():
+                        return ev.Unusable(reason, NotFinite.__name__)
                 self.timeline.stopped(self._now)
                 for session in self._sessions.values():
                     self.announce_end(session)
@@ -419,7 +418,8 @@ class Run:
         assert self.store is not None
         if self.wal is not None:
             self.wal.append(update, self._now - self.engine.train_started, self.store)
-        norm = self.store.apply(update.version, update.step, update.gradients, update.squares, self._noise())
+        squares = update.squares if self._replaying is None else self._replaying.squares
+        norm = self.store.apply(update.version, update.step, update.gradients, squares, self._noise())
         if self.provenance is not None and self.provenance.applied(update):
             self.provenance.hashed(update.version, hash_parameters(self.store))
         for c in update.gradients:
@@ -501,6 +501,6 @@ def hold_logged(store: Store | None, record: Record, shards: int) -> None:
     shard, values = record.header.shard, b"".join(record.values)
     if store is None or not 0 <= shard < shards:
         raise StateError(f"the log holds a gradient of shard {shard}, which the job does not have")
-    if len(values) % store.layout.dtype.itemsize:
-        raise StateError(f"the log holds a gradient of {len(values)} bytes, not whole values")
-    store.replay(shard, np.frombuffer(values, store.layout.dtype), record.squares)
+    if len(values) != store.theta.nbytes:
+        raise StateError(f"the log holds a gradient of {len(values)} bytes, {store.theta.nbytes} are expected")
+    store.replay(shard, np.frombuffer(values, store.layout.dtype))

@@ -15,9 +15,9 @@ from itertools import combinations
 
 import numpy as np
 
-from paramserver.server.parameters.optimizers.norms import NORM_BLOCK, block_squares, clip_factor, norm
+from paramserver.server.parameters.norms import clip_factor, norm, partial_squares
 from paramserver.wire.job import TrainSection
-from paramserver.wire.layout import Array, Layout
+from paramserver.wire.layout import GRID, Array, Layout
 from paramserver.wire.methods import checked, explained, generator, is_own, new
 
 
@@ -81,8 +81,7 @@ def clip_rows(stack: Array, bound: float, layout: Layout) -> None:
     Warning: this helps against a few gradients of large norm. A hostile one within the bound counts in full.
     """
     for row in stack:
-        squares = np.concatenate([block_squares(row[t.offset : t.offset + t.size]) for t in layout.tensors])
-        factor = clip_factor(norm(squares), bound)
+        factor = clip_factor(norm(partial_squares(layout, row)), bound)
         if factor != 1.0:
             np.multiply(row, factor, out=row)
 
@@ -132,14 +131,14 @@ def multi_krum(stack: Array, byzantine: int, selected: int, distances: Array) ->
 def squared_distances(stack: Array, layout: Layout) -> Array:
     """Return the squared distances between all rows, float64 of shape (n, n).
 
-    Squares are summed in the blocks of `optimizers.norms`, so that chunks do not change the bits.
+    Squares are summed in the blocks of `norms`, so that chunks do not change the bits.
     """
     distances = np.zeros((len(stack), len(stack)))
     for i, j in combinations(range(len(stack)), 2):
         sums = []
         for tensor in layout.tensors:
-            for start in range(tensor.offset, tensor.offset + tensor.size, NORM_BLOCK):
-                block = slice(start, min(start + NORM_BLOCK, tensor.offset + tensor.size))
+            for start in range(tensor.offset, tensor.offset + tensor.size, GRID):
+                block = slice(start, min(start + GRID, tensor.offset + tensor.size))
                 difference = stack[i, block].astype(np.float64) - stack[j, block]
                 # An overflow to infinity is fine: Krum never picks that row.
                 with np.errstate(over="ignore"):

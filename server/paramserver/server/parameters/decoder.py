@@ -26,15 +26,11 @@ class Decoder:
         #: Elements that travel in a push that is not exact.
         self._size = place.stop - place.start if self._vector_codec is None else self._vector_codec.size
         #: Elements before those that this server holds.
-        self._before = layout.start - place.start
+        self.before = layout.start - place.start
 
     def size(self, step: int) -> int:
         """Return the number of elements of a push."""
         return self._layout.size if self._in_full(step) else self._size
-
-    def start(self, step: int) -> int:
-        """Return the position of its first element in the whole vector."""
-        return self._layout.start if self._in_full(step) else self._layout.start - self._before
 
     def nbytes(self, step: int) -> int:
         """Return the number of bytes of a push, in one message or in chunks."""
@@ -70,7 +66,7 @@ class Decoder:
         if self._vector_codec is None:
             if self._size == self._layout.size:
                 return chunks
-            return [np.concatenate(chunks)[self._before : self._before + self._layout.size]]
+            return [np.concatenate(chunks)[self.before : self.before + self._layout.size]]
         flat = np.empty(self._layout.size, np.float32)
         try:
             self._vector_codec.decode(np.concatenate(chunks), flat, Origin(self._seed, shard, step, 0))

@@ -12,9 +12,9 @@ import numpy as np
 
 from paramserver.server.engine.events import GradientHeader
 from paramserver.server.parameters.decoder import Decoder
-from paramserver.server.parameters.global_norms import partial_squares
 from paramserver.server.parameters.noise import Noise
-from paramserver.server.parameters.round_sum import Reduction, RoundSum, Separate
+from paramserver.server.parameters.norms import partial_squares
+from paramserver.server.parameters.round_sum import PendingGradients
 from paramserver.server.parameters.update import BLOCK_BYTES, Updater
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.codecs import Origin, chunk_elements, pull_codec
@@ -34,22 +34,22 @@ if TYPE_CHECKING:
 CHUNK_BYTES = 1 << 21
 
 
-class Best(NamedTuple):
-    """This server's part of the θ with the best validation score. Nothing changes it."""
+class Frozen(NamedTuple):
+    """This server's part of θ and of its tables at one version. Nothing changes it."""
 
-    #: The version that was validated. In modes async and ssp, θ may be a few updates newer.
+    #: For the best θ, the version that was validated. In modes async and ssp, θ may be a few updates newer.
     version: int
     theta: Array
-    #: By name, in the order of the layout; without the optimizer's state.
+    #: By name, in the order of the layout.
     tables: Mapping[str, Contents]
 
-    def copy(self) -> Best:
+    def copy(self) -> Frozen:
         """Return a copy that shares no memory with this one."""
         tables = {
             name: replace(contents, keys=contents.keys.copy(), rows=contents.rows.copy())
             for name, contents in self.tables.items()
         }
-        return Best(self.version, self.theta.copy(), tables)
+        return Frozen(self.version, self.theta.copy(), tables)
 
 
 class Store:
@@ -60,7 +60,7 @@ class Store:
     they use the sequence lock. `settle` is the exception: gradients no longer count by then.
 
     Args:
-        theta: the first parameters in consecutive pieces, or a complete draft of them.
+        theta: the first parameters in consecutive pieces, or a writer that holds them all.
         tables: the job's tables, if it has any.
     """
 
@@ -75,7 +75,7 @@ class Store:
         self.layout = layout
         self.tables = tables
         if not isinstance(theta, SharedVectorWriter):
-            pieces, theta = theta, draft_of(layout)
+            pieces, theta = theta, SharedVectorWriter(layout.size, layout.dtype)
             for values in pieces:
                 theta.append(values)
         self._shared = theta.finish(owner_writes_only=True)
@@ -90,22 +90,20 @@ class Store:
         self.update = Updater(job, layout, self.block, total_steps)
         #: Whether θ can change while a worker reads it in shared memory.
         self.is_volatile = _is_volatile(job)
-        self.incoming = self._reduction(job)
+        self.incoming = _pending_gradients(job)
         #: By chunk size: the messages with all chunks of θ but the last, and the encoded last chunk.
         self._encoded: dict[int, tuple[list[Message], Array]] = {}
         #: Messages that refer to θ itself. They are copied if θ changes before they are sent.
         self._lent: list[ref[SplitMessage]] = []
         #: What `copy_theta` returned last, and its version.
         self._copy: tuple[int, ref[Array]] | None = None
-        #: None if the job has no validation data, or before the first validation.
-        self.best: Best | None = None
+        #: The θ with the best validation score; None before the first validation.
+        self.best: Frozen | None = None
         #: Codecs of θ and of gradients; None: full precision.
         self._pull_codec = pull_codec(job.wire)
         self.decoder = None if job.wire.push == "full" else Decoder(job, layout)
         #: The gradient of the next update, if `measure` has computed it.
         self._gradient: Array | None = None
-        #: Sum of squares that the update of a replayed gradient used.
-        self._replayed_squares: float | None = None
         #: Bytes of θ on the wire.
         self.theta_nbytes = self.theta.nbytes
         if self._pull_codec is not None:
@@ -139,35 +137,37 @@ class Store:
             self._copy = self.version, ref(shared)
         return shared
 
+    def copy_tables(self) -> dict[str, Contents]:
+        """Return copies of the tables, by name."""
+        return {} if self.tables is None else self.tables.contents()
+
+    def frozen(self, best: bool, is_final: bool = False) -> Frozen:
+        """Return the current or the best θ for a reader. A flat vector that `is_final` is not copied."""
+        if best:
+            assert self.best is not None
+            return self.best
+        return Frozen(self.version, self.theta if is_final else self.copy_theta(), self.copy_tables())
+
     def keep_best(self, version: int) -> None:
         """Keep a copy of θ, which has the best validation score so far; `version` was validated."""
-        tables = {} if self.tables is None else self.tables.contents()
-        bare = {name: replace(contents, state={}, touched=None) for name, contents in tables.items()}
-        self.best = Best(version, self.copy_theta(), bare)
+        bare = {name: replace(contents, state={}, touched=None) for name, contents in self.copy_tables().items()}
+        self.best = Frozen(version, self.copy_theta(), bare)
 
     def hold(self, shard: int, blocks: list[Array], is_lent: bool = False, rows: Parts | None = None) -> None:
-        """Hold the shard's next gradient until an update takes it; see `Reduction.hold`."""
+        """Hold the shard's next gradient until an update takes it; see `PendingGradients.hold`."""
         self.incoming.hold(shard, blocks, is_lent)
         if self.tables is not None:
             self.tables.hold(shard, rows or {})
 
     def gradient(self, shard: int) -> list[Array]:
         """Return the shard's gradient as the write-ahead log keeps it, in pieces."""
-        assert isinstance(self.incoming, Separate)
-        pieces = self.incoming.held(shard)
+        pieces = self.incoming.held[shard]
         # The next gradient may be decoded into the same memory.
         return pieces if self.decoder is None else [piece.copy() for piece in pieces]
 
-    def replay(self, shard: int, gradient: Array, squares: float | None = None) -> None:
-        """Hold a gradient from the write-ahead log; `squares` is for its update.
-
-        Raises:
-            StateError: if its length is wrong.
-        """
-        if gradient.size != self.layout.size:
-            raise StateError(f"a gradient in the log has {gradient.size} values, {self.layout.size} are expected")
+    def replay(self, shard: int, gradient: Array) -> None:
+        """Hold an earlier gradient again, given as one vector."""
         self.incoming.hold(shard, self.cut(gradient))
-        self._replayed_squares = squares
 
     def cut(self, vector: Array) -> list[Array]:
         """Return a whole vector, or a chunk of one, in blocks."""
@@ -179,15 +179,9 @@ class Store:
         """Continue under the policy of `job`; gradients that are not applied are discarded unless they are kept."""
         self.is_volatile = _is_volatile(job)
         if not keeps_gradients:
-            self.incoming = self._reduction(job)
+            self.incoming = _pending_gradients(job)
         if self.tables is not None:
             self.tables.switch_policy(job, keeps_gradients)
-
-    def _reduction(self, job: Job) -> Reduction:
-        # With several servers, a gradient counts only when all of them have it.
-        if _is_volatile(job) or job.train.is_robust or job.server.partitions > 1:
-            return Separate()
-        return RoundSum(job.data.shards, self.layout.size, self.block, self.layout.dtype)
 
     @property
     def shares_theta(self) -> bool:
@@ -199,7 +193,6 @@ class Store:
 
         The first part is that of `partial_squares`, the second are numbers that add up to the share of table rows.
         """
-        assert isinstance(self.incoming, Separate)
         blocks = self.incoming.terms([c.shard for c in headers])
         self._gradient = self.update.gradient(blocks, headers)
         rows = [] if self.tables is None else self.tables.sum_up(headers)
@@ -224,8 +217,6 @@ class Store:
         gradient, self._gradient = self._gradient, None
         if noise is not None:
             gradient = noise.noisy_mean(self.update.total(blocks), version)
-        if squares is None:
-            squares, self._replayed_squares = self._replayed_squares, None
         rows = self.tables.sum_up(headers) if self.tables is not None and gradient is None else ()
         self._copy_lent()
         self.is_whole = False
@@ -242,12 +233,29 @@ class Store:
         return norm
 
     def settle(self, version: int) -> None:
-        """Return to the best θ that the optimizer has found, as a new version."""
+        """Return to the best θ that L-BFGS has found, as a new version."""
         self._copy_lent()
         self._shared.sequence[0] += 1
-        self.update.settle(self.theta)
+        self.theta[:] = self.update.state.point
         self._shared.sequence[0] += 1
         self.version = version
+
+    def find_not_finite(self, vector: Array) -> str:
+        """Name the first value that is not finite in this server's part of a vector; empty if there is none."""
+        offset = self.update.first_not_finite(vector)
+        return "" if offset is None else self.layout.describe_not_finite(offset, vector[offset:])
+
+    def why_unusable(self) -> str:
+        """Return why this part of θ cannot be the result of a job; empty if it can. Reads all of it once.
+
+        Workers notice values that are not finite when they compute the next gradient, but the last update has none.
+        """
+        if not self.is_whole:
+            return "the last update failed halfway"
+        reason = self.find_not_finite(self.theta)
+        if not reason and self.tables is not None and (name := self.tables.first_not_finite()):
+            return f"table {name!r} holds values that are not finite"
+        return reason
 
     def describe(self, shared: bool) -> pb.Layout:
         """Return the layout for a worker that does or does not share memory with this process."""
@@ -313,9 +321,10 @@ class Store:
         return np.split(coded, [codec.nbytes(start) for start in starts[1:]])
 
 
-def draft_of(layout: Layout) -> SharedVectorWriter:
-    """Return the memory for the first parameters of a layout, which a store takes over."""
-    return SharedVectorWriter(layout.size, layout.dtype)
+def _pending_gradients(job: Job) -> PendingGradients:
+    # With several servers, a gradient counts only when all of them have it.
+    is_separate = _is_volatile(job) or job.train.is_robust or job.server.partitions > 1
+    return PendingGradients(0 if is_separate else job.data.shards)
 
 
 def _chunks_at_once(chunks_of_round: int) -> int:

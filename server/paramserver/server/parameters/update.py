@@ -14,11 +14,10 @@ import numpy as np
 
 from paramserver.server.engine.events import GradientHeader
 from paramserver.server.parameters.aggregation import aggregate
-from paramserver.server.parameters.global_norms import needs_norm, partial_squares, sum_of_squares
-from paramserver.server.parameters.optimizers import StepInfo, fused, make_optimizer, slice_state
+from paramserver.server.parameters.norms import clip_factor, needs_norm, partial_squares, sum_of_squares
+from paramserver.server.parameters.optimizers import StepInfo, fused, lbfgs, make_optimizer, slice_state
 from paramserver.server.parameters.optimizers.groups import parts_of, ranges_without
-from paramserver.server.parameters.optimizers.norms import clip_factor
-from paramserver.server.parameters.optimizers.optimizer import State, drop_subnormal
+from paramserver.server.parameters.optimizers.optimizer import drop_subnormal
 from paramserver.server.parameters.optimizers.schedule import learning_rate
 from paramserver.server.parameters.round_sum import Terms, sum_up
 from paramserver.wire import kernels
@@ -62,6 +61,7 @@ class Updater:
         self._places = [slice(start, min(start + block, layout.size)) for start in starts]
         #: For each block, the parts with settings of their own; empty if there are none.
         self._parts = parts_of(job.optimizer, layout, self._places, fuse)
+        self._searches = job.optimizer.searches
         self._needs_norm = needs_norm(job)
         #: Names of the averaged tensors on all servers.
         self.averaged = job.optimizer.averaged(tensor.name for tensor in layout.whole.tensors)
@@ -115,11 +115,8 @@ class Updater:
             squares: the gradient's sum of squares over all servers, if this server holds only a part.
         """
         info, scale, freshness = update_scalars(self._job, self._total_steps, version, step, headers)
-        if self._optimizer.search is not None:
+        if self._searches:
             info = info._replace(loss=mean_loss(headers))
-            whole = self.gradient(blocks, headers)
-            self._optimizer.update(theta, whole, self.state, info, self._work[0][1])
-            return None
         gradient_norm, takes_whole = None, self._optimizer.takes_whole
         needs_whole = self._needs_norm or takes_whole or self._job.train.is_robust
         if gradient is None and needs_whole:
@@ -159,7 +156,8 @@ class Updater:
                 else:
                     _add_up(terms, scale, summed)
                     optimizer.update(block, summed, state, info, scratch)
-                _sweep(info, state, summed)
+                if version % SWEEPS_EVERY == 0:
+                    drop_subnormal(state, summed)
 
         self.spread(update_share)
         return gradient_norm
@@ -167,13 +165,7 @@ class Updater:
     @property
     def outcome(self) -> str:
         """Why the optimizer has nothing left to do; empty if it continues, as most do until they are stopped."""
-        search = self._optimizer.search
-        return "" if search is None else search.outcome(self.state)
-
-    def settle(self, theta: Array) -> None:
-        """Write the best θ that the optimizer has found to `theta`."""
-        assert self._optimizer.search is not None
-        theta[:] = self._optimizer.search.best(self.state)
+        return lbfgs.outcome(self.state) if self._searches else ""
 
     def first_not_finite(self, vector: Array) -> int | None:
         """Return the offset of the first block of a vector that holds NaN or infinity, or None."""
@@ -227,12 +219,6 @@ def update_scalars(
     if job.optimizer.name == "ftrl":
         return info, scale, freshness
     return info._replace(learning_rate=rate * freshness), scale, 1.0
-
-
-def _sweep(info: StepInfo, state: State, work: Array) -> None:
-    """Remove subnormal numbers from the state of a block every `SWEEPS_EVERY` updates; overwrites `work`."""
-    if info.number % SWEEPS_EVERY == 0:
-        drop_subnormal(state, work)
 
 
 def mean_scale(job: Job, headers: Sequence[GradientHeader]) -> float:

@@ -13,7 +13,6 @@ from paramserver.server.rpc.caller import LONGEST_USER, AbortOnError, Context, c
 from paramserver.server.rpc.status import SharedStatus, add_data, describe
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
-from paramserver.wire.embeddings import tables_to_proto
 from paramserver.wire.errors import NotReady, RequestError
 from paramserver.wire.job import Job
 
@@ -105,9 +104,7 @@ class ControlService(rpc.ControlServiceServicer):
             start = 0
             with self._jobs.readers.pulling() as sent:
                 captured = await run.capture(request.best)
-                described = pb.Layout(tensors=layout.to_proto())
-                if run.store.tables is not None:
-                    described.tables.extend(tables_to_proto(run.store.tables.tables))
+                described = run.store.describe(shared=False)
                 if run.wal is not None:
                     await run.wal.until_durable()
                 async for piece in captured.theta:
@@ -142,8 +139,7 @@ class ControlService(rpc.ControlServiceServicer):
     async def Stop(self, request: pb.StopRequest, context: Context) -> pb.StopResponse:
         """End the running job."""
         async with AbortOnError(context):
-            self._jobs.about(request.job_id)
-            run = self._jobs.run
+            run = self._jobs.about(request.job_id)
             version = await self._jobs.stop(request.reason, request.user[:LONGEST_USER])
             if run is not None:
                 log.info("job %s was stopped by %s", run.job_id, caller(context, request.user))

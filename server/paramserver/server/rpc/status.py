@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 import time
 
@@ -76,7 +75,7 @@ def describe(jobs: JobManager, run: Run | None = None, with_data: bool = True) -
             for i, (clock, shard) in enumerate(zip(engine.clocks, engine.shards, strict=True))
         ],
         left=[_left(name, worker, now) for name, worker in engine.leases.left.items()],
-        waiting_for=[pb.Wait(**dataclasses.asdict(wait)) for wait in (jobs.waits() if run is jobs.run else ())],
+        waiting_for=jobs.waits() if run is jobs.run else (),
         rejected=engine.leases.rejected(),
         staleness=engine.staleness,
         bytes_received=sum(session.received for session in sessions),

@@ -6,21 +6,20 @@ import asyncio
 import contextlib
 import logging
 import os
-from typing import Any, Protocol
+from typing import Any
 
 import grpc
 
+from paramserver.server.job.worker_host import WorkerHost
 from paramserver.server.job.worker_session import Session
 from paramserver.server.parameters.store import CHUNK_BYTES
 from paramserver.server.rpc.caller import Context, caller
 from paramserver.server.rpc.data_port import DataPort
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError, Unreachable, status_code
+from paramserver.wire.features import PROTOCOL
 from paramserver.wire.transport.framing import Data, decode_worker_message, encode, whole
-from paramserver.wire.transport.shared_memory import SharedVector
 from paramserver.wire.transport.tcp import Connection, identity_of
-
-PROTOCOL = 1
 
 #: How long a new stream has to send its first message.
 FIRST_MESSAGE_S = 10.0
@@ -34,32 +33,6 @@ WRITE_S = 1.0
 log = logging.getLogger(__name__)
 
 SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"].full_name
-
-
-class WorkerHost(Protocol):
-    """What workers join: a job manager or a follower."""
-
-    #: See `Welcome`.
-    cluster: bytes
-
-    @property
-    def probe(self) -> SharedVector | None:
-        """Shared memory that a worker on this machine can read; None if it cannot be shared."""
-
-    def check(self, join: pb.Join) -> None:
-        """Raise an error if the worker is meant for another server."""
-
-    def join(self, session: Session) -> None:
-        """Add a worker."""
-
-    def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
-        """Handle a message of a worker."""
-
-    def heartbeat(self, session: Session) -> None:
-        """Note that a message of a worker has begun to arrive."""
-
-    def leave(self, session: Session, reason: str) -> None:
-        """Forget a worker whose stream has ended."""
 
 
 class TrainingService:

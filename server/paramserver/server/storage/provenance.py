@@ -18,10 +18,10 @@ from __future__ import annotations
 import logging
 import sqlite3
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from itertools import groupby
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any
 
 from paramserver.server.engine.events import Apply, GradientHeader
 from paramserver.wire.errors import RequestError
@@ -29,8 +29,6 @@ from paramserver.wire.job import Job, TrainSection
 from paramserver.wire.new_files import PRIVATE, create
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 FILE = "provenance.db"
 
@@ -54,14 +52,6 @@ CREATE TABLE IF NOT EXISTS gradients (
 """
 
 
-class Notes(NamedTuple):
-    """What is new since the last write."""
-
-    updates: list[Apply]
-    hashes: list[tuple[int, str]]
-    policies: list[tuple[int, TrainSection]]
-
-
 class Provenance:
     """Records the provenance of a run, which continues from `version` under the policy `train`.
 
@@ -73,15 +63,15 @@ class Provenance:
         self._job_id, self._job_json = job_id, job.to_json()
         self._version = version
         self._hash_every = job.server.hash_every
-        self._new = Notes([], [], [(version, train)])
-        self._unwritten: list[Notes] = []
-        #: Number of gradients that were recorded, of those not taken yet, and of those in the file.
-        self._noted = self._fresh = self._written = 0
+        #: Updates, and (table, version, value) for the other tables. Only `write` removes entries, from the front.
+        self._unwritten: list[Apply | tuple[str, int, str]] = [("policies", version, train.to_json())]
+        #: Number of gradients that were recorded, and of those that were written.
+        self._noted = self._written = 0
         #: Why the file cannot be written; empty if it can.
         self.error = ""
         #: The first version of the current gap; None if there is none.
         self._gap: int | None = None
-        #: Called when `PENDING` gradients wait to be written.
+        #: Called after every `PENDING` gradients, which should then be written.
         self.full: Callable[[], None] = lambda: None
         self._connection: sqlite3.Connection | None = None
         #: Gradients written since the oldest were removed.
@@ -97,37 +87,28 @@ class Provenance:
         if self._gap is not None:
             log.warning("the provenance of versions %d to %d was not recorded", self._gap, update.version - 1)
             self._gap = None
-        self._new.updates.append(update)
-        before, count = self._fresh, len(update.gradients)
-        self._noted, self._fresh = self._noted + count, before + count
-        if before < PENDING <= self._fresh:
+        self._unwritten.append(update)
+        self._noted += len(update.gradients)
+        if self._noted % PENDING < len(update.gradients):
             self.full()
         return self._hash_every > 0 and update.version % self._hash_every == 0
 
     def hashed(self, version: int, theta_sha256: str) -> None:
         """Record the hash of a version."""
-        self._new.hashes.append((version, theta_sha256))
+        self._unwritten.append(("hashes", version, theta_sha256))
 
     def switched(self, version: int, train: TrainSection) -> None:
         """Record the policy from a version on."""
-        self._new.policies.append((version, train))
+        self._unwritten.append(("policies", version, train.to_json()))
 
-    def take(self) -> Notes:
-        """Return what is new, for `write`."""
-        new, self._new, self._fresh = self._new, Notes([], [], []), 0
-        return new
-
-    def write(self, notes: Notes) -> None:
-        """Write notes. If that fails, they are tried again with the next ones."""
-        if any(notes):
-            self._unwritten.append(notes)
+    def write(self) -> None:
+        """Write what was recorded so far. If that fails, the next call tries again."""
+        entries = self._unwritten.copy()
         try:
             if self._connection is None:
                 self._connection = self._open()
             with self._connection:
-                for waiting in self._unwritten:
-                    _insert(self._connection, waiting)
-                count = sum(len(update.gradients) for waiting in self._unwritten for update in waiting.updates)
+                count = _insert(self._connection, entries)
                 is_long = self._untrimmed + count > RECORDED // 10
                 if is_long:
                     _remove_oldest(self._connection)
@@ -138,7 +119,7 @@ class Provenance:
             self.error = ""
             self._written += count
             self._untrimmed = 0 if is_long else self._untrimmed + count
-            self._unwritten.clear()
+            del self._unwritten[: len(entries)]
 
     def close(self) -> None:
         """Close the file."""
@@ -189,20 +170,17 @@ def remove(folder: Path) -> None:
             file.unlink()
 
 
-def _insert(connection: sqlite3.Connection, notes: Notes) -> None:
-    connection.executemany(
-        "INSERT OR REPLACE INTO policies VALUES (?, ?)",
-        ((version, train.to_json()) for version, train in notes.policies),
-    )
-    connection.executemany(
-        "INSERT OR REPLACE INTO gradients VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-        (
-            (update.version, c.shard, update.step, c.step, c.worker, c.samples, c.loss, c.version)
-            for update in notes.updates
-            for c in update.gradients
-        ),
-    )
-    connection.executemany("INSERT OR REPLACE INTO hashes VALUES (?, ?)", notes.hashes)
+def _insert(connection: sqlite3.Connection, entries: list[Apply | tuple[str, int, str]]) -> int:
+    """Insert entries, and return the number of their gradients."""
+    rows = []
+    for entry in entries:
+        if isinstance(entry, Apply):
+            for c in entry.gradients:
+                rows.append((entry.version, c.shard, entry.step, c.step, c.worker, c.samples, c.loss, c.version))
+        else:
+            connection.execute(f"INSERT OR REPLACE INTO {entry[0]} VALUES (?, ?)", entry[1:])
+    connection.executemany("INSERT OR REPLACE INTO gradients VALUES (?, ?, ?, ?, ?, ?, ?, ?)", rows)
+    return len(rows)
 
 
 def _remove_oldest(connection: sqlite3.Connection) -> None:
@@ -226,7 +204,8 @@ class Origins:
         self.file = folder / FILE
         if not self.file.exists():
             raise RequestError(f"{folder} holds no {FILE}: nothing is known of its versions")
-        self._connection = self._guarded(lambda: sqlite3.connect(f"file:{self.file}?mode=rw", uri=True))
+        with self._as_request_error():
+            self._connection = sqlite3.connect(f"file:{self.file}?mode=rw", uri=True)
         try:
             rows = self._query("SELECT job_id, job FROM job")
             if len(rows) != 1:
@@ -251,10 +230,6 @@ class Origins:
         """The oldest version whose gradients are known; 1 if there is none."""
         return int(self._query("SELECT COALESCE(MIN(version), 1) FROM gradients")[0][0])
 
-    def update(self, version: int) -> Apply | None:
-        """Return the update that made a version; None if it is unknown."""
-        return next(self.updates(version - 1, version), None)
-
     def why_unknown(self, version: int) -> str:
         """Explain why it is unknown what made a version."""
         ends = "SELECT (SELECT MAX(version) FROM gradients WHERE version < ?), MIN(version) FROM gradients"
@@ -273,29 +248,19 @@ class Origins:
 
     def updates(self, after: int, to: int) -> Iterator[Apply]:
         """Yield the updates that made the versions after `after` up to `to`, in order."""
-        with closing(
-            self._guarded(
-                lambda: self._connection.execute(
-                    "SELECT version, number, worker, shard, step, computed_at, samples, loss FROM gradients"
-                    " WHERE version > ? AND version <= ? ORDER BY version, shard",
-                    (after, to),
-                )
-            )
-        ) as rows:
-            for (version, number), group in groupby(rows, key=lambda row: (row[0], row[1])):
-                gradients = tuple(
-                    GradientHeader(worker, shard, 0, step, computed_at, samples, loss)
-                    for _, _, worker, shard, step, computed_at, samples, loss in group
-                )
-                yield Apply(version, number, gradients)
+        # The last columns are those of a `GradientHeader`. Lease terms are not recorded.
+        query = (
+            "SELECT version, number, worker, shard, 0, step, computed_at, samples, loss FROM gradients"
+            " WHERE version > ? AND version <= ? ORDER BY version, shard"
+        )
+        with self._as_request_error(), closing(self._connection.execute(query, (after, to))) as rows:
+            for (version, number), group in groupby(rows, key=lambda row: row[:2]):
+                yield Apply(version, number, tuple(GradientHeader(*row[2:]) for row in group))
 
     def last_uses(self, after: int) -> dict[int, int]:
         """Return, for every version at which gradients were computed, the last update after `after` that uses one."""
-        return dict(
-            self._query(
-                "SELECT computed_at, MAX(version) FROM gradients WHERE version > ? GROUP BY computed_at", (after,)
-            )
-        )
+        query = "SELECT computed_at, MAX(version) FROM gradients WHERE version > ? GROUP BY computed_at"
+        return dict(self._query(query, (after,)))
 
     def hashes(self) -> dict[int, str]:
         """Return the known hashes of θ by version."""
@@ -307,11 +272,13 @@ class Origins:
         return [(version, TrainSection.model_validate_json(train)) for version, train in rows]
 
     def _query(self, text: str, arguments: tuple[int, ...] = ()) -> list[Any]:
-        return self._guarded(lambda: self._connection.execute(text, arguments).fetchall())
+        with self._as_request_error():
+            return self._connection.execute(text, arguments).fetchall()
 
-    def _guarded(self, action: Callable[[], T]) -> T:
+    @contextmanager
+    def _as_request_error(self) -> Iterator[None]:
         try:
-            return action()
+            yield
         except (sqlite3.Error, OverflowError) as error:
             raise RequestError(f"{self.file} cannot be read: {error}") from None
 
@@ -323,7 +290,7 @@ def origin_of(folder: Path, version: int) -> tuple[Apply, str]:
         RequestError: if it is unknown what made the version.
     """
     with closing(Origins(folder)) as origins:
-        update = origins.update(version)
+        update = next(origins.updates(version - 1, version), None)
         if update is None:
             raise RequestError(origins.why_unknown(version))
         return update, origins.hashes().get(version, "")

@@ -19,7 +19,7 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 from paramserver.server.engine.state import EngineState
 from paramserver.server.parameters.embeddings.rows import Contents
 from paramserver.server.parameters.embeddings.tablestore import TableStore
-from paramserver.server.parameters.store import Best, Store
+from paramserver.server.parameters.store import Frozen, Store
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.embeddings import Table, tensor_names
 from paramserver.wire.errors import JobError, StateError
@@ -46,14 +46,13 @@ class Parameters:
     optimizer_state: Mapping[str, Array]
     #: By name, in the order of the layout.
     tables: Mapping[str, Contents] = field(default_factory=dict)
-    best: Best | None = None
+    best: Frozen | None = None
 
     @classmethod
     def of(cls, store: Store) -> Self:
         """Copy the parameters of a store."""
         optimizer_state = {name: array.copy() for name, array in store.optimizer_state.items()}
-        tables = {} if store.tables is None else store.tables.contents()
-        return cls(store.layout, store.theta.copy(), optimizer_state, tables, store.best)
+        return cls(store.layout, store.theta.copy(), optimizer_state, store.copy_tables(), store.best)
 
     def to_store(self, job: Job, partition: int, total_steps: int, version: int) -> Store:
         """Return a store with a copy of these parameters, which may be views of the bytes of a whole file.
@@ -179,8 +178,7 @@ class Snapshot:
 
 def hash_parameters(store: Store) -> str:
     """Return the hash of the bits of θ, see `Snapshot.theta_sha256`."""
-    tables = {} if store.tables is None else store.tables.contents()
-    return theta_sha256(named(store.layout, store.theta, tables))
+    return theta_sha256(named(store.layout, store.theta, store.copy_tables()))
 
 
 def named(layout: Layout, theta: Array, tables: Mapping[str, Contents]) -> dict[str, Array]:
@@ -261,7 +259,7 @@ def _from_record(record: dict[str, Any], header: dict[str, Any], data: memoryvie
                 for name, described in record["tables"].items()
             }
 
-        best = Best(record["best"], flat("best"), tables("best.table")) if record["best"] else None
+        best = Frozen(record["best"], flat("best"), tables("best.table")) if record["best"] else None
         parameters = Parameters(layout, flat("theta"), _under("optimizer/", arrays), tables("table"), best)
     return Snapshot(
         job_id=record["job_id"],

@@ -401,7 +401,7 @@ class StateDirectory:
 def _make(path: Path) -> None:
     """Make a directory and its parents durably."""
     missing = [directory for directory in (path, *path.parents) if not directory.exists()]
-    # Snapshots hold parameters, and the log gradients, which other users of the machine must not read.
+    # Other users of the machine must not read parameters or gradients.
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     for directory in missing:
         above = os.open(directory.parent, os.O_RDONLY | os.O_DIRECTORY)

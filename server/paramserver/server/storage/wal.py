@@ -26,11 +26,11 @@ from contextlib import suppress
 from typing import Protocol
 
 from paramserver.server.engine.events import Apply
-from paramserver.server.engine.waiting import Wait
 from paramserver.server.parameters.store import Store
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_format import SEGMENT_ID_BYTES, Record, encode
 from paramserver.server.storage.wal_writer import Entry, Frames, NewSegment, SnapshotSaved, WalWriter
+from paramserver.v1.paramserver_pb2 import Wait
 from paramserver.wire.errors import StateError
 from paramserver.wire.job import Job
 from paramserver.wire.transport.framing import Message
@@ -149,7 +149,7 @@ class WriteAheadLog:
         reason, since, _ = self._trouble
         then = "training continues by itself once it can be written"
         since_s = asyncio.get_running_loop().time() - since
-        return Wait(0, "", since_s, f"the job waits for the disk: {reason}; {then}", None, then, None)
+        return Wait(since_s=since_s, reason=f"the job waits for the disk: {reason}; {then}", then=then)
 
     @property
     def _in_rounds(self) -> bool:

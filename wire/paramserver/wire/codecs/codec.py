@@ -1,7 +1,7 @@
 """The interface of codecs, which encode values in fewer bytes.
 
 A codec has no state: equal arguments give equal bytes in every process. It encodes ranges of the flat vector that
-start at a multiple of `GRID` elements, so that its blocks do not depend on how the vector was cut.
+start at a multiple of `layout.GRID` elements, so that its blocks do not depend on how the vector was cut.
 """
 
 from __future__ import annotations
@@ -9,9 +9,6 @@ from __future__ import annotations
 from typing import NamedTuple, Protocol
 
 from paramserver.wire.layout import Array
-
-#: Every encoded range starts at a multiple of this; a power of two.
-GRID = 1 << 16
 
 
 class Origin(NamedTuple):

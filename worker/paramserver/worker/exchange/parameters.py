@@ -8,10 +8,9 @@ import numpy as np
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.codecs import Codec, Origin, pull_codec
-from paramserver.wire.codecs.codec import GRID
 from paramserver.wire.errors import ProtocolError
 from paramserver.wire.job import Job
-from paramserver.wire.layout import Array, Layout
+from paramserver.wire.layout import GRID, Array, Layout
 from paramserver.wire.partitioning import parts_of
 from paramserver.wire.transport.shared_memory import SharedVector
 from paramserver.worker.exchange.other_servers import OtherServers, bytes_of_chunk, read_chunk

@@ -17,7 +17,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.layout import Array
 from paramserver.wire.message_size import check_size
-from paramserver.wire.transport.data_channel import DataChannel
+from paramserver.wire.transport.data_channel import MAX_BYTES, DataChannel
 from paramserver.wire.transport.framing import (
     Data,
     InPlaceMessage,
@@ -37,7 +37,7 @@ METHOD = f"/{pb.DESCRIPTOR.services_by_name['TrainingService'].full_name}/Train"
 
 OPTIONS = (
     *PINGS,
-    ("grpc.max_receive_message_length", 16 << 20),
+    ("grpc.max_receive_message_length", MAX_BYTES),
     # The worker process reconnects with a backoff of its own; gRPC's would be added to it.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1_000),

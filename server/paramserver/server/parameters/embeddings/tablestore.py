@@ -10,9 +10,8 @@ import numpy as np
 from paramserver.server.engine.events import GradientHeader
 from paramserver.server.parameters.embeddings.arriving import Parts, check_keys
 from paramserver.server.parameters.embeddings.rows import Bounds, Contents, Rows
-from paramserver.server.parameters.global_norms import needs_norm
+from paramserver.server.parameters.norms import clip_factor, needs_norm
 from paramserver.server.parameters.optimizers.groups import optimizer_of
-from paramserver.server.parameters.optimizers.norms import clip_factor
 from paramserver.server.parameters.store import CHUNK_BYTES
 from paramserver.server.parameters.update import mean_scale, update_scalars
 from paramserver.wire.embeddings import Keys, Table, check_job, read_keys

@@ -2,19 +2,9 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 import numpy as np
-import numpy.typing as npt
 
-from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, StepInfo, add_decay, filled
-
-
-class AdagradState(NamedTuple):
-    """The state of Adagrad."""
-
-    #: The sum of all squared gradients so far, plus the initial accumulator.
-    accumulator: Array
+from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, State, StepInfo, add_decay, state_with
 
 
 def adagrad(epsilon: float = 1e-10, initial_accumulator: float = 0.0, weight_decay: float = 0.0) -> Optimizer:
@@ -31,10 +21,7 @@ def adagrad(epsilon: float = 1e-10, initial_accumulator: float = 0.0, weight_dec
     Warning: the learning rate never rises again, so long runs with dense gradients stall.
     """
 
-    def init(size: int, dtype: npt.DTypeLike) -> AdagradState:
-        return AdagradState(filled(size, dtype, initial_accumulator))
-
-    def update(theta: Array, gradient: Array, state: AdagradState, step: StepInfo, scratch: Array) -> None:
+    def update(theta: Array, gradient: Array, state: State, step: StepInfo, scratch: Array) -> None:
         work = scratch[0, : theta.size]
         add_decay(theta, gradient, weight_decay, work)
         np.multiply(gradient, gradient, out=work)
@@ -45,4 +32,4 @@ def adagrad(epsilon: float = 1e-10, initial_accumulator: float = 0.0, weight_dec
         work *= step.learning_rate
         theta -= work
 
-    return Optimizer(init, update, scratch_rows=1)
+    return Optimizer(state_with(accumulator=initial_accumulator), update, scratch_rows=1)

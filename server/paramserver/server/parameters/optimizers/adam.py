@@ -3,26 +3,10 @@
 from __future__ import annotations
 
 import math
-from typing import NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
-from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, StepInfo, add_decay, filled
-
-
-class MomentState(NamedTuple):
-    """The state of Adam and similar optimizers; both are zero before the first update."""
-
-    #: m, the moving average of the gradient.
-    mean: Array
-    #: v, the moving average of the squared gradient.
-    square: Array
-
-
-def init_moments(size: int, dtype: npt.DTypeLike) -> MomentState:
-    """Return zero moments for `size` parameters."""
-    return MomentState(filled(size, dtype), filled(size, dtype))
+from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, State, StepInfo, add_decay, state_with
 
 
 def moving_average(average: Array, value: Array, beta: float) -> None:
@@ -32,17 +16,10 @@ def moving_average(average: Array, value: Array, beta: float) -> None:
     average += value
 
 
-class BiasCorrection(NamedTuple):
-    """Scalars with which `rate·m / (√v + epsilon)` is Adam's bias-corrected update."""
-
-    rate: float
-    epsilon: float
-
-
-def bias_correction(step: StepInfo, beta1: float, beta2: float, epsilon: float) -> BiasCorrection:
-    """Move the corrections of m and v out of the arrays into two scalars (Kingma & Ba, end of section 2)."""
+def bias_correction(step: StepInfo, beta1: float, beta2: float, epsilon: float) -> tuple[float, float]:
+    """Return η and ε such that `η·m / (√v + ε)` is the bias-corrected update (Kingma & Ba, end of section 2)."""
     root = math.sqrt(1.0 - beta2**step.number)
-    return BiasCorrection(step.learning_rate * root / (1.0 - beta1**step.number), epsilon * root)
+    return step.learning_rate * root / (1.0 - beta1**step.number), epsilon * root
 
 
 def adam(
@@ -67,20 +44,21 @@ def adam(
     (Reddi et al., 2018).
     """
 
-    def update(theta: Array, gradient: Array, state: MomentState, step: StepInfo, scratch: Array) -> None:
+    def update(theta: Array, gradient: Array, state: State, step: StepInfo, scratch: Array) -> None:
         work = scratch[0, : theta.size]
         if not decoupled:
             add_decay(theta, gradient, weight_decay, work)
         np.multiply(gradient, gradient, out=work)
         moving_average(state.square, work, beta2)
         moving_average(state.mean, gradient, beta1)
-        corrected = bias_correction(step, beta1, beta2, epsilon)
+        rate, corrected_epsilon = bias_correction(step, beta1, beta2, epsilon)
         np.sqrt(state.square, out=work)
-        work += corrected.epsilon
+        work += corrected_epsilon
         np.divide(state.mean, work, out=work)
-        work *= corrected.rate
+        work *= rate
         if weight_decay and decoupled:
             theta *= 1.0 - step.learning_rate * weight_decay
         theta -= work
 
-    return Optimizer(init_moments, update, scratch_rows=1)
+    # m and v, the moving averages of the gradient and of its square.
+    return Optimizer(state_with(mean=0, square=0), update, scratch_rows=1)

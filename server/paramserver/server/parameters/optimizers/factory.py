@@ -1,6 +1,6 @@
 """From a job's `[optimizer]` section to the functions that apply it.
 
-A new optimizer also needs its name and options in `wire.job`.
+A new optimizer also needs its name and options in `wire.optimizer_section`.
 """
 
 from __future__ import annotations
@@ -30,15 +30,11 @@ def make_optimizer(section: OptimizerSection, fuse: bool = kernels.AVAILABLE) ->
     match s.name:
         case "sgd" if fuse and s.momentum:
             return fused.fused_momentum(s.momentum, s.nesterov, s.weight_decay)
-        case "adam" | "adamw" if fuse:
-            decoupled = s.name == "adamw"
-            return fused.fused_adam(s.beta1, s.beta2, s.epsilon, s.weight_decay, decoupled)
         case "sgd":
             return sgd(s.momentum, s.nesterov, s.weight_decay)
-        case "adam":
-            return adam(s.beta1, s.beta2, s.epsilon, s.weight_decay)
-        case "adamw":
-            return adam(s.beta1, s.beta2, s.epsilon, s.weight_decay, decoupled=True)
+        case "adam" | "adamw":
+            make = fused.fused_adam if fuse else adam
+            return make(s.beta1, s.beta2, s.epsilon, s.weight_decay, decoupled=s.name == "adamw")
         case "adagrad":
             return adagrad(s.epsilon, s.initial_accumulator, s.weight_decay)
         case "rmsprop":

@@ -2,21 +2,9 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 import numpy as np
-import numpy.typing as npt
 
-from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, StepInfo, filled
-
-
-class FtrlState(NamedTuple):
-    """The state of FTRL; both are zero before the first gradient."""
-
-    #: z, the sum of the gradients, each minus σ·θ.
-    shifted_sum: Array
-    #: n, the sum of the squared gradients.
-    square_sum: Array
+from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, State, StepInfo, state_with
 
 
 def ftrl(l1: float = 0.0, l2: float = 0.0, beta: float = 1.0) -> Optimizer:
@@ -38,10 +26,7 @@ def ftrl(l1: float = 0.0, l2: float = 0.0, beta: float = 1.0) -> Optimizer:
     Warning: the rate η must be the same in all updates, since z has terms of all of them; scale the gradients instead.
     """
 
-    def init(size: int, dtype: npt.DTypeLike) -> FtrlState:
-        return FtrlState(filled(size, dtype), filled(size, dtype))
-
-    def update(theta: Array, gradient: Array, state: FtrlState, step: StepInfo, scratch: Array) -> None:
+    def update(theta: Array, gradient: Array, state: State, step: StepInfo, scratch: Array) -> None:
         work, root = scratch[0, : theta.size], scratch[1, : theta.size]
         fresh = np.equal(state.square_sum, 0, out=scratch[2].view(np.bool_)[: theta.size])
         has_fresh = fresh.any()
@@ -73,4 +58,5 @@ def ftrl(l1: float = 0.0, l2: float = 0.0, beta: float = 1.0) -> Optimizer:
         np.copyto(work, theta, where=np.equal(state.square_sum, 0, out=fresh))
         np.copyto(theta, work)
 
-    return Optimizer(init, update, scratch_rows=3)
+    # z, the sum of the gradients, each minus σ·θ, and n, the sum of their squares.
+    return Optimizer(state_with(shifted_sum=0, square_sum=0), update, scratch_rows=3)

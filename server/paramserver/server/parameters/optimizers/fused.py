@@ -17,27 +17,26 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.server.parameters.optimizers.adam import MomentState, bias_correction, init_moments
-from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, StepInfo, filled
-from paramserver.server.parameters.optimizers.sgd import MomentumState
+from paramserver.server.parameters.optimizers.adam import adam, bias_correction
+from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, State, StepInfo
+from paramserver.server.parameters.optimizers.sgd import sgd
 from paramserver.wire.kernels import compiled
 from paramserver.wire.layout import is_finite
 
 
 def fused_momentum(momentum: float, nesterov: bool = False, weight_decay: float = 0.0) -> Optimizer:
     """Return `sgd` with momentum above 0, in one pass; `init` compiles the kernel."""
+    plain = sgd(momentum)
     kernels = partial(_momentum_kernels, nesterov, weight_decay != 0)
 
-    def init(size: int, dtype: npt.DTypeLike) -> MomentumState:
+    def init(size: int, dtype: npt.DTypeLike) -> State:
         kernels(np.dtype(dtype))
-        return MomentumState(filled(size, dtype))
+        return plain.init(size, dtype)
 
-    def update(theta: Array, gradient: Array, state: MomentumState, step: StepInfo, _scratch: Array) -> None:
+    def update(theta: Array, gradient: Array, state: State, step: StepInfo, _scratch: Array) -> None:
         update_by_terms(theta, [gradient], 1.0, state, step)
 
-    def update_by_terms(
-        theta: Array, terms: Sequence[Array], scale: float, state: MomentumState, step: StepInfo
-    ) -> None:
+    def update_by_terms(theta: Array, terms: Sequence[Array], scale: float, state: State, step: StepInfo) -> None:
         scalar = theta.dtype.type
         kernels(theta.dtype)[len(terms)](
             theta,
@@ -57,15 +56,16 @@ def fused_adam(
     beta1: float, beta2: float, epsilon: float, weight_decay: float = 0.0, decoupled: bool = False
 ) -> Optimizer:
     """Return `adam`, in one pass; `init` compiles the kernel."""
+    plain = adam()
     kernel = partial(_adam_kernel, weight_decay != 0 and not decoupled, weight_decay != 0 and decoupled)
 
-    def init(size: int, dtype: npt.DTypeLike) -> MomentState:
+    def init(size: int, dtype: npt.DTypeLike) -> State:
         kernel(np.dtype(dtype))
-        return init_moments(size, dtype)
+        return plain.init(size, dtype)
 
-    def update(theta: Array, gradient: Array, state: MomentState, step: StepInfo, _scratch: Array) -> None:
+    def update(theta: Array, gradient: Array, state: State, step: StepInfo, _scratch: Array) -> None:
         scalar = theta.dtype.type
-        corrected = bias_correction(step, beta1, beta2, epsilon)
+        rate, corrected_epsilon = bias_correction(step, beta1, beta2, epsilon)
         kernel(theta.dtype)(
             theta,
             gradient,
@@ -75,8 +75,8 @@ def fused_adam(
             scalar(1.0 - beta1),
             scalar(beta2),
             scalar(1.0 - beta2),
-            scalar(corrected.epsilon),
-            scalar(corrected.rate),
+            scalar(corrected_epsilon),
+            scalar(rate),
             scalar(1.0 - step.learning_rate * weight_decay if decoupled else weight_decay),
         )
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, Search, StepInfo
+from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, StepInfo
 
 #: Changes of θ and of the gradient that are kept. They take 320 bytes for each element of θ.
 MEMORY = 20
@@ -87,7 +87,7 @@ def lbfgs(has_curvature: bool = False) -> Optimizer:
         d = −H·g                            H: the inverse curvature, from the last `MEMORY` changes
         θ ← θ + t·d                         t = 1, and less if the loss does not fall
 
-    With `has_curvature`, the first gradient is none: it is the diagonal of the Hessian, with which H begins.
+    With `has_curvature`, the first gradient is replaced by the diagonal of the Hessian, with which H begins.
 
     Source: Liu & Nocedal, "On the limited memory BFGS method for large scale optimization", 1989; Nocedal & Wright,
     "Numerical Optimization", 2006, algorithm 7.4. Where the loss changes by rounding errors only, its slope decides, as
@@ -97,7 +97,7 @@ def lbfgs(has_curvature: bool = False) -> Optimizer:
     minimum if features are nearly dependent.
     """
     update = partial(_update, has_curvature=has_curvature)
-    return Optimizer(_init, update, scratch_rows=0, search=Search(_best, _outcome))
+    return Optimizer(_init, update, scratch_rows=0, takes_whole=True)
 
 
 def _init(size: int, _dtype: npt.DTypeLike) -> LbfgsState:
@@ -107,11 +107,8 @@ def _init(size: int, _dtype: npt.DTypeLike) -> LbfgsState:
     return state
 
 
-def _best(state: LbfgsState) -> Array:
-    return state.point
-
-
-def _outcome(state: LbfgsState) -> str:
+def outcome(state: LbfgsState) -> str:
+    """Return why the search is over, with θ at its best; empty if it continues."""
     now = Progress(*state.progress.tolist())
     if now.length or not now.rounds:
         return ""

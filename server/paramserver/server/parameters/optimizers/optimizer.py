@@ -2,12 +2,13 @@
 
 Optimizers do no I/O, keep nothing between calls and allocate no arrays.
 Every update is elementwise, so the bits do not depend on where the vector is cut into blocks.
-An optimizer with a `Search` is the exception: it gets the whole vector, and allocates some.
+An optimizer that `takes_whole` is the exception: it gets the whole vector, and allocates some.
 """
 
 from __future__ import annotations
 
 import math
+from collections import namedtuple
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -30,7 +31,7 @@ class StepInfo(NamedTuple):
     number: int
     #: A Python float: a numpy float64 would turn float32 arithmetic into float64.
     learning_rate: float
-    #: Mean loss at θ. NaN unless the optimizer has a `search`.
+    #: Mean loss at θ. NaN unless the optimizer is L-BFGS.
     loss: float = math.nan
     #: Updates since the oldest θ at which one of the gradients was computed.
     delay: int = 0
@@ -59,19 +60,6 @@ class UpdateByTerms(Protocol):
     def __call__(self, theta: Array, terms: Sequence[Array], scale: float, state: State, step: StepInfo) -> None: ...
 
 
-class Search(NamedTuple):
-    """What an optimizer knows that looks for the minimum by the loss.
-
-    Its `update` gets whole vectors, in place, and may try a θ that turns out to be worse. Its state may have arrays of
-    any length and dtype.
-    """
-
-    #: Return the best θ so far; there must have been an update.
-    best: Callable[[State], Array]
-    #: Return why the search is over, with θ at its best; empty if it continues.
-    outcome: Callable[[State], str]
-
-
 class Optimizer(NamedTuple):
     """An `(init, update)` pair.
 
@@ -86,24 +74,20 @@ class Optimizer(NamedTuple):
     update_by_terms: UpdateByTerms | None = None
     #: Whether numba is available.
     is_compiled: bool = False
-    #: None: the optimizer needs no loss, and does not know when it is done.
-    search: Search | None = None
     #: Whether `update` gets the whole vector, in place, and not blocks of it.
     takes_whole: bool = False
 
 
-class NoState(NamedTuple):
-    """The state of an optimizer without one."""
+def state_with(**initial: float) -> Callable[[int, npt.DTypeLike], State]:
+    """Return the `init` of an optimizer whose state has arrays with these names and initial values."""
+    state = namedtuple("state", initial)  # type: ignore[misc]
+    # Unlike `np.zeros`, this allocates the pages now, not during the first update.
+    return lambda size, dtype: state(*[np.full(size, value, dtype) for value in initial.values()])
 
 
 def slice_state(state: S, start: int, stop: int) -> S:
     """Return views of `state[start:stop]` of every array, in the same NamedTuple."""
     return type(state)(*[array[start:stop] for array in state])
-
-
-def filled(size: int, dtype: npt.DTypeLike, value: float = 0.0) -> Array:
-    """Return a filled vector. Unlike `np.zeros` it allocates its pages now, not during the first update."""
-    return np.full(size, value, dtype)
 
 
 def drop_subnormal(state: State, work: Array) -> None:

@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-from collections import namedtuple
-
 import numpy as np
-import numpy.typing as npt
 
-from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, State, StepInfo, filled
+from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, State, StepInfo, state_with
 from paramserver.wire.methods import Step, checked, explained, generator, new
 
 
 def own_optimizer(name: str) -> Optimizer:
     """Return the optimizer that a class of the user defines."""
     method, what = new(name), f"{name}.update"
-    fields = namedtuple("OwnState", getattr(method, "state", ()))  # type: ignore[misc]
-
-    def init(size: int, dtype: npt.DTypeLike) -> State:
-        return fields(*[filled(size, dtype) for _ in fields._fields])
+    init = state_with(**dict.fromkeys(getattr(method, "state", ()), 0))
 
     def update(theta: Array, gradient: Array, state: State, step: StepInfo, _scratch: Array) -> None:
         arrays = {key: array.copy() for key, array in state._asdict().items()}

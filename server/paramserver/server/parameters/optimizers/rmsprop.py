@@ -2,29 +2,10 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 import numpy as np
-import numpy.typing as npt
 
 from paramserver.server.parameters.optimizers.adam import moving_average
-from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, State, StepInfo, add_decay, filled
-
-
-class RmsState(NamedTuple):
-    """The state of RMSprop without momentum."""
-
-    #: The moving average of the squared gradient; zero before the first update.
-    square: Array
-
-
-class RmsMomentumState(NamedTuple):
-    """The state of RMSprop with momentum; both are zero before the first update."""
-
-    #: The moving average of the squared gradient.
-    square: Array
-    #: The discounted sum of all normalised gradients so far.
-    velocity: Array
+from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, State, StepInfo, add_decay, state_with
 
 
 def rmsprop(rho: float = 0.99, epsilon: float = 1e-8, momentum: float = 0.0, weight_decay: float = 0.0) -> Optimizer:
@@ -40,11 +21,6 @@ def rmsprop(rho: float = 0.99, epsilon: float = 1e-8, momentum: float = 0.0, wei
     Warning: s starts at zero without bias correction, so the first steps are up to 1/√(1 − ρ)
     times η.
     """
-
-    def init(size: int, dtype: npt.DTypeLike) -> State:
-        if momentum:
-            return RmsMomentumState(filled(size, dtype), filled(size, dtype))
-        return RmsState(filled(size, dtype))
 
     def update(theta: Array, gradient: Array, state: State, step: StepInfo, scratch: Array) -> None:
         work = scratch[0, : theta.size]
@@ -62,4 +38,5 @@ def rmsprop(rho: float = 0.99, epsilon: float = 1e-8, momentum: float = 0.0, wei
             work *= step.learning_rate
         theta -= work
 
+    init = state_with(square=0, velocity=0) if momentum else state_with(square=0)
     return Optimizer(init, update, scratch_rows=1)

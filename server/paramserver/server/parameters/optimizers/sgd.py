@@ -2,27 +2,9 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 import numpy as np
-import numpy.typing as npt
 
-from paramserver.server.parameters.optimizers.optimizer import (
-    Array,
-    NoState,
-    Optimizer,
-    State,
-    StepInfo,
-    add_decay,
-    filled,
-)
-
-
-class MomentumState(NamedTuple):
-    """The state of SGD with momentum."""
-
-    #: The discounted sum of all gradients so far; zero before the first.
-    velocity: Array
+from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, State, StepInfo, add_decay, state_with
 
 
 def sgd(momentum: float = 0.0, nesterov: bool = False, weight_decay: float = 0.0) -> Optimizer:
@@ -54,7 +36,4 @@ def sgd(momentum: float = 0.0, nesterov: bool = False, weight_decay: float = 0.0
             direction = gradient
         theta -= np.multiply(direction, step.learning_rate, out=gradient)
 
-    def init(size: int, dtype: npt.DTypeLike) -> State:
-        return MomentumState(filled(size, dtype)) if momentum else NoState()
-
-    return Optimizer(init, update, scratch_rows=1)
+    return Optimizer(state_with(velocity=0) if momentum else state_with(), update, scratch_rows=1)

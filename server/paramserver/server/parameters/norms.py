@@ -1,0 +1,86 @@
+"""The norm of the whole gradient, with the same bits for any number of servers.
+
+Squares are summed in blocks of `GRID` elements, counted from the start of each tensor, and then the blocks' sums in
+order. Each server sums its own blocks, and any server that has all the sums finds the norm. A θ too small to be cut
+between blocks is cut anywhere; its servers exchange the values themselves.
+
+`averaged` names the tensors that are averaged, see `OptimizerSection.averaged`. They are left out.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+
+import numpy as np
+
+from paramserver.wire.job import Job
+from paramserver.wire.layout import GRID, Array, Layout
+
+
+def needs_norm(job: Job) -> bool:
+    """Return whether every update of the job needs the norm of its gradient."""
+    return job.optimizer.clip_norm > 0 or job.stop.tolerance > 0
+
+
+def partial_squares(layout: Layout, vector: Array, averaged: Collection[str] = ()) -> Array:
+    """Return one server's share of a sum of squares: a float64 sum per block, or the values if θ is cut in a block."""
+    return _tensor_squares(layout, vector, averaged) if layout.is_on_grid else vector
+
+
+def sum_of_squares(
+    layout: Layout, parts: Sequence[Array], rows: Sequence[float] = (), averaged: Collection[str] = ()
+) -> float:
+    """Return the sum of squares of a whole vector.
+
+    Args:
+        layout: that of any of the servers.
+        parts: what `partial_squares` returned on each server, in their order.
+        rows: numbers that add up to the sum of squares of the rows of tables.
+    """
+    whole = np.concatenate(parts)
+    blocks = whole if layout.is_on_grid else _tensor_squares(layout.whole, whole, averaged)
+    with np.errstate(over="ignore"):
+        return float(np.add.reduce(blocks) + math.fsum(rows))
+
+
+def _tensor_squares(layout: Layout, vector: Array, averaged: Collection[str]) -> Array:
+    counted = (tensor for tensor in layout.tensors if tensor.name not in averaged)
+    sums = [block_squares(vector[t.offset : t.offset + t.size]) for t in counted]
+    return np.concatenate(sums) if sums else np.empty(0)
+
+
+def block_squares(values: Array) -> Array:
+    """Return the sum of squares of each block of `values`, a tensor or a range of one from a block on.
+
+    Squares and sums are in float64, so that no float32 overflows them; a float64 value above 1e154 gives
+    infinity.
+    """
+    work = np.empty(min(values.size, GRID), np.float64)
+    sums = np.empty(-(-values.size // GRID), np.float64)
+    with np.errstate(over="ignore"):
+        for index in range(sums.size):
+            block = values[index * GRID : (index + 1) * GRID]
+            squares = work[: block.size]
+            np.copyto(squares, block)
+            squares *= squares
+            sums[index] = np.add.reduce(squares)
+    return sums
+
+
+def norm(squares: Array) -> float:
+    """Return the norm of all blocks; `squares` are their sums in tensor order."""
+    with np.errstate(over="ignore"):
+        return math.sqrt(np.add.reduce(squares))
+
+
+def clip_factor(gradient_norm: float, clip_norm: float) -> float:
+    """Return the factor that brings a gradient of this norm down to `clip_norm`, where 0 is no bound.
+
+    Source: Pascanu, Mikolov & Bengio, "On the difficulty of training recurrent neural networks", 2013,
+    algorithm 1.
+
+    Warning: with a bound well below the usual norm all steps have the same length, and do not shrink as training
+    converges.
+    """
+    return clip_norm / gradient_norm if 0 < clip_norm < gradient_norm else 1.0
