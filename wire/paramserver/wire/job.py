@@ -10,6 +10,7 @@ import codecs
 import json
 import tomllib
 from importlib.metadata import version
+from operator import attrgetter
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
@@ -87,7 +88,7 @@ class DataSection(Section):
     ignore: list[str] = Field(default_factory=list, fail_fast=True)
     #: Columns of numbers that are categories.
     categories: list[str] = Field(default_factory=list, fail_fast=True)
-    #: Most texts of a column that have a feature each: the most frequent. The others share one more.
+    #: Most categories of a column that have a feature each: the most frequent. The others share one more.
     max_categories: int = Field(default=FEW_CATEGORIES, ge=1, le=MAX_CATEGORIES)
     #: Columns of text that are numbers, such as `12%`.
     numbers: list[str] = Field(default_factory=list, fail_fast=True)
@@ -102,37 +103,21 @@ class DataSection(Section):
         return self.standardize or self.missing == "mean"
 
     @model_validator(mode="after")
-    def _a_row_of_every_shard(self) -> Self:
+    def _consistent(self) -> Self:
         if self.batch_of == "step" and 0 < self.batch_size < self.shards:
             raise ValueError(
                 f"batch_size = {self.batch_size} is less than shards = {self.shards}, but a step needs a row of every "
                 f"shard: use a larger batch_size, or shards = {self.batch_size}"
             )
-        return self
-
-    @model_validator(mode="after")
-    def _hash_fits(self) -> Self:
         if self.hash and self.missing == "mean":
             raise ValueError(
                 "missing = 'mean' cannot be combined with hash: set missing = 'drop', which leaves out rows with empty "
                 "cells, or fill the cells first"
             )
-        return self
-
-    @model_validator(mode="after")
-    def _sites_are_shards(self) -> Self:
         if self.sites and self.shard_weights:
             raise ValueError("shard_weights has no meaning with sites = true, where each shard is the data of one site")
-        return self
-
-    @model_validator(mode="after")
-    def _features_or_ignore(self) -> Self:
         if self.features and self.ignore:
             raise ValueError("features and ignore are both set; give the columns to use, or those to leave out")
-        return self
-
-    @model_validator(mode="after")
-    def _a_weight_for_every_shard(self) -> Self:
         if self.shard_weights and len(self.shard_weights) != self.shards:
             raise ValueError(
                 f"shard_weights has {len(self.shard_weights)} weights for {self.shards} shards;"
@@ -224,6 +209,11 @@ class TrainSection(Section):
         """Whether the gradients of a round are combined in another way than by their sum."""
         return self.aggregate != "mean" or self.clip_shard_norm > 0
 
+    @property
+    def compares_whole_gradients(self) -> bool:
+        """Whether the aggregation needs all coordinates at once."""
+        return self.aggregate in ("krum", "multi_krum") or is_own(self.aggregate)
+
 
 class StopSection(Section):
     """When to stop early; 0: never for this reason."""
@@ -262,7 +252,7 @@ class ServerSection(Section):
     absent_s: float = Field(default=3600.0, ge=0)
     #: A worker gets no more work after this many invalid pushes.
     max_bad_pushes: int = Field(default=3, ge=1)
-    #: Maximum number of rows in a table; the rows that were updated least recently are dropped. 0: no limit.
+    #: Maximum number of rows in an embedding table; the least recently updated are dropped. 0: no limit.
     table_max_rows: int = Field(default=0, ge=0)
     #: A row is dropped after this many updates of θ without one of its own; 0: never.
     table_max_age: int = Field(default=0, ge=0, le=MAX_STEPS)
@@ -400,8 +390,7 @@ class Job(Section):
         limit = f"train.clip_shard_norm = {train.clip_shard_norm:g}"
         for is_set, found, instead in (
             (train.reduce != "mean", f"train.reduce = {train.reduce!r}", "'mean'"),
-            (train.aggregate in ("krum", "multi_krum"), f"train.aggregate = {train.aggregate!r}", "'median'"),
-            (is_own(train.aggregate), f"train.aggregate = {train.aggregate!r}", "'median'"),
+            (train.compares_whole_gradients, f"train.aggregate = {train.aggregate!r}", "'median'"),
             (train.clip_shard_norm, limit, "optimizer.clip_norm, or train.aggregate = 'median'"),
             (push not in ("full", "bf16", "fp16"), f"wire.push = {push!r}", "'bf16'"),
         ):
@@ -415,8 +404,7 @@ class Job(Section):
     @model_validator(mode="after")
     def _search_fits(self) -> Self:
         for key, needed in NEEDED_BY_SEARCH.items() if self.optimizer.searches else ():
-            section, _, name = key.partition(".")
-            value = getattr(getattr(self, section), name)
+            value = attrgetter(key)(self)
             # The client fills in the batch size that the user has left open.
             is_open = key == "data.batch_size" and "batch_size" not in self.data.model_fields_set
             if value != needed and not is_open:
@@ -433,8 +421,7 @@ class Job(Section):
             return self
         train, name, push = self.train, self.optimizer.name, self.wire.push
         for is_set, found, instead in (
-            (train.aggregate in ("krum", "multi_krum"), f"train.aggregate = {train.aggregate!r}", "'trimmed_mean'"),
-            (is_own(train.aggregate), f"train.aggregate = {train.aggregate!r}", "'trimmed_mean'"),
+            (train.compares_whole_gradients, f"train.aggregate = {train.aggregate!r}", "'trimmed_mean'"),
             (train.clip_shard_norm, f"train.clip_shard_norm = {train.clip_shard_norm:g}", "optimizer.clip_norm"),
             (train.refuse_norm, f"train.refuse_norm = {train.refuse_norm:g}", "train.aggregate = 'trimmed_mean'"),
             (is_own(name), f"optimizer.name = {name!r}", "'sgd'"),
@@ -448,16 +435,16 @@ class Job(Section):
         return self
 
     @classmethod
-    def from_dict(cls, tables: dict[str, Any], origin: str = "job") -> Job:
+    def from_dict(cls, sections: dict[str, Any], origin: str = "job") -> Job:
         """Return the job from nested dicts, as in a parsed job file; `origin` starts every error message."""
-        match tables:
+        match sections:
             case {"train": dict(train), "data": dict(data)}:
                 if train.get("quorum"):
                     # The client must not choose another number of shards afterwards.
                     data = {"shards": DataSection.model_fields["shards"].default} | data
-                tables = tables | {"data": data, "train": with_new_names(train, data.get("shards"))}
+                sections = sections | {"data": data, "train": with_new_names(train, data.get("shards"))}
         try:
-            return cls.model_validate(tables)
+            return cls.model_validate(sections)
         except ValidationError as error:
             raise JobError(explain_all(error, cls, origin)) from None
 
@@ -466,7 +453,7 @@ class Job(Section):
         """Read a job file. Relative paths in it start in its folder."""
         path = Path(path)
         try:
-            tables = tomllib.loads(_text(path.read_bytes()))
+            sections = tomllib.loads(_text(path.read_bytes()))
         except FileNotFoundError:
             raise JobError(f"{path}: no such job file") from None
         except (OSError, UnicodeDecodeError) as error:
@@ -475,19 +462,19 @@ class Job(Section):
         except tomllib.TOMLDecodeError as error:
             hint = "" if path.suffix == ".toml" else ". A job file is expected, which names the data in data.source"
             raise JobError(f"{path}: not valid TOML: {error}{hint}") from None
-        return cls.from_dict(tables, origin=str(path)).in_folder(path.parent)
+        return cls.from_dict(sections, origin=str(path)).in_folder(path.parent)
 
     @classmethod
     def from_json(cls, text: str) -> Job:
         """Return the job from JSON, the form in messages and files."""
         try:
-            tables = json.loads(text)
+            sections = json.loads(text)
         except (ValueError, RecursionError) as error:
             raise JobError(f"job: not valid JSON: {error}") from None
-        if not isinstance(tables, dict):
-            raise JobError(f"job: a JSON object is expected, found {type(tables).__name__}")
+        if not isinstance(sections, dict):
+            raise JobError(f"job: a JSON object is expected, found {type(sections).__name__}")
         try:
-            return cls.from_dict(tables).with_all_set()
+            return cls.from_dict(sections).with_all_set()
         except JobError as error:
             # The sender has checked the job, so its version of paramserver probably differs.
             here = f"job: this process has paramserver {version('paramserver')}; the job may need another version"

@@ -1,4 +1,4 @@
-"""One update of θ: sum the gradients, clip the gradient and run the optimizer, block by block in cache.
+"""One update of θ: sum the gradients, clip the result and run the optimizer, block by block in cache.
 
 Every operation is elementwise or sums in a fixed order, so the bits depend on neither block size nor threads.
 """
@@ -14,11 +14,10 @@ import numpy as np
 
 from paramserver.server.engine.events import GradientHeader
 from paramserver.server.parameters.aggregation import aggregate
-from paramserver.server.parameters.global_norms import needs_norm, partial_squares, sum_of_squares
-from paramserver.server.parameters.optimizers import StepInfo, fused, make_optimizer, slice_state
+from paramserver.server.parameters.norms import clip_factor, needs_norm, partial_squares, sum_of_squares
+from paramserver.server.parameters.optimizers import StepInfo, fused, lbfgs, make_optimizer, slice_state
 from paramserver.server.parameters.optimizers.groups import parts_of, ranges_without
-from paramserver.server.parameters.optimizers.norms import clip_factor
-from paramserver.server.parameters.optimizers.optimizer import State, drop_subnormal
+from paramserver.server.parameters.optimizers.optimizer import drop_subnormal
 from paramserver.server.parameters.optimizers.schedule import learning_rate
 from paramserver.server.parameters.round_sum import Terms, sum_up
 from paramserver.wire import kernels
@@ -62,6 +61,7 @@ class Updater:
         self._places = [slice(start, min(start + block, layout.size)) for start in starts]
         #: For each block, the parts with settings of their own; empty if there are none.
         self._parts = parts_of(job.optimizer, layout, self._places, fuse)
+        self._searches = job.optimizer.searches
         self._needs_norm = needs_norm(job)
         #: Names of the averaged tensors on all servers.
         self.averaged = job.optimizer.averaged(tensor.name for tensor in layout.whole.tensors)
@@ -80,7 +80,7 @@ class Updater:
         self._work = [(np.empty(block, layout.dtype), np.empty((rows, block), layout.dtype)) for _ in self.shares]
 
     def gradient(self, blocks: list[Terms], headers: Sequence[GradientHeader]) -> Array:
-        """Return the gradient that the gradients make as one vector; `blocks` are the terms to sum."""
+        """Combine the shards' gradients into one vector; `blocks` are the terms to sum."""
         if self._job.train.is_robust:
             samples, step = [c.samples for c in headers], headers[0].step
             return aggregate(self._job.train, blocks, samples, self._layout, step)
@@ -106,20 +106,17 @@ class Updater:
     ) -> float | None:
         """Update `theta` in place; return the norm of the gradient if the job needs it.
 
-        The gradient is the sum of the gradients, divided by their samples if the job reduces by mean.
+        The shards' gradients are summed, and divided by their samples if the job reduces by mean.
 
         Args:
             step: number of the update in the learning-rate schedule.
             rows: see `sum_of_squares`.
-            gradient: what `gradient` returned for these gradients, if it was computed before.
+            gradient: the combined gradient, if it was computed before.
             squares: the gradient's sum of squares over all servers, if this server holds only a part.
         """
         info, scale, freshness = update_scalars(self._job, self._total_steps, version, step, headers)
-        if self._optimizer.search is not None:
+        if self._searches:
             info = info._replace(loss=mean_loss(headers))
-            whole = self.gradient(blocks, headers)
-            self._optimizer.update(theta, whole, self.state, info, self._work[0][1])
-            return None
         gradient_norm, takes_whole = None, self._optimizer.takes_whole
         needs_whole = self._needs_norm or takes_whole or self._job.train.is_robust
         if gradient is None and needs_whole:
@@ -159,7 +156,8 @@ class Updater:
                 else:
                     _add_up(terms, scale, summed)
                     optimizer.update(block, summed, state, info, scratch)
-                _sweep(info, state, summed)
+                if version % SWEEPS_EVERY == 0:
+                    drop_subnormal(state, summed)
 
         self.spread(update_share)
         return gradient_norm
@@ -167,13 +165,7 @@ class Updater:
     @property
     def outcome(self) -> str:
         """Why the optimizer has nothing left to do; empty if it continues, as most do until they are stopped."""
-        search = self._optimizer.search
-        return "" if search is None else search.outcome(self.state)
-
-    def settle(self, theta: Array) -> None:
-        """Write the best θ that the optimizer has found to `theta`."""
-        assert self._optimizer.search is not None
-        theta[:] = self._optimizer.search.best(self.state)
+        return lbfgs.outcome(self.state) if self._searches else ""
 
     def first_not_finite(self, vector: Array) -> int | None:
         """Return the offset of the first block of a vector that holds NaN or infinity, or None."""
@@ -211,7 +203,7 @@ class Updater:
 def update_scalars(
     job: Job, total_steps: int, version: int, step: int, headers: Sequence[GradientHeader]
 ) -> tuple[StepInfo, float, float]:
-    """Return the optimizer's step info, the factor from summed gradients to the gradient, and one for staleness.
+    """Return the optimizer's step info, the `mean_scale`, and a factor for staleness.
 
     With `staleness_scaling` the learning rate is divided by 1 + delay, after Zhang et al., "Staleness-aware Async-SGD
     for Distributed Deep Learning", 2015. The last factor is 1 except for `ftrl`: its state assumes one learning rate
@@ -229,14 +221,8 @@ def update_scalars(
     return info._replace(learning_rate=rate * freshness), scale, 1.0
 
 
-def _sweep(info: StepInfo, state: State, work: Array) -> None:
-    """Remove subnormal numbers from the state of a block every `SWEEPS_EVERY` updates; overwrites `work`."""
-    if info.number % SWEEPS_EVERY == 0:
-        drop_subnormal(state, work)
-
-
 def mean_scale(job: Job, headers: Sequence[GradientHeader]) -> float:
-    """Return the factor from the sum of gradients to the gradient."""
+    """Return the factor that turns a sum of gradients into their mean; 1 if the job reduces by sum."""
     return 1.0 / sum([c.samples for c in headers]) if job.train.reduce == "mean" else 1.0
 
 
