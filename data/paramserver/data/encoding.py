@@ -3,10 +3,10 @@
 A column of numbers or dates is one feature. A missing value gets the mean of its column, and the job may standardise
 the numbers.
 
-A column of categories is one-hot encoded: each text becomes a feature, which is 1 in the rows with this text and 0 in
-all others. If there are too many categories, the less frequent ones share one more feature, and so does a text that does not
-occur in the training data. Without such a feature, an unknown text is 0 in all of them. If the job allows many features
-and most of them are 0, the rows are sparse.
+A column of categories is one-hot encoded: each category becomes a feature, which is 1 in its rows and 0 in all others.
+If there are too many categories, the rare ones share one more feature with those that the training data did not have.
+Without such a feature, an unknown category is 0 in all of them. If the job allows many features and most of them are 0,
+the rows are sparse.
 
 The means and the categories are those of all shards. Test data and new rows are encoded in the same way.
 """
@@ -64,7 +64,7 @@ class Encoding:
             # Sparse training data was scaled but not centred, so dense rows must not be centred either.
             centre = scaling.mean * (not stats.sparse)
             self._standardizer = Standardizer(centre, scaling.std) if data.standardize else None
-        #: For each text column: the list of categories in the last call of `apply`, and the feature of each text.
+        #: For each text column: the list of categories in the last call of `apply`, and the feature of each.
         self._known: dict[int, tuple[Sequence[str], NDArray[np.int64]]] = {}
 
     @property
@@ -153,13 +153,13 @@ class Encoding:
         return mapped_csr(values.ravel(), features.ravel(), starts, self.features)
 
     def unknown(self, x: Features, categories: Mapping[int, Sequence[str]]) -> Counter[tuple[str, str]]:
-        """Count the rows with a text that has no feature, by column and text; the arguments are as in `apply`."""
+        """Count the rows whose category has no feature, by column and category; arguments as in `apply`."""
         found = Counter[tuple[str, str]]()
         for column in self._categories if isinstance(x, np.ndarray) else ():
             is_unknown = self._features_by_code(column, categories[column])[_indices(x[:, column])] < 0
             name = self.stats.columns[column] if self.stats.columns else str(column)
-            for text, count in categories_in(x[is_unknown, column], categories[column]).items():
-                found[name, text] += count
+            for category, count in categories_in(x[is_unknown, column], categories[column]).items():
+                found[name, category] += count
         return found
 
     def _width(self, column: int) -> int:
@@ -167,14 +167,14 @@ class Encoding:
         return 1 if categories is None else len(categories.values) + categories.rest
 
     def _features_by_code(self, column: int, categories: Sequence[str]) -> NDArray[np.int64]:
-        """Return the feature of each text of a source, or −1 if it is unknown. The last value is for missing values."""
+        """Return the feature of each category of a source, or −1 if it is unknown. The last is for missing values."""
         held, known = self._known.get(column, ((), np.empty(0, np.int64)))
         if held is not categories or len(known) != len(categories) + 1:
             assert self._starts is not None
             described = self._categories[column]
-            order = {text: code for code, text in enumerate(described.values)}
+            order = {category: code for code, category in enumerate(described.values)}
             unknown = len(order) if described.rest else -1
-            codes = np.array([order.get(text, unknown) for text in [*categories, ""]], np.int64)
+            codes = np.array([order.get(category, unknown) for category in [*categories, ""]], np.int64)
             known = np.where(codes < 0, -1, codes + self._starts[column])
             self._known[column] = categories, known
         return known
@@ -183,13 +183,13 @@ class Encoding:
 def log_unknown(unknown: Counter[tuple[str, str]]) -> None:
     """Tell the user about categories that the training data did not have, once for each column."""
     for name in dict.fromkeys(name for name, _ in unknown):
-        categories = {text: count for (each, text), count in unknown.items() if each == name}
+        counts = {category: count for (each, category), count in unknown.items() if each == name}
         log.warning(
-            "column %r: %d rows have a text that the training data did not have, such as %s. It has no effect on the "
-            "prediction",
+            "column %r: %d rows have a category that the training data did not have, such as %s. It has no effect on "
+            "the prediction",
             name,
-            sum(categories.values()),
-            quote(next(iter(categories))),
+            sum(counts.values()),
+            quote(next(iter(counts))),
         )
 
 
@@ -206,7 +206,7 @@ def categories_in(codes: NDArray[np.float64], categories: Sequence[str]) -> dict
     """Return the different categories of some rows in ascending order, with their numbers of rows.
 
     Args:
-        codes: the index of each row's text in `categories`, NaN for a missing value, which is an empty text.
+        codes: the index of each row's category in `categories`, NaN for a missing value, which is an empty category.
         categories: a list of `Source.categories`.
     """
     found, counts = np.unique(_indices(codes), return_counts=True)

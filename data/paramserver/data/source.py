@@ -57,14 +57,14 @@ class Source(ABC):
     notes: tuple[str, ...] = ()
     #: The shape of one example, such as (28, 28) for images; empty if it is (features,). `read` returns flat examples.
     shape: tuple[int, ...] = ()
-    #: The distinct categories of each text column, by column number in x. In x, each row has the index of its text in this
-    #: list. Later reads can append categories. With `data.hash`, x has their hashes, and this lists the first of the categories.
+    #: The categories of each text column, by column number in x. x holds codes, which are indices into this list. Later
+    #: reads can append categories. With `data.hash`, x holds hashes, and only the first categories are listed.
     categories: Mapping[int, Sequence[str]] = MappingProxyType({})
     #: The columns in `data.hash` that hold whole numbers.
     whole: Sequence[int] = ()
     #: The features that hold dates, as days since 1970.
     dates: Sequence[int] = ()
-    #: The distinct categories of the label; None if it is not text.
+    #: The categories of the label; None if it is not text.
     label_categories: Sequence[str] | None = None
     #: The type of numeric labels: "bool", "integer" or "float".
     label_type: str = "float"
@@ -211,7 +211,7 @@ class ArraySource(Source):
 
     @property
     def arrays(self) -> tuple[NDArray[Any], NDArray[Any]] | None:
-        """Features and labels with their own types and shapes; None if they are sparse or have categories or weights."""
+        """Features and labels in their own types and shapes; None with sparse data, categories or weights."""
         if not isinstance(self._x, np.ndarray) or self.categories or self.label_categories or self._weights is not None:
             return None
         return self._x.reshape(self.rows, *self.shape) if self.shape else self._x, self._given

@@ -18,15 +18,15 @@ Features: TypeAlias = Any
 HASHED_FEATURES = 2**63 - 1
 
 
-def hashed(column: str, cells: Sequence[str], codes: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Return a key from 0 to 2⁶³ − 2 for each row of a column: a hash of the column's name and the cell's text.
+def hashed(column: str, categories: Sequence[str], codes: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Return a key from 0 to 2⁶³ − 2 for each row of a column: a hash of the column's name and the row's category.
 
-    `cells` are the distinct categories, and `codes` has the index of each row's text there, or −1 for a missing value.
+    `codes` has the index of each row's category in `categories`, or −1 for a missing value.
 
-    The key is the BLAKE2b hash, with a digest length of 8 bytes, of the name, a zero byte and the text in UTF-8. It is
-    read as a little-endian number and shifted right by one bit.
+    The key is the BLAKE2b hash, with a digest length of 8 bytes, of the name, a zero byte and the category in UTF-8.
+    It is read as a little-endian number and shifted right by one bit.
     """
-    digests = (hashlib.blake2b(f"{column}\0{cell}".encode(), digest_size=8).digest() for cell in (*cells, ""))
+    digests = (hashlib.blake2b(f"{column}\0{each}".encode(), digest_size=8).digest() for each in (*categories, ""))
     keys = [min(int.from_bytes(digest, "little") >> 1, HASHED_FEATURES - 1) for digest in digests]
     return np.array(keys, np.int64)[codes]
 

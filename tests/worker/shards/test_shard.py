@@ -207,7 +207,7 @@ def test_a_label_file_of_training_is_not_taken_for_the_test_set(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["mapped.npz", "packed.npz"])
-def test_a_shard_that_is_shard_statsed_again_gives_the_same_batches(tmp_path, name):
+def test_a_shard_that_is_read_again_for_its_statistics_gives_the_same_batches(tmp_path, name):
     np.savez(tmp_path / "mapped.npz", x=X, y=Y)
     np.savez_compressed(tmp_path / "packed.npz", x=X, y=Y)
     computation = GradientComputation(job(str(tmp_path / name), standardize=True))

@@ -1,4 +1,4 @@
-"""What a worker computes for one job: data statistics, initial parameters and gradients.
+"""What a worker computes for one job: shard statistics, initial parameters and gradients.
 
 This module does not talk to the server. Any method may take a long time, because it may read data and run the user's
 code.
@@ -62,7 +62,7 @@ class Gradient:
 
 
 class IndexedBatch(NamedTuple):
-    """Examples that a model learns one by one between two exchanges, and the table rows that they need."""
+    """Examples that a model learns one by one between two exchanges, and the embedding rows that they need."""
 
     batch: Batch
     #: The keys of the rows that they need, sorted and without duplicates, by table.
@@ -94,7 +94,7 @@ class GradientComputation:
         self._ahead: dict[int, tuple[int, Future[IndexedBatch | None]]] = {}
         #: Known once the training data is open, see `check_source`.
         self._source_version = ""
-        #: Made from the data statistics of all shards; None until they are known.
+        #: Made from the dataset statistics; None until they are known.
         self._encoding: Encoding | None = None
 
     @cached_property
@@ -106,7 +106,7 @@ class GradientComputation:
 
     @cached_property
     def tables(self) -> dict[str, Table]:
-        """The tables that the model declares."""
+        """The embedding tables that the model declares."""
         tables = declared_tables(self.model, self.job.train.uses_local_steps)
         if tables:
             check_job(self.job, tables)
@@ -158,14 +158,14 @@ class GradientComputation:
         return ThreadPoolExecutor(1, "read-ahead")
 
     def prepare(self, stats: pb.DatasetStats, moments: Moments | None) -> None:
-        """Take in the data statistics of all shards. The server repeats them on every stream."""
+        """Apply the dataset statistics. The server repeats them on every stream."""
         if self._encoding is not None:
             return
         if self.job.privacy is not None:
             privacy.check_delta(self.job.privacy.delta, stats.rows)
         scaling = None if moments is None else Standardizer.from_moments(moments)
         self._encoding = Encoding(self.job.data, stats, scaling)
-        # These shards were opened for the shard statistics, before the statistics were known.
+        # These shards were opened before the dataset statistics were known.
         for shard in self._shards.values():
             shard.prepare(self._encoding)
 
@@ -383,7 +383,7 @@ def shard_gradient(
     step: int,
     out: dict[str, Array] | None = None,
 ) -> Gradient:
-    """Return the gradient that (shard, step) contributes, as the job defines it; `out` as in `gradient`.
+    """Return the gradient of (shard, step), as the job defines it; `out` as in `gradient`.
 
     Every computation of a gradient must use this function: another order of operations changes the last bits.
     """
@@ -408,10 +408,10 @@ def shard_gradient(
 
 
 def _local_steps(computation: GradientComputation, theta: dict[str, Array], shard: int, step: int) -> Gradient:
-    """Take the job's `local_steps` = H steps of gradient descent on a local copy of θ, and return the gradient.
+    """Take the job's `local_steps` = H steps of gradient descent on a local copy of θ, and return what to push.
 
     The steps use the batches H·step … H·step + H − 1 of the shard and `local_learning_rate`, or the optimizer's rate if
-    that is not set. `local_update` defines the gradient:
+    that is not set. `local_update` defines what is pushed:
 
         gradient      the mean gradient over the samples of all batches, each at the local θ of its step
         difference    θ before the steps minus the local θ after them, which the server's optimizer uses as a gradient

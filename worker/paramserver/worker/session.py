@@ -98,7 +98,7 @@ class WorkerSession:
         self._others = OtherServers()
         #: Maximum number of tensor bytes in a message on a gRPC stream.
         self._chunk_bytes = 0
-        #: Term and step of the last push of each shard on this stream, unless it was refused.
+        #: Lease term and step of the last push of each shard on this stream, unless it was refused.
         self._pushed: dict[int, tuple[int, int]] = {}
         #: The pushes whose outcome a user may be waiting for, by shard and step.
         self._unacknowledged: dict[tuple[int, int], Future[bool]] = {}
@@ -120,7 +120,7 @@ class WorkerSession:
         #: Made when the server describes θ.
         self._parameters: LocalParameters | None = None
         self._pushes: Pushes | None = None
-        #: None if the job has no tables.
+        #: None if the job has no embedding tables.
         self._rows: RowExchanges | None = None
 
     async def follow(self, stream: Stream, others: Sequence[Stream] = ()) -> None:

@@ -25,7 +25,7 @@ from paramserver.data.tables.columns import Choice
 #: Smaller files are not cached: every process parses them.
 LARGE_BYTES = 1 << 24
 #: Must change when the format of the files or the interpretation of cells changes.
-VERSION = 5
+VERSION = 6
 #: Entries that were not used for this time are removed.
 MAX_AGE_S = 7 * 86400
 #: Maximum number of entries for one file. Another choice of columns creates a new entry, and so does a change of the

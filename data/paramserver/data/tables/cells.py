@@ -21,15 +21,15 @@ DAY_US = 86_400_000_000
 NA_VALUES = "", "NA", "N/A", "#N/A", "<NA>", "n/a", "na", "NaN", "nan", "-nan", "NULL", "null", "None", "none", "?", "."
 
 
-def _categories(*categories: str) -> Any:
+def _strings(*strings: str) -> Any:
     """Return an Arrow array of text, without `pa.array`, see `to_numpy`."""
-    ends = np.cumsum([0, *map(len, categories)], dtype=np.int32)
-    return pa.StringArray.from_buffers(len(categories), pa.py_buffer(ends), pa.py_buffer("".join(categories).encode()))
+    ends = np.cumsum([0, *map(len, strings)], dtype=np.int32)
+    return pa.StringArray.from_buffers(len(strings), pa.py_buffer(ends), pa.py_buffer("".join(strings).encode()))
 
 
-_NA_VALUES = _categories(*NA_VALUES)
+_NA_VALUES = _strings(*NA_VALUES)
 _EMPTY = pa.nulls(1, pa.string())[0]
-_FIRST_DAY, _SPACE = _categories("1970-01-01", " ")
+_FIRST_DAY, _SPACE = _strings("1970-01-01", " ")
 #: The types that are tried for text that is not numeric.
 OTHER_TYPES = pa.bool_(), pa.timestamp("us"), pa.timestamp("us", "UTC")
 #: Symbols that `formatted_numbers` removes.
@@ -75,15 +75,15 @@ def to_numpy(cells: Any, fill: float = 0) -> NDArray[Any]:
     return np.where(to_numpy(cells.is_valid().cast(pa.uint8())), found, dtype.type(fill)) if cells.null_count else found
 
 
-def with_nulls(categories: Any) -> Any:
+def with_nulls(strings: Any) -> Any:
     """Return the text of numbers or dates with null for missing values, and without spaces around the others."""
-    cells = pc.utf8_trim_whitespace(categories)
+    cells = pc.utf8_trim_whitespace(strings)
     return pc.if_else(pc.is_in(cells, _NA_VALUES), _EMPTY, cells)
 
 
-def typed(categories: Any, decimal: str = ".") -> Any:
+def typed(strings: Any, decimal: str = ".") -> Any:
     """Return text as an Arrow array of numbers, booleans or dates if all cells are such; otherwise unchanged."""
-    cells = with_nulls(categories)
+    cells = with_nulls(strings)
     if decimal == ",":
         cells = pc.replace_substring_regex(cells, r"^([-+]?\d*),(\d+)$", r"\1.\2")
     with suppress(pa.ArrowInvalid):
@@ -98,18 +98,18 @@ def typed(categories: Any, decimal: str = ".") -> Any:
     with suppress(pa.ArrowInvalid):
         # Times of day are fractions of a day.
         return pc.binary_join_element_wise(_FIRST_DAY, cells, _SPACE).cast(pa.timestamp("us"))
-    return categories
+    return strings
 
 
-def formatted_numbers(categories: Any, decimal: str = ".") -> Any:
+def formatted_numbers(strings: Any, decimal: str = ".") -> Any:
     """Return text as an Arrow array of numbers if all cells are like `12%` or `1,234.50`; otherwise unchanged."""
     comma = "," if decimal == "." else "."
-    cells = pc.utf8_trim_whitespace(pc.replace_substring_regex(with_nulls(categories), SIGNS, ""))
+    cells = pc.utf8_trim_whitespace(pc.replace_substring_regex(with_nulls(strings), SIGNS, ""))
     cells = pc.replace_substring_regex(cells, BETWEEN_DIGITS, comma)
     # A comma that is not followed by three digits may be a decimal mark.
     pattern = rf"^[-+]?(\d{{1,3}}(\{comma}\d{{3}})+(\{decimal}\d*)?|\d+(\{decimal}\d*)?|\{decimal}\d+)([eE][-+]?\d+)?$"
     if not pc.all(pc.match_substring_regex(cells, pattern), min_count=0).as_py():
-        return categories
+        return strings
     return pc.replace_substring(pc.replace_substring(cells, comma, ""), decimal, ".").cast(pa.float64())
 
 

@@ -30,7 +30,7 @@ from paramserver.data.tables.cells import (
 from paramserver.data.user.access import quote
 from paramserver.wire.errors import DataError
 
-#: Categories that are meant to be dates or numbers, although some cannot be read as such.
+#: Patterns of cells that look like dates or numbers, even if they cannot be parsed.
 LOOKS: dict[Kind, str] = {
     "date": r"^(\d{4}[-/.]\d\d?[-/.]\d\d?|\d\d?[-/.]\d\d?[-/.]\d{2,4})([ T].*)?$",
     "number": r"^[-+$€£¥]*\s*(\d[\d.,' \x{00a0}\x{202f}]*|[.,]\d+)([eE][-+]?\d+)?\s*[%$€£¥]?$",
@@ -106,11 +106,9 @@ class Column:
         if not is_label:
             # pandas writes 1.0 for a 1 if another cell of the column is empty.
             categories = pc.replace_substring_regex(categories, r"^(-?\d+)\.0+$", r"\1")
-        categories = categories.to_pylist()
         # The last code is for missing values.
-        codes = np.array(
-            [self.categories.setdefault(text, len(self.categories)) if text else np.nan for text in [*categories, ""]]
-        )
+        names, known = [*categories.to_pylist(), ""], self.categories
+        codes = np.array([known.setdefault(name, len(known)) if name else np.nan for name in names])
         return np.asarray(codes[to_numpy(encoded.indices, -1)])
 
     def _converted(self, cells: Any, place: Callable[[int], str]) -> Any:
@@ -128,35 +126,35 @@ class Column:
         self.kind = self.kind or kind_of(cells.type)
         if self.kind in ("category", kind_of(cells.type)):
             return cells
-        categories = as_text(cells)
-        cells = self._typed(categories)
+        strings = as_text(cells)
+        cells = self._typed(strings)
         if not self._fit(cells):
-            raise self._misfit(categories, place)
+            raise self._misfit(strings, place)
         return cells
 
-    def _inferred(self, categories: Any, place: Callable[[int], str]) -> Any:
+    def _inferred(self, strings: Any, place: Callable[[int], str]) -> Any:
         """Return text from a csv file with its inferred type."""
-        cells = self._typed(categories)
-        if pa.types.is_integer(cells.type) and pc.any(pc.match_substring_regex(categories, r"^\s*0\d")).as_py():
+        cells = self._typed(strings)
+        if pa.types.is_integer(cells.type) and pc.any(pc.match_substring_regex(strings, r"^\s*0\d")).as_py():
             # Such as zip codes.
-            return categories
+            return strings
         for kind, pattern in LOOKS.items() if is_text(cells.type) else ():
-            if pc.mean(pc.match_substring_regex(with_nulls(categories), pattern).cast(pa.int8())).as_py() > 0.5:
+            if pc.mean(pc.match_substring_regex(with_nulls(strings), pattern).cast(pa.int8())).as_py() > 0.5:
                 self.kind = kind
-                raise self._misfit(categories, place)
+                raise self._misfit(strings, place)
         return cells
 
     def _fit(self, cells: Any) -> bool:
         return kind_of(cells.type) == self.kind or cells.null_count == len(cells)
 
-    def _misfit(self, categories: Any, place: Callable[[int], str]) -> DataError:
+    def _misfit(self, strings: Any, place: Callable[[int], str]) -> DataError:
         """Return the error about the first text that is not what the column holds."""
-        start, stop = 0, len(categories)
+        start, stop = 0, len(strings)
         while stop - start > 1:
             middle = (start + stop) // 2
-            start, stop = (middle, stop) if self._fit(self._typed(categories[start:middle])) else (start, middle)
+            start, stop = (middle, stop) if self._fit(self._typed(strings[start:middle])) else (start, middle)
         others = "dates such as 2024-12-31" if self.kind == "date" else "numbers"
         return DataError(
-            f"{place(start)}: column {self.name!r} holds {others}, but also {quote(categories[start].as_py())}: name the "
+            f"{place(start)}: column {self.name!r} holds {others}, but also {quote(strings[start].as_py())}: name the "
             "column in `numbers`, `categories` or `ignore`, or correct the cell"
         )

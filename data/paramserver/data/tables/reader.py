@@ -123,8 +123,8 @@ class TableReader:
         return source
 
     def _keys(self, column: Column, cells: Any) -> NDArray[np.int64]:
-        """Return the keys of a hashed column, and remember its first categories, for people."""
-        # All categories may need too much memory.
+        """Return the keys of a hashed column, and remember its first categories to show them to the user."""
+        # Keeping all categories could take too much memory.
         block = Column(self._origin, column.name, "category")
         codes = block.read(cells, self._place)
         column.is_whole &= column.holds_whole_numbers(cells)
@@ -183,11 +183,11 @@ class TableReader:
 
 def _are_measured(categories: Iterable[str]) -> bool:
     """Return whether most of the first categories of a column are numbers with decimals, unlike codes and versions."""
-    first = [text for text in islice(categories, 50) if text]
+    first = [name for name in islice(categories, 50) if name]
     return len(first) >= _FEW_NUMBERS and sum(map(bool, map(_DECIMAL.fullmatch, first))) > len(first) / 2
 
 
 def _are_dates(categories: Iterable[str]) -> bool:
     """Return whether the first categories of a column are dates."""
-    first = [text for text in islice(categories, 20) if text]
-    return bool(first) and all(re.match(LOOKS["date"], text) for text in first)
+    first = [name for name in islice(categories, 20) if name]
+    return bool(first) and all(re.match(LOOKS["date"], name) for name in first)

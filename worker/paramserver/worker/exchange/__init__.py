@@ -1,1 +1,1 @@
-"""What a worker sends and receives: parameters, gradients and table rows."""
+"""What a worker sends and receives: parameters, gradients and rows of embedding tables."""

@@ -1,4 +1,4 @@
-"""Pulls the table rows that a batch needs, and pushes their gradients.
+"""Pulls the rows of embedding tables that a batch needs, and pushes their gradients.
 
 Rows are always sent in messages, even if the dense parameters are in shared memory.
 """

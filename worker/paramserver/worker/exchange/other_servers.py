@@ -154,7 +154,7 @@ class OtherServer:
         Args:
             push: the coordinator's push, which is not changed.
             chunks: this server's part; none in shared memory.
-            rows: how many rows of tables on this server belong to it.
+            rows: how many rows of embedding tables on this server belong to it.
             asks: ask the server to send the next version as soon as it exists; `fetch` then waits for it.
         """
         message = pb.TrainRequest(push=push)

@@ -33,7 +33,7 @@ class Buffer:
 
 
 class SendBuffers:
-    """Buffers for gradients: a segment of shared memory for each shard, or the rows of one array."""
+    """Buffers for gradients: a vector in shared memory for each shard, or the rows of one array."""
 
     def __init__(self, layout: Layout, shares_memory: bool) -> None:
         self._layout = layout
@@ -69,10 +69,10 @@ class SendBuffers:
             return self._rows[row], None
         if shard in self._slots:
             return self._slots[shard][1], None
-        segment = SharedVector.create(self._layout.size, self._layout.dtype)
-        buffer = Buffer(segment.values, self._layout)
-        self._slots[shard] = segment, buffer
-        return buffer, pb.Slot(shard=shard, memory=pb.SharedMemory(pid=os.getpid(), descriptor=segment.descriptor))
+        shared = SharedVector.create(self._layout.size, self._layout.dtype)
+        buffer = Buffer(shared.values, self._layout)
+        self._slots[shard] = shared, buffer
+        return buffer, pb.Slot(shard=shard, memory=pb.SharedMemory(pid=os.getpid(), descriptor=shared.descriptor))
 
 
 class PackedGradient(NamedTuple):
@@ -82,7 +82,7 @@ class PackedGradient(NamedTuple):
     push: pb.Push
     #: The sum over its samples, as one vector.
     values: Array
-    #: How many rows of tables belong to it, on each server besides the coordinator.
+    #: How many rows of embedding tables belong to it, on each server besides the coordinator.
     other_rows: Sequence[int]
 
 

@@ -104,10 +104,10 @@ def as_array(values: Any) -> NDArray[Any]:
 
 
 def class_numbers_of(y: NDArray[Any], names: Sequence[str]) -> NDArray[np.int64]:
-    """Return the class number of each text.
+    """Return the class number of each text label.
 
     Raises:
-        DataError: if a text is not among the names.
+        DataError: if a label is not among the names.
     """
     known = np.asarray(names)
     found = np.minimum(np.searchsorted(known, y), len(known) - 1)

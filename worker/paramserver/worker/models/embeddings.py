@@ -1,4 +1,4 @@
-"""The tables that a model declares, and the rows that a batch needs."""
+"""The embedding tables that a model declares, and the rows that a batch needs."""
 
 from __future__ import annotations
 

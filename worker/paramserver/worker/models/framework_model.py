@@ -51,7 +51,7 @@ class FrameworkModel(ABC):
         return None
 
     def all_keys(self) -> dict[str, Keys]:
-        """Return the keys of all rows that `evaluate` and `predict` need, by table."""
+        """Return the keys of all rows that `evaluate` and `predict` need, by embedding table."""
         return {}
 
     def whole_tables(self, theta: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:

@@ -21,8 +21,8 @@ from paramserver.worker.shards.batches import Batch
 class MatrixFactorization:
     """Squared error of mean + deviation · (bias of one + bias of the other + the product of their factors).
 
-    A row of the table `factors` holds a bias and then `rank` factors, with initial values uniform in [−scale, scale).
-    Two hashed columns name the two sides, `data.hash = ["user", "item"]`; since the column's title is part of
+    A row of the embedding table `factors` holds a bias and `rank` factors, initially uniform in [−scale, scale).
+    Two hashed columns name the two sides, `data.hash = ["user", "item"]`; since the column's name is part of
     a key, one table holds both. Each example adds `l2` times the squares of its two rows. Mean and deviation are those
     of the labels of the first batch, so the same settings suit labels of any scale.
 

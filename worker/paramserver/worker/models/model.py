@@ -45,10 +45,9 @@ class Model(Protocol):
       learn new classes and categories.
     - `local_steps(params, batches, learning_rate)` takes the local steps between two exchanges, with its own
       optimizer, and returns the mean loss and the new parameters. Only for `train.local_update = "difference"`.
-    - `learn(params, places, batch, learning_rate)` does this for a model with tables; see docs/embeddings.md.
+    - `learn(params, places, batch, learning_rate)` does this for a model with embedding tables.
     - `averaged` names the parameters that `optimizer.groups` must average, see `TensorGroup`.
-    - `tables()` and `keys(batch)` declare tables of rows, such as embeddings, and the rows that a batch needs. See
-      docs/embeddings.md.
+    - `tables()` and `keys(batch)` declare embedding tables and the rows that a batch needs. See docs/embeddings.md.
 
     A step must not change the state of the model: two workers must compute the same gradient from the same parameters
     and batch. A worker calls one method at a time, but not always from the same thread.

@@ -1,4 +1,4 @@
-"""Learns models with tables example by example, with compiled loops.
+"""Trains models with embedding tables example by example, with compiled loops.
 
 Every parameter has its own learning rate, rate / √(1 + sum of its squared gradients), as in AdaGrad. The sums are in
 the last columns of each row, the memory of the table. The factors of a row share one sum, of their mean squared

@@ -1,7 +1,7 @@
 """Reads a saved model: the job, the columns and scaling of its data, and its parameters.
 
     job.json              what was trained
-    data.json             columns, texts and classes of the training data
+    data.json             columns, categories and classes of the training data
     scaling.safetensors   `mean` and `deviation` of each column, if the job needs them
     theta.safetensors     the parameters
 

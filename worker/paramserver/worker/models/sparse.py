@@ -1,4 +1,4 @@
-"""Models of sparse data with a row in a table for each feature: the column numbers of csr x are the keys."""
+"""Models of sparse data with a row of an embedding table per feature: the column numbers of csr x are the keys."""
 
 from __future__ import annotations
 

@@ -45,7 +45,7 @@ class Start(NamedTuple):
     read: Callable[[], Mapping[str, Array]]
 
     def shard_stats(self, shard_stats: ShardStats, model: Model) -> ShardStats:
-        """Return the shard statistics of a shard, together with what is known from the earlier data.
+        """Return the statistics of a shard, together with what is known from the earlier data.
 
         Raises:
             DataError: if the data has other columns.
@@ -69,7 +69,7 @@ class Start(NamedTuple):
     def parameters(
         self, job: Job, model: Model, batch: Batch, now: pb.DatasetStats, initial: dict[str, Array]
     ) -> dict[str, Array]:
-        """Return the parameters that training begins with. A table is two tensors, see `tensor_names`.
+        """Return the parameters that training begins with. An embedding table is two tensors, see `tensor_names`.
 
         They are the earlier ones. Features and classes that are new keep their initial parameters.
 

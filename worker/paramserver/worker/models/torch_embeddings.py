@@ -38,7 +38,7 @@ def sparse_weights(module: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
 
 
 def tables_of(module: torch.nn.Module) -> dict[str, Table]:
-    """Return a table for each weight of an embedding with `sparse=True`. The keys are row numbers."""
+    """Return an embedding table for each weight of an embedding with `sparse=True`. The keys are row numbers."""
     return {name: Table(weight.shape[1]) for name, weight in sparse_weights(module).items()}
 
 

@@ -139,7 +139,7 @@ class TorchModule(FrameworkModel):
         return {name: initial.get(name, tensor).detach().cpu().numpy().copy() for name, tensor in tensors.items()}
 
     def tables(self) -> dict[str, Table]:
-        """Return a table for each weight of an embedding with `sparse=True`."""
+        """Return an embedding table for each weight of an embedding with `sparse=True`."""
         return tables_of(without_compiler(self._module))
 
     def keys(self, batch: Batch) -> dict[str, Keys]:

@@ -25,7 +25,7 @@ ALWAYS = 1 << 40
 
 
 def joined(shard_stats: ShardStats, earlier: Encoding) -> ShardStats:
-    """Return the shard statistics of a shard of new data with the classes, categories and scaling of the earlier data.
+    """Return the statistics of a shard of new data with the classes, categories and scaling of the earlier data.
 
     Raises:
         DataError: if the new data has other columns, or text as label instead of numbers.
@@ -88,19 +88,19 @@ def feature_places(data: DataSection, now: pb.DatasetStats, earlier: pb.DatasetS
         places = np.arange(now.features)
         places[earlier.features :] = -1
         return places
-    known = _titles(data, earlier)
-    places = _places(_titles(data, now), known)
+    known = _unique_names(data, earlier)
+    places = _places(_unique_names(data, now), known)
     if gone := sorted({*range(len(known))} - {*places.tolist()}):
-        title = (Encoding(data, earlier).feature_names() or known)[gone[0]]
+        name = (Encoding(data, earlier).feature_names() or known)[gone[0]]
         raise DataError(
-            f"{title!r} is a feature of the earlier model, but with the new data, this column has too many different "
+            f"{name!r} is a feature of the earlier model, but with the new data, this column has too many different "
             "categories: leave out rare ones, or train without start"
         )
     return places
 
 
-def _titles(data: DataSection, stats: pb.DatasetStats) -> list[str]:
-    """Return a different name for each feature, even if columns have no titles, or the same."""
+def _unique_names(data: DataSection, stats: pb.DatasetStats) -> list[str]:
+    """Return a different name for each feature, even if column names are missing or repeated."""
     numbered = pb.DatasetStats()
     numbered.CopyFrom(stats)
     numbered.columns[:] = map(str, range(stats.features))
@@ -116,7 +116,7 @@ def _categories(now: Sequence[pb.Categories], earlier: Sequence[pb.Categories]) 
     """Return the categories of both, by column."""
     found = {each.column: each for each in earlier}
     for each in now:
-        # An earlier text keeps its feature, however rare it has become.
+        # An earlier category keeps its feature, however rare it has become.
         known = found.get(each.column, pb.Categories())
         # The categories of hashed columns are not counted.
         counts = dict(zip(each.values, each.counts or [1] * len(each.values), strict=True))

@@ -1,4 +1,4 @@
-"""What a shard statistics says of the values in a shard: the moments of each feature, and whether one is very large."""
+"""Computes the moments of the features of a shard, and finds features with very large values."""
 
 from __future__ import annotations
 

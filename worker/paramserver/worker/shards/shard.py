@@ -167,12 +167,12 @@ class Shard:
             self._x = _frozen(self._ready(self._x))
             self._encoding = None
 
-    def _reorder_columns(self, titles: Sequence[str]) -> None:
+    def _reorder_columns(self, names: Sequence[str]) -> None:
         """Bring the columns into the order that they have at the first site."""
         own = self._source.columns
-        if own == tuple(titles) or sorted(own) != sorted(titles) or not isinstance(self._x, np.ndarray):
+        if own == tuple(names) or sorted(own) != sorted(names) or not isinstance(self._x, np.ndarray):
             return
-        order = [own.index(title) for title in titles]
+        order = [own.index(name) for name in names]
         self._x = self._x[:, order]
         self._categories = {new: self._categories[old] for new, old in enumerate(order) if old in self._categories}
 
@@ -227,7 +227,7 @@ class Shard:
         if self.features == HASHED_FEATURES:
             return moments(self._x[:, : len(self._source.columns)], self._weights)
         total, columns = moments(self._x, self._weights), list(self._source.categories)
-        # Categories have no mean, and an empty one is a text too.
+        # Categories have no mean, and an empty cell is a category too.
         total.mean[columns] = total.m2[columns] = 0
         if not isinstance(total.count, int):
             total.count[columns] = self.rows if self._weights is None else self._weights.sum(dtype=np.float64)

@@ -26,7 +26,7 @@ class ShardStats:
     labels: Sequence[int] = ()
     #: The names of the classes, if the label is text.
     names: Sequence[str] = ()
-    #: Titles of the features, name of the label, and warnings about the data.
+    #: Names of the features, name of the label, and warnings about the data.
     columns: Sequence[str] = ()
     label: str = ""
     notes: Sequence[str] = ()
