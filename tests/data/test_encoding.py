@@ -16,7 +16,7 @@ from paramserver.data.standardize import Standardizer
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job import DataSection, Job
-from paramserver.worker.shards.shard import Shard, open_test
+from paramserver.worker.shards.shard import Shard, open_data, open_test
 
 TABLE = """age,city,weight,fruit
 20,Graz,1,pear
@@ -64,10 +64,10 @@ def test_categories_and_means_are_those_of_all_shards(trained: Any, tmp_path: An
 def test_a_row_has_the_same_features_in_every_shard_and_as_test_data(trained: Any, tmp_path: Any) -> None:
     described, _, encoding = trained(standardize=True, ignore=["weight"], test="table.csv")
     whole = open_test(described, encoding, tmp_path)
-    parts = [Shard.open(described, number, tmp_path) for number in range(3)]
+    parts = [Shard(described, number, open_data(described, tmp_path)) for number in range(3)]
     for part in parts:
         part.prepare(encoding)
-    assert np.concatenate([part.batch(0).x for part in parts]).tobytes() == whole.x.tobytes()
+    assert np.concatenate([part.batch_of(part.order.rows_of(0), 0).x for part in parts]).tobytes() == whole.x.tobytes()
     assert whole.x[:, 0].mean() == pytest.approx(0)
     assert whole.x[:, 0].std() == pytest.approx(1)
 

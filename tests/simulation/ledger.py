@@ -25,7 +25,6 @@ from paramserver.wire.embeddings import Keys, Table
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout
 from paramserver.wire.partitioning import partition_of
-from paramserver.worker.shards.shard_stats import ShardStats
 
 CHAIN = 4
 
@@ -181,8 +180,8 @@ class GradientComputation:
     def forget(self, shard: int) -> None:
         """There is nothing to be forgotten."""
 
-    def shard_stats(self, shard: int) -> ShardStats:
-        return ShardStats(rows=rows(shard), features=2, classes=3, moments=None)
+    def shard_stats(self, shard: int) -> tuple[pb.ShardStats, None]:
+        return pb.ShardStats(shard=shard, rows=rows(shard), features=2, classes=3), None
 
     def scores(self, theta: dict[str, Array]) -> tuple[float, dict[str, float]]:
         """Score θ on validation data, which there are none of."""

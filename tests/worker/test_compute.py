@@ -51,7 +51,7 @@ def test_a_data_function_is_called_once_and_its_arrays_are_not_copied_for_each_s
     (tmp_path / "data.py").write_text(DATA)
     data = {"source": "data.py:load", "shards": 8, "batch_size": 0}
     mine = GradientComputation(Job.from_dict({"task": {"use": "linear_regression"}, "data": data}), tmp_path)
-    assert [mine.shard_stats(shard).rows for shard in range(8)] == [10] * 8
+    assert [mine.shard_stats(shard)[0].rows for shard in range(8)] == [10] * 8
     mine.prepare(pb.DatasetStats(), None)
     batches = [mine.batch(shard, 0) for shard in range(8)]
     np.testing.assert_array_equal(np.concatenate([b.x for b in batches]).ravel(), np.arange(800))
@@ -72,7 +72,7 @@ def test_a_text_file_is_parsed_once(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     (tmp_path / "data.csv").write_text("".join(f"{row},{row % 2}\n" for row in range(40)))
     data = {"source": "data.csv", "shards": 4}
     mine = GradientComputation(Job.from_dict({"task": {"use": "softmax_regression"}, "data": data}), tmp_path)
-    assert sum(mine.shard_stats(shard).rows for shard in range(4)) == 40
+    assert sum(mine.shard_stats(shard)[0].rows for shard in range(4)) == 40
     assert len(parsed) == 1
 
 

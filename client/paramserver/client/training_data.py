@@ -151,8 +151,7 @@ def described(job: Job) -> Encoding:
     """
     source, all_stats = open_data(job), CollectedStats()
     for number in range(job.data.shards):
-        shard_stats = Shard.open(job, number, None, source).shard_stats()
-        all_stats.hold(shard_stats.to_proto(number), shard_stats.moments)
+        all_stats.hold(*Shard(job, number, source).stats())
     stats, moments = all_stats.combine(job.data.needs_moments, job.data.max_categories)
     return Encoding(job.data, stats, None if moments is None else Standardizer.from_moments(moments))
 

@@ -24,6 +24,9 @@ from paramserver.wire.errors import DataError
 class Examples(ABC):
     """Examples in the form that the framework of the model expects."""
 
+    #: The names of the classes, if the targets were text and are now their numbers.
+    names: Sequence[str] = ()
+
     @abstractmethod
     def __len__(self) -> int:
         """Return the number of examples."""
@@ -40,11 +43,6 @@ class Examples(ABC):
     @abstractmethod
     def label_type(self) -> str:
         """What the targets are: "whole" or "float"."""
-
-    @property
-    def names(self) -> Sequence[str]:
-        """The names of the classes, if the targets were text and are now their numbers."""
-        return ()
 
 
 def as_given(name: str, base: Path | None) -> Any:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.data.memory import MemoryReader
-from paramserver.data.source import ArraySource, ReadSource, Source
+from paramserver.data.source import ArraySource, ReadSource, Source, place_in
 from paramserver.data.tables.columns import Choice
 from paramserver.data.user.user_code import explain, load_object
 from paramserver.wire.errors import DataError, ParamserverError
@@ -38,7 +38,7 @@ class RangeSource(ReadSource):
     """A function with the parameters `start` and `stop`."""
 
     def __init__(self, name: str, function: Callable[..., Any], choice: Choice) -> None:
-        super().__init__(repr(name))
+        self.place = place_in(repr(name))
         rows = getattr(function, "rows", None)
         if isinstance(rows, bool) or not isinstance(rows, int) or rows < 1:
             raise DataError(

@@ -12,7 +12,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from paramserver.data.files.saved import save
-from paramserver.data.source import ArraySource, Rows, place_in
+from paramserver.data.source import ArraySource, place_in
 from paramserver.data.sparse import as_csr
 from paramserver.data.tables.cells import kind_of, numbers
 from paramserver.data.tables.column import Column
@@ -48,8 +48,7 @@ def write_table(folder: Path, name: str, data: Any, **choice: Any) -> str:
         DataError: if the data are malformed.
     """
     source = open_table(name, data, **{**choice, "allow_missing": True})
-    x, y = source.read(0, source.rows)
-    save(folder / name, [Rows(x, y, source.weights(0, source.rows))], lambda _: source)
+    save(folder / name, [source.read_rows(0, source.rows)], lambda _: source)
     return str(folder / name)
 
 

@@ -71,9 +71,6 @@ class Source(ABC):
     #: Returns where a row is, for error messages.
     place: Callable[[int], str]
 
-    def __init__(self, name: str) -> None:
-        self.place = place_in(name)
-
     def describe_column(self, column: int | None) -> str:
         """Return what error messages call a feature, or the label for None."""
         if column is None:
@@ -90,50 +87,40 @@ class Source(ABC):
             kinds |= dict.fromkeys(self.categories, "category")
         return Known(self.columns, self.label, kinds, self.label_categories is not None, self.features)
 
-    def describe_as(self, other: Source) -> None:
-        """Copy the description of the columns from another source of the same data."""
-        for each in ABOUT:
-            setattr(self, each, getattr(other, each))
-
-    def weights(self, start: int, stop: int) -> NDArray[Any] | None:  # noqa: ARG002
-        """Return the weight of each of these rows, 0 or more, shape (stop − start,); None if rows have no weights."""
-        return None
+    def read(self, start: int, stop: int) -> tuple[Features, NDArray[Any]]:
+        """Return x (stop − start, features) and y (stop − start,) of these rows."""
+        return self.read_rows(start, stop)[:2]
 
     @abstractmethod
-    def read(self, start: int, stop: int) -> tuple[Features, NDArray[Any]]:
-        """Return x (stop − start, features) and y (stop − start,) of these rows, without reading others."""
+    def read_rows(self, start: int, stop: int) -> Rows:
+        """Return these rows with their weights, without reading others."""
 
 
 class ReadSource(Source):
     """A source that reads rows when they are needed."""
 
-    #: The last rows that were read: their range and weights.
-    _latest: tuple[int, int, NDArray[Any] | None] = 0, 0, None
-
     @abstractmethod
     def _part(self, start: int, stop: int) -> ArraySource:
         """Return these rows."""
+
+    def _describe_as(self, part: Source) -> None:
+        """Copy the description of the columns from some rows."""
+        for each in ABOUT:
+            setattr(self, each, getattr(part, each))
 
     def _sample(self, rows: int) -> None:
         """Infer the description of the columns from the first rows."""
         first = self._part(0, min(self.rows, rows))
         self.features = first.features
-        self.describe_as(first)
+        self._describe_as(first)
 
-    def read(self, start: int, stop: int) -> tuple[Features, NDArray[Any]]:
+    def read_rows(self, start: int, stop: int) -> Rows:
         """Read these rows."""
         part = self._part(start, stop)
         part.place = lambda row: self.place(start + row)
         part.notes = tuple(dict.fromkeys((*self.notes, *part.notes)))
-        self.describe_as(part)
-        self._latest = start, stop, part.weights(0, part.rows)
-        return part.read(0, part.rows)
-
-    def weights(self, start: int, stop: int) -> NDArray[Any] | None:
-        """Return the weights of these rows."""
-        if self._latest[:2] != (start, stop):
-            self.read(start, stop)
-        return self._latest[2]
+        self._describe_as(part)
+        return part.read_rows(0, part.rows)
 
 
 class ArraySource(Source):
@@ -165,8 +152,7 @@ class ArraySource(Source):
         allow_missing: bool = False,
         place: Callable[[int], str] | None = None,
     ) -> None:
-        super().__init__(name)
-        self.place = place or self.place
+        self.place = place or place_in(name)
         self._name, self._allow_missing = name, allow_missing
         _check(name, "x", x, "(rows, features)", x.ndim > 1 and 0 not in x.shape)
         self.rows, self.shape = x.shape[0], x.shape[1:] if len(x.shape) > 2 else ()
@@ -195,7 +181,7 @@ class ArraySource(Source):
             raise DataError(f"{self.place(wrong[0])}: the weight is {value}; 0 or a positive number is expected")
         self._weights = weights
 
-    def read(self, start: int, stop: int) -> tuple[Features, NDArray[Any]]:
+    def read_rows(self, start: int, stop: int) -> Rows:
         """Return views of these rows.
 
         Raises:
@@ -207,7 +193,7 @@ class ArraySource(Source):
         for first in range(0, len(y), step):
             last = min(first + step, len(y))
             self._check_finite(row_range(x, first, last), y[first:last], start + first)
-        return x, y
+        return Rows(x, y, None if self._weights is None else self._weights[start:stop])
 
     @property
     def arrays(self) -> tuple[NDArray[Any], NDArray[Any]] | None:
@@ -215,10 +201,6 @@ class ArraySource(Source):
         if not isinstance(self._x, np.ndarray) or self.categories or self.label_categories or self._weights is not None:
             return None
         return self._x.reshape(self.rows, *self.shape) if self.shape else self._x, self._given
-
-    def weights(self, start: int, stop: int) -> NDArray[Any] | None:
-        """Return a view of the weights."""
-        return None if self._weights is None else self._weights[start:stop]
 
     def _check_finite(self, x: Features, y: NDArray[Any], start: int) -> None:
         """Refuse infinite values, and missing values unless they are allowed, in the rows from `start` on."""

@@ -123,7 +123,7 @@ Slope = Callable[[dict[str, Any], tuple[Any, Any], float], dict[Any, Any]]
 def one_process(job: Job, slope: Slope) -> dict[str, Any]:
     """Descend the mean gradient of every round, with a row for each key; `slope` is that of one example."""
     computation = GradientComputation(job)
-    all_stats = [computation.shard_stats(shard) for shard in range(job.data.shards)]
+    all_stats = [computation.shard_stats(shard)[0] for shard in range(job.data.shards)]
     computation.prepare(pb.DatasetStats(classes=max(shard_stats.classes for shard_stats in all_stats)), None)
     keys, dtype = np.arange(80), np.dtype(np.float64)
     rows: dict[str, Any] = {

@@ -13,18 +13,29 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job import DataSection
 from paramserver.wire.moments import Moments
-from paramserver.worker.shards.earlier import class_places, feature_places, joined, new_categories, new_classes
-from paramserver.worker.shards.shard_stats import ShardStats
+from paramserver.worker.shards.earlier import (
+    add_earlier,
+    class_places,
+    feature_places,
+    new_categories,
+    new_classes,
+    with_earlier_scaling,
+)
 
 DATA = DataSection(source="data")
 
 
-def make_encoding(scaling: Standardizer | None = None, **stats: Any) -> Encoding:
-    return Encoding(DATA, pb.DatasetStats(**{"rows": 9, "features": 2} | stats), scaling)
+def make_encoding(**stats: Any) -> Encoding:
+    return Encoding(DATA, pb.DatasetStats(**{"rows": 9, "features": 2} | stats))
 
 
-def make_shard_stats(**fields: Any) -> ShardStats:
-    return ShardStats(**{"rows": 4, "features": 2, "classes": 0, "moments": None} | fields)
+def make_shard_stats(**fields: Any) -> pb.ShardStats:
+    return pb.ShardStats(**{"rows": 4, "features": 2, "classes": 0} | fields)
+
+
+def joined(now: pb.ShardStats, earlier: Encoding) -> pb.ShardStats:
+    add_earlier(now, earlier.stats)
+    return now
 
 
 def test_classes_are_those_of_both() -> None:
@@ -49,7 +60,7 @@ def test_text_and_numbers_are_different_labels(names: tuple[str, str]) -> None:
         joined(make_shard_stats(classes=2, label="kind", **own["now"]), make_encoding(classes=2, **own["before"]))
 
 
-def test_a_feature_is_found_by_its_column_and_text_even_without_titles() -> None:
+def test_a_feature_is_found_by_its_column_and_category_even_without_names() -> None:
     earlier = make_encoding(categories=[pb.Categories(column=0, values=["b", "d"])])
     found = joined(make_shard_stats(categories=[pb.Categories(column=0, values=["a", "b", "c"])]), earlier)
     now = pb.DatasetStats(rows=4, features=2, categories=found.categories)
@@ -61,7 +72,7 @@ def test_a_feature_is_found_by_its_column_and_text_even_without_titles() -> None
 def test_earlier_features_keep_their_scale_and_new_ones_have_their_own() -> None:
     scaling = Standardizer(np.array([3.0, 4.0]), np.array([1.0, 2.0]))
     own = Moments(np.array([4.0, 4.0, 2.0]), np.array([9.0, 9.0, 5.0]), np.array([1.0, 1.0, 18.0]))
-    found = joined(make_shard_stats(features=3, sparse=True, moments=own), make_encoding(scaling, sparse=True)).moments
-    assert found is not None
+    assert joined(make_shard_stats(features=3, sparse=True), make_encoding(sparse=True)).features == 3
+    found = with_earlier_scaling(own, 4, scaling)
     assert found.mean.tolist() == [3, 4, 5]
     assert found.std.tolist() == [1, 2, 3]

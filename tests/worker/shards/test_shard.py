@@ -13,7 +13,7 @@ from paramserver.wire.errors import DataError
 from paramserver.wire.job import DataSection, Job
 from paramserver.wire.moments import combine
 from paramserver.worker.compute import GradientComputation
-from paramserver.worker.shards.shard import Shard, open_test
+from paramserver.worker.shards.shard import Shard, open_data, open_test
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(5, 3, (31, 4))
@@ -48,6 +48,14 @@ def source(tmp_path, request):
     return str(tmp_path / request.param)
 
 
+def open_shard(work, number, base=None):
+    return Shard(work, number, open_data(work, base))
+
+
+def batch_at(shard, step):
+    return shard.batch_of(shard.order.rows_of(step), step)
+
+
 def dense(x):
     return x.toarray() if isinstance(x, csr_array) else x
 
@@ -56,21 +64,21 @@ def dense(x):
 @pytest.mark.parametrize("standardize", [False, True])
 def test_the_batches_of_all_shards_show_every_row_once_an_epoch_prepared(source, dtype, standardize):
     work = job(source, dtype, standardize=standardize)
-    shards = [Shard.open(work, i) for i in range(4)]
-    all_stats = [shard.shard_stats() for shard in shards]
+    shards = [open_shard(work, i) for i in range(4)]
+    all_stats, all_moments = zip(*(shard.stats() for shard in shards), strict=True)
     assert [shard_stats.rows for shard_stats in all_stats] == [7, 8, 8, 8]
     assert {shard_stats.features for shard_stats in all_stats} == {4}
     assert max(shard_stats.classes for shard_stats in all_stats) == 3
     expected = X
     standardizer = None
     if standardize:
-        standardizer = Standardizer.from_moments(combine([shard_stats.moments for shard_stats in all_stats]))
+        standardizer = Standardizer.from_moments(combine(all_moments))
         expected = (X - X.mean(axis=0) * (not source.endswith("svm"))) / X.std(axis=0)
     stats = pb.DatasetStats(rows=31, features=4, classes=3, sparse=source.endswith("svm"))
     batches = []
     for shard in shards:
         shard.prepare(Encoding(work.data, stats, standardizer))
-        batches += [shard.batch(step) for step in range(3, 6)]
+        batches += [batch_at(shard, step) for step in range(3, 6)]
     assert {(batch.x.dtype, batch.y.dtype) for batch in batches} == {(np.dtype(dtype), np.dtype(dtype))}
     assert {batch.classes for batch in batches} == {3}
     shown = np.vstack([np.column_stack([dense(batch.x), batch.y]) for batch in batches])
@@ -83,20 +91,20 @@ def test_the_batches_of_all_shards_show_every_row_once_an_epoch_prepared(source,
 
 
 def test_a_batch_is_the_same_bits_in_every_process_and_order(source):
-    first, second = Shard.open(job(source), 2), Shard.open(job(source), 2)
+    first, second = open_shard(job(source), 2), open_shard(job(source), 2)
     for shard in (first, second):
         shard.prepare(PLAIN)
-    later = [second.batch(step) for step in (8, 1, 4)]
+    later = [batch_at(second, step) for step in (8, 1, 4)]
     for step, batch in zip((8, 1, 4), later, strict=True):
-        again = first.batch(step)
+        again = batch_at(first, step)
         assert dense(again.x).tobytes() == dense(batch.x).tobytes()
         assert again.y.tobytes() == batch.y.tobytes()
 
 
 def test_a_task_cannot_change_the_shard(source):
-    shard = Shard.open(job(source, "float64", batch_size=0), 0)
+    shard = open_shard(job(source, "float64", batch_size=0), 0)
     shard.prepare(PLAIN)
-    batch = shard.batch(0)
+    batch = batch_at(shard, 0)
     for array in (batch.x.data if isinstance(batch.x, csr_array) else batch.x, batch.y):
         with pytest.raises(ValueError, match="read-only"):
             array[0] = 1
@@ -105,20 +113,20 @@ def test_a_task_cannot_change_the_shard(source):
 def test_a_worker_reads_nothing_of_other_shards(tmp_path):
     np.save(tmp_path / "data.npy", np.ones((8, 2)))
     work = job("data.npy", shards=2, standardize=True)
-    shard = Shard.open(work, 0, tmp_path)
+    shard = open_shard(work, 0, tmp_path)
     # Overwritten after opening: a mapped file shows that, and only in the rows that belong to the shard.
     table = np.load(tmp_path / "data.npy", mmap_mode="r+")
     table[4:] = np.nan
     table.flush()
-    assert shard.shard_stats().moments.mean.tolist() == [1]
+    assert shard.stats()[1].mean.tolist() == [1]
     with pytest.raises(DataError):
-        Shard.open(work, 1, tmp_path).shard_stats()
+        open_shard(work, 1, tmp_path).stats()
 
 
 def rows_of(shard):
     """Return which rows of X a shard holds."""
     shard.prepare(PLAIN)
-    batch = shard.batch(0)
+    batch = batch_at(shard, 0)
     found = [int(np.argmin(np.abs(X - row).sum(axis=1))) for row in dense(batch.x)]
     assert (batch.y == Y[found]).all()
     return found
@@ -137,7 +145,7 @@ def test_text_is_read_in_blocks_of_any_size(source, monkeypatch, nbytes):
 def test_more_shards_than_rows_are_refused(tmp_path):
     (tmp_path / "data.csv").write_text("1,2\n3,4\n")
     with pytest.raises(DataError, match="4 shards are more than the 2 rows"):
-        Shard.open(job("data.csv"), 0, tmp_path)
+        open_shard(job("data.csv"), 0, tmp_path)
 
 
 def test_the_test_set_is_prepared_as_training_was(tmp_path):
@@ -166,7 +174,7 @@ def test_the_columns_of_the_test_set_are_those_of_training(tmp_path, name, train
     (tmp_path / name).write_text(train)
     (tmp_path / f"test-{name}").write_text(test)
     described = job(name, test=f"test-{name}", shards=1)
-    shard_stats = Shard.open(described, 0, tmp_path).shard_stats()
+    shard_stats, _ = open_shard(described, 0, tmp_path).stats()
     stats = pb.DatasetStats(
         features=shard_stats.features, classes=2, columns=shard_stats.columns, label=shard_stats.label
     )
@@ -211,12 +219,12 @@ def test_a_shard_that_is_read_again_for_its_statistics_gives_the_same_batches(tm
     np.savez(tmp_path / "mapped.npz", x=X, y=Y)
     np.savez_compressed(tmp_path / "packed.npz", x=X, y=Y)
     computation = GradientComputation(job(str(tmp_path / name), standardize=True))
-    all_stats = [computation.shard_stats(shard) for shard in range(4)]
-    moments = combine([shard_stats.moments for shard_stats in all_stats])
+    all_stats, all_moments = zip(*map(computation.shard_stats, range(4)), strict=True)
+    moments = combine(all_moments)
     computation.prepare(THREE, moments)
     before = computation.batch(1, 2)
     # The job begins anew, as it does where nothing of it was kept, and the server says the same once more.
-    assert [computation.shard_stats(shard).classes for shard in range(4)] == [
+    assert [computation.shard_stats(shard)[0].classes for shard in range(4)] == [
         shard_stats.classes for shard_stats in all_stats
     ]
     computation.prepare(THREE, moments)
@@ -227,13 +235,13 @@ def test_a_shard_that_is_read_again_for_its_statistics_gives_the_same_batches(tm
 def test_whole_number_labels_stay_exact_for_modules_of_frameworks(tmp_path):
     y = np.array([2**24 + 1, -5, 2**53 + 1, 3000] * 2)
     np.savez(tmp_path / "data.npz", x=X[:8], y=y)
-    shard = Shard.open(job("data.npz", shards=1, batch_size=0), 0, tmp_path)
-    shard_stats = shard.shard_stats(is_for_framework=True)
-    assert (shard_stats.classes, shard_stats.label_type, shard_stats.notes) == (0, "whole", ())
+    shard = open_shard(job("data.npz", shards=1, batch_size=0), 0, tmp_path)
+    shard_stats, _ = shard.stats(is_for_framework=True)
+    assert (shard_stats.classes, shard_stats.label_type, shard_stats.notes) == (0, "whole", [])
     shard.prepare(Encoding(PLAIN_DATA, pb.DatasetStats(rows=8, features=4, label_type="whole")))
-    assert shard.batch(0).whole_labels.tolist() == y.tolist()
+    assert batch_at(shard, 0).whole_labels.tolist() == y.tolist()
     np.savez(tmp_path / "halves.npz", x=X[:8], y=y / 2)
-    shard_stats = Shard.open(job("halves.npz", shards=1), 0, tmp_path).shard_stats(is_for_framework=True)
+    shard_stats, _ = open_shard(job("halves.npz", shards=1), 0, tmp_path).stats(is_for_framework=True)
     assert (shard_stats.classes, shard_stats.label_type) == (0, "float")
 
 
@@ -242,7 +250,7 @@ def test_whole_number_labels_stay_exact_for_modules_of_frameworks(tmp_path):
 def test_a_value_beyond_float32_is_refused(kind, wrong):
     x, y = np.ones((4, 2)), np.ones(4)
     (x if wrong == "x" else y)[3] = -1e39
-    shard = Shard.open(job("data", shards=1), 0, source=ArraySource("data", kind(x), y))
+    shard = Shard(job("data", shards=1), 0, ArraySource("data", kind(x), y))
     with pytest.raises(DataError, match=r"the value 1e\+39, which is too large for float32"):
         shard.prepare(Encoding(PLAIN_DATA, pb.DatasetStats(rows=4, features=2, sparse=kind is csr_array)))
 
@@ -250,12 +258,12 @@ def test_a_value_beyond_float32_is_refused(kind, wrong):
 def test_more_features_than_can_be_standardised_are_refused(tmp_path):
     (tmp_path / "wide.svm").write_text("1 1:0.5 2000000:1\n0 2:1\n")
     with pytest.raises(DataError, match=r"2,000,000 features.*set data\.standardize = false"):
-        Shard.open(job("wide.svm", shards=1, standardize=True), 0, tmp_path).shard_stats()
+        open_shard(job("wide.svm", shards=1, standardize=True), 0, tmp_path).stats()
 
 
 def test_a_model_finds_several_labels_a_row_as_they_came(tmp_path):
     both = np.column_stack([Y, Y / 2])
     np.savez(tmp_path / "two.npz", x=X, y=both)
-    shard = Shard.open(job("two.npz", "float64", shards=1, batch_size=0), 0, tmp_path)
+    shard = open_shard(job("two.npz", "float64", shards=1, batch_size=0), 0, tmp_path)
     shard.prepare(Encoding(PLAIN_DATA, pb.DatasetStats()))
-    np.testing.assert_array_equal(shard.batch(0).y, both)
+    np.testing.assert_array_equal(batch_at(shard, 0).y, both)

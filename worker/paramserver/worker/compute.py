@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
@@ -35,12 +35,13 @@ from paramserver.worker.models import Model, classifies, declared_tables, evalua
 from paramserver.worker.models.embeddings import keys_of, with_tables_apart
 from paramserver.worker.models.loading import BUILT_IN
 from paramserver.worker.models.model import (
+    call,
     check_predictions,
+    checked_loss,
+    checked_pair,
     curvature,
     initial_parameters,
-    learn,
     loss_and_gradient,
-    own_steps,
     takes_out,
 )
 from paramserver.worker.models.online import distinct
@@ -48,7 +49,6 @@ from paramserver.worker.models.start import Start, open_start
 from paramserver.worker.shards.batches import Batch
 from paramserver.worker.shards.example_shard import ExampleShard, open_examples
 from paramserver.worker.shards.shard import Shard, open_data, open_test
-from paramserver.worker.shards.shard_stats import ShardStats
 from paramserver.worker.versions import check_code, check_data, check_source
 
 
@@ -92,6 +92,7 @@ class GradientComputation:
         self._indexed: dict[int, tuple[int, IndexedBatch]] = {}
         #: The next step and its examples, which are read ahead, by shard.
         self._ahead: dict[int, tuple[int, Future[IndexedBatch | None]]] = {}
+        self._reader = ThreadPoolExecutor(1, "read-ahead")
         #: Known once the training data is open, see `check_source`.
         self._source_version = ""
         #: Made from the dataset statistics; None until they are known.
@@ -153,10 +154,6 @@ class GradientComputation:
             {name: found[id(each)][1] for name, each in keys.items()},
         )
 
-    @cached_property
-    def _reader(self) -> ThreadPoolExecutor:
-        return ThreadPoolExecutor(1, "read-ahead")
-
     def prepare(self, stats: pb.DatasetStats, moments: Moments | None) -> None:
         """Apply the dataset statistics. The server repeats them on every stream."""
         if self._encoding is not None:
@@ -169,20 +166,20 @@ class GradientComputation:
         for shard in self._shards.values():
             shard.prepare(self._encoding)
 
-    def shard_stats(self, shard: int) -> ShardStats:
-        """Read a shard and return its statistics. Also load the model, to find errors in it before training."""
+    def shard_stats(self, shard: int) -> tuple[pb.ShardStats, Moments | None]:
+        """Read a shard and return its statistics and moments. Also load the model, to find its errors early."""
         _ = self.tables
         opened = self._shards[shard] = self._open(shard)
-        found = opened.shard_stats(reads_examples(self.model)) if isinstance(opened, Shard) else opened.shard_stats()
-        shard_stats = replace(found, source_version=self._source_version)
+        stats, moments = opened.stats(reads_examples(self.model)) if isinstance(opened, Shard) else opened.stats()
+        stats.source_version = self._source_version
         if self.job.privacy is not None:
-            shard_stats = privacy.public_shard_stats(self.job, shard_stats, self.model)
+            privacy.make_public(self.job, stats, self.model)
         if self._start is not None:
-            shard_stats = self._start.shard_stats(shard_stats, self.model)
+            moments = self._start.add_to(stats, moments, self.model)
         if self._encoding is not None:
             # The job has started again, and `prepare` ignores repeated statistics.
             opened.prepare(self._encoding)
-        return shard_stats
+        return stats, moments
 
     @cached_property
     def validation(self) -> Batch:
@@ -274,7 +271,7 @@ class GradientComputation:
         opened = self._shard(shard)
         if self.learns:
             return opened.batch_of(opened.order.rows_to_learn(step, self.job.train.local_steps), step)
-        return opened.batch(step)
+        return opened.batch_of(opened.order.rows_of(step), step)
 
     def _shard(self, shard: int) -> Shard | ExampleShard:
         if shard not in self._shards:
@@ -303,7 +300,7 @@ class GradientComputation:
     def _open(self, shard: int) -> Shard | ExampleShard:
         if isinstance(self._source, Examples):
             return ExampleShard(self.job, shard, self._source)
-        return Shard.open(self.job, shard, self._base, self._source)
+        return Shard(self.job, shard, self._source)
 
     def forget(self, shard: int) -> None:
         """Free the memory of a shard that another worker has now; it is read again if needed."""
@@ -367,7 +364,7 @@ class GradientComputation:
         assert known == step
         new = {name: values.copy() for name, values in theta.items()}
         with self.computing(shard, step):
-            loss = learn(self.model, new, indexed.places, indexed.batch, rate)
+            loss = checked_loss(call(self.model, "learn", new, indexed.places, indexed.batch, rate))
         # Read the next examples while the server applies this step.
         self._ahead[shard] = step + 1, self._reader.submit(self._read_ahead, shard, step + 1)
         return Gradient(loss, {name: theta[name] - new[name] for name in theta}, indexed.batch.n)
@@ -440,7 +437,8 @@ def _local_steps(computation: GradientComputation, theta: dict[str, Array], shar
                 yield batch
 
         with computation.computing(shard, step):
-            loss, new = own_steps(computation.model, theta, batches(), rate)
+            result = call(computation.model, "local_steps", theta, batches(), rate)
+            loss, new = checked_pair(theta, result, "local_steps", "parameters")
         return Gradient(loss, {name: theta[name] - new[name] for name in theta}, sum(sizes))
     averaged = optimizer.averaged(theta)
     local = {name: values.copy() for name, values in theta.items()}

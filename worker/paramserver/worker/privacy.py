@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.data.tables.csv_dialect import NUMBER
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, JobError, NotFinite
 from paramserver.wire.job import Job
 from paramserver.wire.labels import listed, to_send
@@ -20,7 +21,6 @@ from paramserver.worker.models.losses import Layer
 from paramserver.worker.models.mlp import Mlp
 from paramserver.worker.models.model import Model, Params, call, loss_and_gradient
 from paramserver.worker.shards.batches import Batch
-from paramserver.worker.shards.shard_stats import ShardStats
 
 #: Maximum number of gradient values of single examples that are in memory at once.
 _BLOCK_VALUES = 1 << 22
@@ -110,55 +110,58 @@ def check_delta(delta: float, rows: int) -> None:
         )
 
 
-def public_shard_stats(job: Job, shard_stats: ShardStats, model: Model) -> ShardStats:
-    """Return the statistics of a shard with the classes of the job instead of the labels that occur.
+def make_public(job: Job, stats: pb.ShardStats, model: Model) -> None:
+    """Replace the labels that occur in the statistics of a shard by the classes of the job.
 
     Raises:
         DataError: if the shape of the model would depend on the values in the data.
     """
     assert job.privacy is not None
-    for categories in shard_stats.categories:
-        column = shard_stats.columns[categories.column] if shard_stats.columns else categories.column
+    for categories in stats.categories:
+        column = stats.columns[categories.column] if stats.columns else categories.column
         raise DataError(
             f"column {column!r} has categories, which cannot be combined with privacy: the model would reveal which of "
             "them occur. Leave it out, or use pandas.get_dummies with a fixed list of categories; see docs/privacy.md"
         )
     # The columns of an array are called 0, 1, 2, …
-    if any(NUMBER.fullmatch(name) and name != str(place) for place, name in enumerate(shard_stats.columns)):
+    if any(NUMBER.fullmatch(name) and name != str(place) for place, name in enumerate(stats.columns)):
         raise DataError(
             "a column name is a number, so the header may be a private row, which the model would reveal: give every "
             "column a name with letters"
         )
-    if shard_stats.weight:
+    if stats.weight:
         raise DataError("row weights cannot be combined with privacy, because they are divided by their exact sum")
-    if shard_stats.sparse:
+    if stats.sparse:
         raise DataError("sparse data cannot be combined with privacy: use dense rows with a fixed list of columns")
     if reads_examples(model):
-        if shard_stats.names:
+        if stats.names:
             raise DataError("text targets cannot be combined with privacy: number the classes yourself, from 0")
-        return shard_stats
+        return
     classes = job.privacy.classes
     if not classes:
-        if shard_stats.names or _may_classify(model, shard_stats):
+        if stats.names or _may_classify(model, stats):
             values = ', or set the option output = "value" to predict numbers' * isinstance(model, Mlp)
             raise DataError(
                 "a private job cannot read its classes from the data: list all possible labels in privacy.classes, "
                 f"such as [0, 1] or ['no', 'yes']{values}"
             )
-        return replace(shard_stats, classes=0, labels=(), label_type="float")
-    found = shard_stats.names or shard_stats.labels or range(shard_stats.classes)
+        stats.classes, stats.labels[:], stats.label_type = 0, (), "float"
+        return
+    found = stats.names or stats.labels or range(stats.classes)
     if not found or not {*found} <= {*classes}:
         raise DataError(
             f"the data have a label that is not in privacy.classes ({listed(classes)}): list all possible labels, as "
-            f"{'strings' if shard_stats.names else 'whole numbers'}, exactly as they are in the data"
+            f"{'strings' if stats.names else 'whole numbers'}, exactly as they are in the data"
         )
-    if shard_stats.names:
-        return replace(shard_stats, classes=len(classes), names=classes)
-    label_type = "bool" if isinstance(classes[0], bool) else "whole"
-    return replace(shard_stats, classes=len(classes), labels=to_send([*map(int, classes)]), label_type=label_type)
+    stats.classes = len(classes)
+    if stats.names:
+        stats.names[:] = map(str, classes)
+    else:
+        stats.labels[:] = to_send([*map(int, classes)])
+        stats.label_type = "bool" if isinstance(classes[0], bool) else "whole"
 
 
-def _may_classify(model: Model, shard_stats: ShardStats) -> bool:
+def _may_classify(model: Model, stats: pb.ShardStats) -> bool:
     if isinstance(model, Mlp):
-        return model.loss == "squared" and model.output != "value" and shard_stats.classes > 0
+        return model.loss == "squared" and model.output != "value" and stats.classes > 0
     return isinstance(model, LogisticRegression | SoftmaxRegression)

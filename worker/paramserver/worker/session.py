@@ -22,7 +22,7 @@ import numpy as np
 
 from paramserver.data.user.user_code import explain
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.embeddings import Keys, Table, tables_from_proto, tables_to_proto, tensor_names
+from paramserver.wire.embeddings import Keys, tables_from_proto, tables_to_proto, tensor_names
 from paramserver.wire.errors import ModelError, ParamserverError, PeerGone, ProtocolError, Unreachable, failure_kind
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout, pack
@@ -32,7 +32,15 @@ from paramserver.wire.partitioning import parts_of
 from paramserver.wire.transport.malloc import release_free_memory
 from paramserver.worker import user_warnings
 from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
-from paramserver.worker.exchange.embedding_rows import Aside, RowExchange, RowExchanges, Wanted, WorkGivenUp, count_rows
+from paramserver.worker.exchange.embedding_rows import (
+    Aside,
+    RowExchange,
+    RowExchanges,
+    Wanted,
+    WorkGivenUp,
+    count_rows,
+    send_initial_rows,
+)
 from paramserver.worker.exchange.other_servers import OtherServers, in_chunks, prove
 from paramserver.worker.exchange.parameters import LocalParameters
 from paramserver.worker.exchange.pushes import PackedGradient, Pushes
@@ -279,16 +287,14 @@ class WorkerSession:
         if tables != declared:
             raise ModelError(f"the job has the tables {tables}, but the model on this worker declares {declared}")
         if tables:
-            self._rows = self._exchanges(tables, parameters.layout.dtype)
+            servers: list[tuple[Stream, Aside]] = [(self._stream, self._take_message)]
+            servers += [(other.stream, other.take_unrequested) for other in self._others]
+            dtype, limit = parameters.layout.dtype, self._chunk_bytes
+            self._rows = RowExchanges([RowExchange(stream, tables, dtype, limit, aside) for stream, aside in servers])
         self._pushes = Pushes(
             self._stream, self._others, computation.job, layout, parameters, self._rows, self._chunk_bytes
         )
         self._parameters = parameters
-
-    def _exchanges(self, tables: dict[str, Table], dtype: np.dtype[Any]) -> RowExchanges:
-        servers: list[tuple[Stream, Aside]] = [(self._stream, self._take_message)]
-        servers += [(other.stream, other.take_unrequested) for other in self._others]
-        return RowExchanges([RowExchange(stream, tables, dtype, self._chunk_bytes, aside) for stream, aside in servers])
 
     async def _take_refusal(self, refusal: pb.Refusal) -> None:
         expected = refusal.code in (pb.Refusal.CODE_SUPERSEDED, pb.Refusal.CODE_STALE)
@@ -391,9 +397,9 @@ class WorkerSession:
             self._current.forget(shard)
 
     async def _send_shard_stats(self, assignment: pb.Assignment) -> None:
-        shard_stats = await self.run_in_thread(self._current.shard_stats, assignment.shard)
-        message = shard_stats.to_proto(assignment.shard, assignment.term)
-        flat = None if shard_stats.moments is None else shard_stats.moments.to_flat()
+        message, moments = await self.run_in_thread(self._current.shard_stats, assignment.shard)
+        message.term = assignment.term
+        flat = None if moments is None else moments.to_flat()
         check_statistics(message, 0 if flat is None else flat.nbytes)
         await self._stream.send(pb.TrainRequest(shard_stats=message), flat)
 
@@ -414,8 +420,7 @@ class WorkerSession:
                 if start == 0:
                     message.MergeFrom(pb.Initial(tensors=layout.to_proto(), tables=tables_to_proto(tables), rows=count))
                 await stream.send(pb.TrainRequest(initial=message), chunk)
-        if rows:
-            await self._exchanges(tables, layout.dtype).initialise(assignment, rows, self._chunk_bytes)
+        await send_initial_rows(streams, assignment, rows, self._chunk_bytes)
 
     async def _gradient(self, assignment: pb.Assignment, version: int, row: int = 0) -> PackedGradient:
         """Compute a gradient and prepare it for sending."""

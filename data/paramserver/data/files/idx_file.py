@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.data.files.packed import open_unpacked, read_from
-from paramserver.data.source import ArraySource, ReadSource
+from paramserver.data.source import ArraySource, ReadSource, place_in
 from paramserver.data.tables.columns import Choice
 from paramserver.data.user.access import data_path
 from paramserver.wire.errors import DataError
@@ -32,7 +32,7 @@ class IdxSource(ReadSource):
     """
 
     def __init__(self, path: Path, choice: Choice, base: Path | None) -> None:
-        super().__init__(str(path))
+        self.place = place_in(str(path))
         beside = path.absolute().with_name(path.name.replace("images", "labels").replace("idx3", "idx1"))
         labels = data_path(base, choice.label or str(beside))
         if labels == path.absolute() or not labels.is_file():

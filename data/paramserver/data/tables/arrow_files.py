@@ -11,7 +11,7 @@ import pyarrow as pa
 from pyarrow import ipc, parquet
 
 from paramserver.data.files.parts import Part
-from paramserver.data.source import ArraySource, ReadSource, joined
+from paramserver.data.source import ArraySource, ReadSource, joined, place_in
 from paramserver.data.tables.columns import Choice, Columns, cleaned
 from paramserver.data.tables.reader import TableReader
 from paramserver.wire.errors import DataError
@@ -33,7 +33,7 @@ class ArrowSource(ReadSource):
     """
 
     def __init__(self, path: Path, parts: Sequence[Path], choice: Choice) -> None:
-        super().__init__(str(path))
+        self.place = place_in(str(path))
         files = [file for file in (ArrowFile(path, part) for part in parts) if file.rows]
         if not files:
             raise DataError(f"{path}: there are no rows")

@@ -16,7 +16,7 @@ from pyarrow import csv as arrow_csv
 from paramserver.data.files.cache import shared
 from paramserver.data.files.packed import open_unpacked, read_from
 from paramserver.data.files.parts import Part
-from paramserver.data.source import ArraySource, Rows
+from paramserver.data.source import ArraySource, Rows, place_in
 from paramserver.data.tables.columns import Choice, Columns, cleaned
 from paramserver.data.tables.csv_dialect import NUMBER, is_year, sniff
 from paramserver.data.tables.reader import TableReader
@@ -169,7 +169,7 @@ class _Table:
     def place(self, row: int) -> str:
         """Return file and line of a row, for error messages."""
         places = (place for file in self._files for place, _ in file.rows())
-        return next(islice(places, row, None), f"{self._path}: row {row}, counted from 0")
+        return next(islice(places, row, None), place_in(str(self._path))(row))
 
 
 def open_csv(path: Path, parts: Sequence[Path], choice: Choice) -> ArraySource:

@@ -110,20 +110,6 @@ class RowExchanges:
             for each, indices in self._owned(keys).items()
         )
 
-    async def initialise(self, assignment: pb.Assignment, rows: Iterable[TableRows], chunk_bytes: int) -> None:
-        """Send each server its share of the rows that the tables begin with."""
-        shard, term = assignment.shard, assignment.term
-        for number, (keys, values) in enumerate(rows):
-            sent = [0] * len(self._exchanges)
-            # There may be millions of rows, so only those of one message are copied at a time.
-            for start, stop in _cut(keys.size, chunk_bytes // (8 + values.itemsize * values.shape[1])):
-                owners = partition_of(keys[start:stop], len(self._exchanges))
-                for server in np.unique(owners).tolist():
-                    places = start + np.flatnonzero(owners == server)
-                    message = pb.Initial(shard=shard, term=term, table=number, count=places.size, offset=sent[server])
-                    await self._exchanges[server].initialise(message, keys[places], values[places])
-                    sent[server] += places.size
-
     def _owned(self, keys: Mapping[str, Keys]) -> dict[RowExchange, dict[str, Array]]:
         """Return the indices of the keys that each server owns, by table."""
         owners = {name: partition_of(each, len(self._exchanges)) for name, each in keys.items()}
@@ -190,10 +176,6 @@ class RowExchange:
                 await self._stream.send(message, _with_keys(keys[name][start:stop], sums[name][start:stop]))
         return sum(each.size for each in keys.values())
 
-    async def initialise(self, message: pb.Initial, keys: Keys, rows: Array) -> None:
-        """Send rows that a table begins with."""
-        await self._stream.send(pb.TrainRequest(initial=message), _with_keys(keys, rows))
-
     async def _receive(self, assignment: pb.Assignment, asked: deque[tuple[int, Array]]) -> None:
         """Receive the answer to the oldest pull."""
         number, place = asked.popleft()
@@ -221,6 +203,23 @@ class RowExchange:
                 f" expected {place.nbytes} bytes for pull {number}"
             )
         place[:] = np.frombuffer(payload, self._dtype).reshape(place.shape)
+
+
+async def send_initial_rows(
+    streams: Sequence[Stream], assignment: pb.Assignment, rows: Iterable[TableRows], chunk_bytes: int
+) -> None:
+    """Send each server its share of the rows that the tables begin with."""
+    shard, term = assignment.shard, assignment.term
+    for number, (keys, values) in enumerate(rows):
+        sent = [0] * len(streams)
+        # There may be millions of rows, so only those of one message are copied at a time.
+        for start, stop in _cut(keys.size, chunk_bytes // (8 + values.itemsize * values.shape[1])):
+            owners = partition_of(keys[start:stop], len(streams))
+            for server in np.unique(owners).tolist():
+                places = start + np.flatnonzero(owners == server)
+                message = pb.Initial(shard=shard, term=term, table=number, count=places.size, offset=sent[server])
+                await streams[server].send(pb.TrainRequest(initial=message), _with_keys(keys[places], values[places]))
+                sent[server] += places.size
 
 
 def count_rows(rows: Iterable[TableRows], servers: int) -> list[int]:

@@ -23,7 +23,7 @@ class ArrayExamples(Examples):
     """
 
     def __init__(self, x: Any, y: Any = None, names: Sequence[str] = ()) -> None:
-        self._x, self._y, self._names = x, y, names
+        self._x, self._y, self.names = x, y, names
 
     def __len__(self) -> int:
         return rows_in(self._x)
@@ -34,12 +34,7 @@ class ArrayExamples(Examples):
 
     def only(self, rows: NDArray[np.int64]) -> Self:
         """Return some of the examples."""
-        return type(self)(*self.take(rows), self._names)
-
-    @property
-    def names(self) -> Sequence[str]:
-        """The names of the classes, if the targets were text."""
-        return self._names
+        return type(self)(*self.take(rows), self.names)
 
     @property
     def label_type(self) -> str:

@@ -41,6 +41,10 @@ class FrameworkModel(ABC):
     def evaluate(self, params: dict[str, NDArray[Any]], batch: Batch) -> tuple[float, dict[str, float]]:
         """Return the mean loss of a batch of any size in evaluation mode, and the scores that its targets allow."""
 
+    def classifies(self, batch: Batch) -> bool:
+        """Return whether the targets are whole numbers."""
+        return batch.kind == "classes"
+
     @property
     def description(self) -> str:
         """What the model computes, in words that are the same in every process."""

@@ -61,10 +61,6 @@ class JaxFunction(FrameworkModel):
         losses = [float(self._loss(tree, *self._arguments(part))) for part in blocks]
         return float(np.average(losses, weights=[part.n for part in blocks])), {}
 
-    def classifies(self, batch: Batch) -> bool:
-        """Return whether the labels are whole numbers."""
-        return batch.kind == "classes"
-
     def _arguments(self, batch: Batch) -> tuple[Any, ...]:
         """Return the inputs and the targets of a batch, and a random key if the loss takes one."""
         if batch.examples is None:

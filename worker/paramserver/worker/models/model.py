@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Iterator
 from dataclasses import fields, is_dataclass, replace
 from typing import Any, Protocol, TypeAlias, cast
 
@@ -166,17 +165,17 @@ def loss_and_gradient(model: Model, params: Params, batch: Batch, out: Params | 
             raise
         except Exception as error:
             raise _failure(model, "loss", error) from error
-    found = _checked_pair(params, result, "loss_and_grad", "gradient")
+    found = checked_pair(params, result, "loss_and_grad", "gradient")
     _check_weights(batch)
     return found
 
 
-def _checked_pair(params: Params, result: Any, method: str, second: str) -> tuple[float, Params]:
+def checked_pair(params: Params, result: Any, method: str, second: str) -> tuple[float, Params]:
     """Return the loss and the arrays that a method has returned; error messages call the arrays `second`."""
     if not isinstance(result, tuple) or len(result) != 2:
         raise ModelError(f"{method} returned {describe(result)}; a pair (loss, {second}) is expected")
     arrays = _checked_arrays(params, result[1])
-    return _checked_loss(result[0]), arrays
+    return checked_loss(result[0]), arrays
 
 
 def curvature(model: Model, params: Params, batch: Batch) -> Params:
@@ -201,24 +200,6 @@ def _check_weights(batch: Batch) -> None:
         )
 
 
-def own_steps(model: Model, params: Params, batches: Iterator[Batch], rate: float) -> tuple[float, Params]:
-    """Return the loss and the new parameters of a model that takes its local steps itself.
-
-    Raises:
-        ModelError: if `local_steps` fails or returns something wrong.
-    """
-    return _checked_pair(params, call(model, "local_steps", params, batches, rate), "local_steps", "parameters")
-
-
-def learn(model: Model, params: Params, places: dict[str, NDArray[np.int32]], batch: Batch, rate: float) -> float:
-    """Let a model with tables learn from a batch, which changes `params` in place, and return its mean loss.
-
-    Raises:
-        ModelError: if `learn` fails or returns something wrong.
-    """
-    return _checked_loss(call(model, "learn", params, places, batch, rate))
-
-
 def loss_of(model: Model, params: Params, batch: Batch) -> float:
     """Return the mean loss of a model over a batch, without penalties, by its method `loss` if it has one.
 
@@ -233,7 +214,7 @@ def loss_of(model: Model, params: Params, batch: Batch) -> float:
     # The factorization machine has an option of this name.
     if not callable(getattr(model, "loss", None)):
         return loss_and_gradient(model, params, batch)[0]
-    loss = _checked_loss(call(model, "loss", params, batch))
+    loss = checked_loss(call(model, "loss", params, batch))
     _check_weights(batch)
     return loss
 
@@ -241,7 +222,7 @@ def loss_of(model: Model, params: Params, batch: Batch) -> float:
 def check_gradient(params: Params, grad: Any, loss: Any) -> Params:
     """Check a loss, and the names, shapes, dtypes and values of a gradient. Return the gradient as numpy arrays."""
     arrays = _checked_arrays(params, grad)
-    _checked_loss(loss)
+    checked_loss(loss)
     check_finite(arrays)
     return arrays
 
@@ -301,7 +282,8 @@ def _checked_arrays(params: Params, grad: Any) -> Params:
     return arrays
 
 
-def _checked_loss(loss: Any) -> float:
+def checked_loss(loss: Any) -> float:
+    """Return a loss as a float, after checking that it is a finite number."""
     try:
         value = float(loss)
     except (TypeError, ValueError):

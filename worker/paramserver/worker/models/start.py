@@ -22,13 +22,20 @@ from paramserver.wire.embeddings import Keys, Table, ascending, tensor_names
 from paramserver.wire.errors import ModelError, RequestError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array
+from paramserver.wire.moments import Moments
 from paramserver.worker.models.embeddings import declared_tables
 from paramserver.worker.models.framework_model import reads_examples
 from paramserver.worker.models.model import Model, call, classifies
 from paramserver.worker.models.saved import DATA, read_description, read_tensors, read_theta
 from paramserver.worker.shards.batches import Batch
-from paramserver.worker.shards.earlier import class_places, feature_places, joined, new_categories, new_classes
-from paramserver.worker.shards.shard_stats import ShardStats
+from paramserver.worker.shards.earlier import (
+    add_earlier,
+    class_places,
+    feature_places,
+    new_categories,
+    new_classes,
+    with_earlier_scaling,
+)
 
 Places = NDArray[np.int64]
 
@@ -44,27 +51,33 @@ class Start(NamedTuple):
     #: Reads the parameters. They may be large, so workers keep them only while they need them.
     read: Callable[[], Mapping[str, Array]]
 
-    def shard_stats(self, shard_stats: ShardStats, model: Model) -> ShardStats:
-        """Return the statistics of a shard, together with what is known from the earlier data.
+    def add_to(self, now: pb.ShardStats, moments: Moments | None, model: Model) -> Moments | None:
+        """Add what is known from the earlier data to the statistics of a shard, and return its moments.
 
         Raises:
             DataError: if the data has other columns.
             ModelError: if the data has classes or categories that the model cannot learn.
         """
         if self.encoding is None:
-            return shard_stats
-        both, stats = joined(shard_stats, self.encoding), self.encoding.stats
+            return moments
+        stats, scaling = self.encoding.stats, self.encoding.scaling
+        add_earlier(now, stats)
+        if moments is not None and scaling is not None:
+            moments = with_earlier_scaling(moments, now.rows, scaling)
+            del now.counts[:]
         if hasattr(model, "axes"):
-            return both
-        now = both.to_proto(0)
+            return moments
         # Other labels may be values. If they are classes, `Batch.labels` finds those that are new.
-        new = [*(new_classes(now, stats) if both.names else []), *new_categories(now, stats)]
+        new = [*(new_classes(now, stats) if now.names else []), *new_categories(now, stats)]
         if new:
             raise ModelError(
                 f"{self} does not know {', '.join(new[:3])}, and {type(model).__name__} cannot learn more: give it a "
                 "method `axes`, see docs/own-model.md, leave out these rows, or train without start"
             )
-        return replace(both, classes=stats.classes, labels=stats.labels, categories=stats.categories)
+        now.classes, now.labels[:] = stats.classes, stats.labels
+        del now.categories[:]
+        now.categories.extend(stats.categories)
+        return moments
 
     def parameters(
         self, job: Job, model: Model, batch: Batch, now: pb.DatasetStats, initial: dict[str, Array]

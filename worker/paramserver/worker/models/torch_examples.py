@@ -40,7 +40,7 @@ class TorchExamples(Examples):
         names: Sequence[str] = (),
         needs_targets: bool = True,
     ) -> None:
-        self._source, self._rows, self._collate, self._names = source, rows, collate, names
+        self._source, self._rows, self._collate, self.names = source, rows, collate, names
         #: False if the module returns its own loss.
         self.needs_targets = needs_targets
         self._label_type = ""
@@ -69,12 +69,7 @@ class TorchExamples(Examples):
     def only(self, rows: NDArray[np.int64]) -> Self:
         """Return some of the examples, without reading them."""
         chosen = rows if self._rows is None else self._rows[rows]
-        return type(self)(self._source, chosen, self._collate, self._names, self.needs_targets)
-
-    @property
-    def names(self) -> Sequence[str]:
-        """The names of the classes, if the targets were text."""
-        return self._names
+        return type(self)(self._source, chosen, self._collate, self.names, self.needs_targets)
 
     @property
     def label_type(self) -> str:

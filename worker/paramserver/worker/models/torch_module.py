@@ -193,9 +193,9 @@ class TorchModule(FrameworkModel):
             elif tensor is None or (tensor.requires_grad and tensor.grad is None):
                 values[...] = 0
             elif tensor.requires_grad:
-                values[...] = _numpy(tensor.grad.to_dense() if tensor.grad.is_sparse else tensor.grad)
+                values[...] = _numpy(tensor.grad)
             else:
-                np.subtract(params[name], _as_array(tensor, params[name]), out=values)
+                np.subtract(params[name], _numpy(tensor).astype(params[name].dtype, copy=False), out=values)
         return loss, grad
 
     def example_gradients(self, params: Params, singles: list[Batch], /) -> Params | None:
@@ -244,7 +244,7 @@ class TorchModule(FrameworkModel):
             losses.append(self._backward(placed, batch))
             sizes.append(batch.n)
             optimizer.step()
-        found = {name: _as_array(tensor, params[name]).copy() for name, tensor in placed.tensors.items()}
+        found = {name: _numpy(tensor).astype(params[name].dtype, order="C") for name, tensor in placed.tensors.items()}
         return float(np.average(losses, weights=sizes)), found
 
     def _parameter_groups(self, tensors: Mapping[str, torch.Tensor], rate: float) -> list[dict[str, Any]]:
@@ -366,10 +366,6 @@ class TorchModule(FrameworkModel):
     def predict_proba(self, params: Params, batch: Batch) -> NDArray[Any]:
         """Return the softmax of the output, shape (n, classes)."""
         return _numpy(self._outputs(params, batch).float().softmax(dim=1))
-
-    def classifies(self, batch: Batch) -> bool:
-        """Return whether the targets are whole numbers, as `CrossEntropyLoss` takes them."""
-        return batch.kind == "classes"
 
     def _outputs(self, params: Params, batch: Batch) -> torch.Tensor:
         """Return the outputs for the inputs of a batch, in evaluation mode."""
@@ -620,11 +616,6 @@ def _numpy(tensor: torch.Tensor) -> NDArray[Any]:
     tensor = tensor.detach().cpu()
     # numpy has no bfloat16.
     return np.asarray((tensor.float() if tensor.dtype == torch.bfloat16 else tensor).numpy())
-
-
-def _as_array(tensor: torch.Tensor, like: NDArray[Any]) -> NDArray[Any]:
-    """Return a tensor in the dtype of the job, which may differ from the module's."""
-    return np.asarray(tensor.detach().cpu().numpy(), like.dtype)
 
 
 def travelling(module: torch.nn.Module, frozen_parts: Collection[str]) -> dict[str, torch.Tensor]:

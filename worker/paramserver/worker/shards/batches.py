@@ -13,16 +13,15 @@ from numpy.typing import NDArray
 from paramserver.data.examples import Examples
 from paramserver.data.sparse import Features
 from paramserver.wire.errors import DataError
+from paramserver.wire.job import DataSection
 
 
+@dataclass(slots=True, eq=False)
 class RowWeights:
     """The weights of a batch. They record whether the model has read them, to find models that ignore weights."""
 
-    __slots__ = ("values", "were_read")
-
-    def __init__(self, values: NDArray[Any]) -> None:
-        self.values = values
-        self.were_read = False
+    values: NDArray[Any]
+    were_read: bool = False
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -120,6 +119,11 @@ class Batch:
         if self.numbers is not None:
             return self.numbers
         return self.labels if self.classes else self.y.astype(np.int64)
+
+
+def own_range(data: DataSection, shard: int, rows: int) -> tuple[int, int]:
+    """Return (start, stop) of a shard in a source with these rows. The shard of a site is its whole source."""
+    return (0, rows) if data.sites else shard_range(rows, data.shards, shard, data.shard_weights)
 
 
 def shard_range(rows: int, shards: int, shard: int, weights: Sequence[float] = ()) -> tuple[int, int]:

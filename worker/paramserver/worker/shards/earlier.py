@@ -6,7 +6,6 @@ The columns are the same, and so is their scaling. Classes and categories that a
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,40 +17,32 @@ from paramserver.wire.errors import DataError
 from paramserver.wire.job import DataSection
 from paramserver.wire.labels import combined, labels_of, to_send
 from paramserver.wire.moments import Moments
-from paramserver.worker.shards.shard_stats import ShardStats
 
 #: The count given to an earlier category, so that it is never dropped as rare.
 ALWAYS = 1 << 40
 
 
-def joined(shard_stats: ShardStats, earlier: Encoding) -> ShardStats:
-    """Return the statistics of a shard of new data with the classes, categories and scaling of the earlier data.
+def add_earlier(now: pb.ShardStats, earlier: pb.DatasetStats) -> None:
+    """Add the classes and categories of the earlier data to the statistics of a shard of new data.
 
     Raises:
         DataError: if the new data has other columns, or text as label instead of numbers.
     """
-    stats, scaling = earlier.stats, earlier.scaling
-    if not shard_stats.sparse and shard_stats.features != stats.features:
-        raise DataError(f"the data has {shard_stats.features} features, but the earlier data has {stats.features}")
-    if shard_stats.classes and stats.classes and bool(shard_stats.names) != bool(stats.names):
-        now, before = ("text", "numbers") if shard_stats.names else ("numbers", "text")
-        raise DataError(f"the label {shard_stats.label!r} is {now}, but {before} in the earlier data")
-    names = sorted({*shard_stats.names, *stats.names})
-    labels = () if names else combined([labels_of(shard_stats.to_proto(0)), labels_of(stats)])
-    return replace(
-        shard_stats,
-        features=max(shard_stats.features, stats.features),
-        # Decides whether features are centred.
-        sparse=stats.sparse,
-        names=names,
-        labels=to_send(labels),
-        classes=len(names or labels),
-        categories=_categories(shard_stats.categories, stats.categories),
-        label_type=stats.label_type or shard_stats.label_type,
-        moments=shard_stats.moments
-        if shard_stats.moments is None or scaling is None
-        else _moments(shard_stats, scaling),
-    )
+    if not now.sparse and now.features != earlier.features:
+        raise DataError(f"the data has {now.features} features, but the earlier data has {earlier.features}")
+    if now.classes and earlier.classes and bool(now.names) != bool(earlier.names):
+        here, before = ("text", "numbers") if now.names else ("numbers", "text")
+        raise DataError(f"the label {now.label!r} is {here}, but {before} in the earlier data")
+    now.features = max(now.features, earlier.features)
+    # Decides whether features are centred.
+    now.sparse = earlier.sparse
+    now.names[:] = sorted({*now.names, *earlier.names})
+    labels = () if now.names else combined([labels_of(now), labels_of(earlier)])
+    now.classes, now.labels[:] = len(now.names or labels), to_send(labels)
+    now.label_type = earlier.label_type or now.label_type
+    categories = _categories(now.categories, earlier.categories)
+    del now.categories[:]
+    now.categories.extend(categories)
 
 
 def new_classes(now: pb.ShardStats | pb.DatasetStats, earlier: pb.DatasetStats) -> list[str]:
@@ -129,12 +120,10 @@ def _categories(now: Sequence[pb.Categories], earlier: Sequence[pb.Categories]) 
     return [found[column] for column in sorted(found)]
 
 
-def _moments(shard_stats: ShardStats, earlier: Standardizer) -> Moments:
+def with_earlier_scaling(own: Moments, rows: int, earlier: Standardizer) -> Moments:
     """Return the moments of a shard, with the earlier mean and deviation of every feature that has one."""
-    own = shard_stats.moments
-    assert own is not None
     mean, std = earlier.mean, earlier.std
     # Only sparse data can have more features than the earlier data.
     if own.mean.size > mean.size:
         mean, std = np.append(mean, own.mean[mean.size :]), np.append(std, own.std[std.size :])
-    return Moments(shard_stats.rows, mean, shard_stats.rows * np.square(std))
+    return Moments(rows, mean, rows * np.square(std))

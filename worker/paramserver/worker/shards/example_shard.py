@@ -15,9 +15,8 @@ from paramserver.worker.models import Model, reads_examples
 from paramserver.worker.models.given import given_with
 from paramserver.worker.models.model import call
 from paramserver.worker.shards.batch_order import BatchOrder, batches_of
-from paramserver.worker.shards.batches import Batch, shard_range
+from paramserver.worker.shards.batches import Batch, own_range
 from paramserver.worker.shards.mapped import MappedFile
-from paramserver.worker.shards.shard_stats import ShardStats
 
 #: Keys of the section `data` that choose or change columns. With one of them, data is a table.
 _OF_TABLES = ("label", "standardize", "hash", "features", "ignore", "categories", "numbers", "weight")
@@ -34,35 +33,25 @@ class ExampleShard:
 
     def __init__(self, job: Job, shard: int, examples: Examples) -> None:
         self._job, self._shard, self._examples = job, shard, examples
-        data = job.data
-        start, stop = 0, len(examples)
-        if not data.sites:
-            start, stop = shard_range(len(examples), data.shards, shard, data.shard_weights)
-        self._rows = np.arange(start, stop)
+        self._rows = np.arange(*own_range(job.data, shard, len(examples)))
         self.rows = len(self._rows)
 
-    def shard_stats(self) -> ShardStats:
+    def stats(self) -> tuple[pb.ShardStats, None]:
         """Return the number of examples, and what their targets are."""
         names = self._examples.names
-        return ShardStats(
-            rows=len(self._rows),
-            features=0,
+        return pb.ShardStats(
+            shard=self._shard,
+            rows=self.rows,
             classes=len(names),
-            moments=None,
             names=names,
             source_rows=0 if self._job.data.sites else len(self._examples),
             label_type="" if names else self._examples.label_type,
-        )
+        ), None
 
     def prepare(self, encoding: Encoding) -> None:
         """Take in the number of examples in all shards. Must be called once, before the first batch."""
-        rows, total = len(self._rows), encoding.stats.rows or len(self._examples)
-        batches = batches_of(self._job.data, self._shard, rows, total)
+        batches = batches_of(self._job.data, self._shard, self.rows, encoding.stats.rows or len(self._examples))
         self.order = BatchOrder(self._job.train.seed, self._shard, batches)
-
-    def batch(self, step: int) -> Batch:
-        """Return the batch of a step, counted from 0."""
-        return self.batch_of(self.order.rows_of(step), step)
 
     def batch_of(self, rows: slice | NDArray[np.int64], step: int) -> Batch:
         """Return these examples of the shard as the batch of a step."""

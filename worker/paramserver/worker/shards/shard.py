@@ -36,11 +36,10 @@ from paramserver.wire.moments import Moments
 from paramserver.wire.notes import MAX_NOTES
 from paramserver.worker.models import Model, classifies, load_model
 from paramserver.worker.shards.batch_order import BatchOrder, batches_of
-from paramserver.worker.shards.batches import Batch, RowWeights, shard_range
+from paramserver.worker.shards.batches import Batch, RowWeights, own_range
 from paramserver.worker.shards.example_shard import are_read_by_model, batch_of, open_examples
 from paramserver.worker.shards.feature_moments import LARGE_SCALE, large_feature, moments
 from paramserver.worker.shards.mapped import mapped_file
-from paramserver.worker.shards.shard_stats import ShardStats
 
 log = logging.getLogger(__name__)
 
@@ -57,15 +56,20 @@ LARGE_PRIVATE_LABEL = 5.0
 
 
 class Shard:
-    """The rows of one shard. `batch(step)` depends on the job, the data and the step only.
+    """The rows of one shard. A batch depends only on the job, the data and the step.
 
     If the source is memory-mapped, x is converted batch by batch.
+
+    Raises:
+        DataError: if the rows are malformed, or the shard would be empty.
     """
 
     #: Made by `prepare`, since it may depend on the number of rows in all shards.
     order: BatchOrder
 
-    def __init__(self, job: Job, shard: int, rows: Rows, source: Source, notes: Sequence[str] = ()) -> None:
+    def __init__(self, job: Job, shard: int, source: Source) -> None:
+        rows = source.read_rows(*own_range(job.data, shard, source.rows))
+        rows, notes = _without_gaps(rows, f"shard {shard}") if job.data.missing == "drop" else (rows, ())
         self.rows, self.features = rows.x.shape
         self._source = source
         self._notes = (*source.notes, *notes)
@@ -87,32 +91,8 @@ class Shard:
         #: Applied batch by batch; None if x has the features already.
         self._encoding: Encoding | None = None
 
-    @classmethod
-    def open(cls, job: Job, shard: int, base: Path | None = None, source: Source | None = None) -> Shard:
-        """Read the rows of a shard.
-
-        Args:
-            job: the job.
-            shard: number of the shard.
-            base: the directory for relative paths of the job.
-            source: the result of `open_data`, if the caller reads several shards.
-
-        Raises:
-            DataError: if the source is missing or malformed, or a shard would be empty.
-        """
-        data = job.data
-        source = source or open_data(job, base)
-        start, stop = 0, source.rows
-        if not data.sites:
-            start, stop = shard_range(source.rows, data.shards, shard, data.shard_weights)
-        rows = Rows(*source.read(start, stop), source.weights(start, stop))
-        if data.missing == "drop":
-            rows, notes = _without_gaps(rows, f"shard {shard}")
-            return cls(job, shard, rows, source, notes)
-        return cls(job, shard, rows, source)
-
-    def shard_stats(self, is_for_framework: bool = False) -> ShardStats:
-        """Return the statistics of the shard.
+    def stats(self, is_for_framework: bool = False) -> tuple[pb.ShardStats, Moments | None]:
+        """Return the statistics of the shard, and the moments of its features if the job needs them.
 
         A module of PyTorch or a function of JAX gets whole-number labels as they are, so the data have no classes.
 
@@ -131,11 +111,13 @@ class Shard:
         if is_for_framework:
             label_type, labels = "float" if label_type == "float" else "whole", ()
         has_classes = bool(names) or label_type == "whole"
-        return ShardStats(
+        found = self._moments() if has_moments else None
+        return pb.ShardStats(
+            shard=self._place[1],
             rows=self.rows,
             features=features,
             classes=len(names or labels),
-            moments=self._moments() if has_moments else None,
+            counts=found.count if found and isinstance(found.count, np.ndarray) else (),
             labels=to_send(labels),
             names=names,
             columns=source.columns if len(source.columns) <= MAX_COLUMNS else (),
@@ -147,7 +129,7 @@ class Shard:
             dates=source.dates,
             label_type="" if names else label_type,
             weight=0.0 if self._weights is None else float(self._weights.sum(dtype=np.float64)),
-        )
+        ), found
 
     def prepare(self, encoding: Encoding) -> None:
         """Apply the statistics of all shards. Must be called once, before the first batch."""
@@ -175,10 +157,6 @@ class Shard:
         order = [own.index(name) for name in names]
         self._x = self._x[:, order]
         self._categories = {new: self._categories[old] for new, old in enumerate(order) if old in self._categories}
-
-    def batch(self, step: int) -> Batch:
-        """Return the batch of a step, counted from 0."""
-        return self.batch_of(self.order.rows_of(step), step)
 
     def batch_of(self, rows: slice | NDArray[np.int64], step: int) -> Batch:
         """Return these rows of the shard as the batch of a step."""
@@ -438,7 +416,7 @@ def read_test(job: Job, source: Source, name: str, encoding: Encoding, model: Mo
         DataError: if they do not match the training data; `name` is what the message calls them.
     """
     stats, dtype = encoding.stats, np.dtype(job.train.dtype)
-    rows = _with_weight(Rows(*source.read(0, source.rows), source.weights(0, source.rows)), name)
+    rows = _with_weight(source.read_rows(0, source.rows), name)
     if rows.weights is None and job.data.weight:
         missing = f"there is no column {job.data.weight!r} with weights, so all rows count alike"
         warn_once(log, f"{Path(name).name}: {missing}")
