@@ -89,6 +89,7 @@ def test_groups_of_a_compiled_module_have_the_names_of_its_parameters() -> None:
 
 
 def test_sparse_gradients_of_an_embedding_count_like_others() -> None:
+    torch.manual_seed(0)
     module = torch.nn.Sequential(torch.nn.Embedding(9, 4, sparse=True), torch.nn.Flatten(), torch.nn.Linear(8, 3))
     ids = torch.randint(0, 9, (60, 2))
     check_same(lambda each: torch.optim.SGD(each.parameters(), lr=0.5), module, ids, optimizer="SGD", lr=0.5)

@@ -25,7 +25,7 @@ def test_every_text_of_a_status_becomes_printable() -> None:
         reason=HOSTILE,
         workers=[pb.WorkerStatus(name="w", host=HOSTILE, reasons={HOSTILE: 1}, shards=[1])],
         waiting_for=[pb.Wait(reason=HOSTILE)],
-        stats=pb.DatasetStats(notes=["fine", HOSTILE], texts=[pb.Categories(values=[HOSTILE])]),
+        stats=pb.DatasetStats(notes=["fine", HOSTILE], categories=[pb.Categories(values=[HOSTILE])]),
         table_rows={HOSTILE: 7},
         clock=[1, 2],
         submitted_by=HOSTILE,

@@ -148,8 +148,7 @@ def read_encoding(job: Job) -> Encoding:
     """
     source, collected = open_data(job), CollectedStats()
     for number in range(job.data.shards):
-        shard_stats = Shard.open(job, number, None, source).shard_stats()
-        collected.hold(shard_stats.to_proto(number), shard_stats.moments)
+        collected.hold(*Shard(job, number, source).stats())
     stats, moments = collected.combine(job.data.needs_moments, job.data.max_categories)
     return Encoding(job.data, stats, None if moments is None else Standardizer.from_moments(moments))
 

@@ -81,8 +81,10 @@ def open_saved(name: str, folder: Path, choice: Choice) -> ArraySource:
             _check_sparse(*sparse)
             x = mapped_csr(*sparse)
         source = ArraySource(name, x, arrays["y"], weights=arrays.get("weights"), allow_missing=choice.allow_missing)
+        # Unfinished runs may still have the former names.
+        about = {key.replace("texts", "categories"): value for key, value in saved["about"].items()}
         for each in ABOUT:
-            value = saved["about"][each]
+            value = about[each]
             setattr(source, each, tuple(value) if isinstance(value, list) else value)
         source.categories = {int(column): categories for column, categories in source.categories.items()}
     except (OSError, LookupError, ValueError, TypeError, AttributeError, ArithmeticError, RecursionError) as error:

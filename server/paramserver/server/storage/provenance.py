@@ -7,7 +7,7 @@ the file could not be written, or are older than the newest `RECORDED` gradients
 
     job (job_id, job)                     one row
     policies (version, train)             the policy from this version on
-    gradients (version, shard, number, step, worker, samples, loss, computed_at)
+    contributions (version, shard, number, step, worker, samples, loss, computed_at)
                                           `number` counts updates for schedules, `computed_at` is the version of θ
                                           at which the gradient was computed
     hashes (version, theta_sha256)        for snapshots, and for every `hash_every`th version
@@ -45,7 +45,7 @@ _SCHEMA = """
 CREATE TABLE IF NOT EXISTS job (job_id TEXT NOT NULL, job TEXT NOT NULL);
 CREATE TABLE IF NOT EXISTS policies (version INTEGER PRIMARY KEY, train TEXT NOT NULL);
 CREATE TABLE IF NOT EXISTS hashes (version INTEGER PRIMARY KEY, theta_sha256 TEXT NOT NULL);
-CREATE TABLE IF NOT EXISTS gradients (
+CREATE TABLE IF NOT EXISTS contributions (
     version INTEGER NOT NULL, shard INTEGER NOT NULL, number INTEGER NOT NULL, step INTEGER NOT NULL,
     worker TEXT NOT NULL, samples INTEGER NOT NULL, loss REAL NOT NULL, computed_at INTEGER NOT NULL,
     PRIMARY KEY (version, shard)) WITHOUT ROWID;
@@ -155,7 +155,7 @@ class Provenance:
                 above = self._version if keep else -1
                 if not keep:
                     connection.execute("PRAGMA user_version = 0")
-                for table in ("policies", "hashes", "gradients"):
+                for table in ("policies", "hashes", "contributions"):
                     connection.execute(f"DELETE FROM {table} WHERE version > ?", (above,))
         except BaseException:
             connection.close()
@@ -179,15 +179,15 @@ def _insert(connection: sqlite3.Connection, entries: list[Apply | tuple[str, int
                 rows.append((entry.version, c.shard, entry.step, c.step, c.worker, c.samples, c.loss, c.version))
         else:
             connection.execute(f"INSERT OR REPLACE INTO {entry[0]} VALUES (?, ?)", entry[1:])
-    connection.executemany("INSERT OR REPLACE INTO gradients VALUES (?, ?, ?, ?, ?, ?, ?, ?)", rows)
+    connection.executemany("INSERT OR REPLACE INTO contributions VALUES (?, ?, ?, ?, ?, ?, ?, ?)", rows)
     return len(rows)
 
 
 def _remove_oldest(connection: sqlite3.Connection) -> None:
     """Keep the versions that the newest `RECORDED` gradients made."""
-    newest_first = "SELECT version FROM gradients ORDER BY version DESC, shard DESC LIMIT 1 OFFSET ?"
+    newest_first = "SELECT version FROM contributions ORDER BY version DESC, shard DESC LIMIT 1 OFFSET ?"
     for (version,) in connection.execute(newest_first, (RECORDED,)).fetchall():
-        for table in ("hashes", "gradients"):
+        for table in ("hashes", "contributions"):
             connection.execute(f"DELETE FROM {table} WHERE version <= ?", (version,))
         # Tells `Origins` why they are missing.
         connection.execute("PRAGMA user_version = 1")
@@ -223,16 +223,16 @@ class Origins:
     @property
     def newest(self) -> int:
         """The newest version whose gradients are known; 0 if there is none."""
-        return int(self._query("SELECT COALESCE(MAX(version), 0) FROM gradients")[0][0])
+        return int(self._query("SELECT COALESCE(MAX(version), 0) FROM contributions")[0][0])
 
     @property
     def oldest(self) -> int:
         """The oldest version whose gradients are known; 1 if there is none."""
-        return int(self._query("SELECT COALESCE(MIN(version), 1) FROM gradients")[0][0])
+        return int(self._query("SELECT COALESCE(MIN(version), 1) FROM contributions")[0][0])
 
     def why_unknown(self, version: int) -> str:
         """Explain why it is unknown what made a version."""
-        ends = "SELECT (SELECT MAX(version) FROM gradients WHERE version < ?), MIN(version) FROM gradients"
+        ends = "SELECT (SELECT MAX(version) FROM contributions WHERE version < ?), MIN(version) FROM contributions"
         ((before, after),) = self._query(f"{ends} WHERE version > ?", (version, version))
         if after is None or version < 1:
             return f"there is no record of version {version}; versions {self.oldest} to {self.newest} are recorded"
@@ -250,7 +250,7 @@ class Origins:
         """Yield the updates that made the versions after `after` up to `to`, in order."""
         # The last columns are those of a `GradientHeader`. Lease terms are not recorded.
         query = (
-            "SELECT version, number, worker, shard, 0, step, computed_at, samples, loss FROM gradients"
+            "SELECT version, number, worker, shard, 0, step, computed_at, samples, loss FROM contributions"
             " WHERE version > ? AND version <= ? ORDER BY version, shard"
         )
         with self._as_request_error(), closing(self._connection.execute(query, (after, to))) as rows:
@@ -259,7 +259,7 @@ class Origins:
 
     def last_uses(self, after: int) -> dict[int, int]:
         """Return, for every version at which gradients were computed, the last update after `after` that uses one."""
-        query = "SELECT computed_at, MAX(version) FROM gradients WHERE version > ? GROUP BY computed_at"
+        query = "SELECT computed_at, MAX(version) FROM contributions WHERE version > ? GROUP BY computed_at"
         return dict(self._query(query, (after,)))
 
     def hashes(self) -> dict[int, str]:

@@ -10,6 +10,7 @@ Warning: there is no loss scaling. A push, which is a sum over a batch, may exce
 from __future__ import annotations
 
 import numpy as np
+from ml_dtypes import bfloat16
 
 from paramserver.wire.codecs.codec import Origin
 from paramserver.wire.layout import Array
@@ -21,7 +22,6 @@ class HalfPrecision:
     block = 1
 
     def __init__(self, name: str) -> None:
-        from ml_dtypes import bfloat16  # most processes never need it
 
         self._dtype = np.dtype(bfloat16 if name == "bf16" else np.float16)
         #: Larger bit patterns without the sign are NaN.

@@ -23,7 +23,7 @@ class ArrayExamples(Examples):
     """
 
     def __init__(self, x: Any, y: Any = None, names: Sequence[str] = ()) -> None:
-        self._x, self._y, self._names = x, y, names
+        self._x, self._y, self.names = x, y, names
 
     def __len__(self) -> int:
         return rows_in(self._x)
@@ -34,12 +34,7 @@ class ArrayExamples(Examples):
 
     def only(self, rows: NDArray[np.int64]) -> Self:
         """Return some of the examples."""
-        return type(self)(*self.take(rows), self._names)
-
-    @property
-    def names(self) -> Sequence[str]:
-        """The names of the classes, if the targets were text."""
-        return self._names
+        return type(self)(*self.take(rows), self.names)
 
     @property
     def label_type(self) -> str:
@@ -104,10 +99,10 @@ def as_array(values: Any) -> NDArray[Any]:
 
 
 def class_numbers_of(y: NDArray[Any], names: Sequence[str]) -> NDArray[np.int64]:
-    """Return the class number of each text.
+    """Return the class number of each text label.
 
     Raises:
-        DataError: if a text is not among the names.
+        DataError: if a label is not among the names.
     """
     known = np.asarray(names)
     found = np.minimum(np.searchsorted(known, y), len(known) - 1)
