@@ -737,8 +737,9 @@ class _ObservedStore(Store):
         step: int,
         contributions: Sequence[Contribution],
         squares: float | None = None,
+        noise: Any = None,
     ) -> float | None:
-        norm = super().apply(version, step, contributions, squares)
+        norm = super().apply(version, step, contributions, squares, noise)
         jobs = self._host.jobs
         if jobs is None or jobs.run is None or jobs.run.store is not self:
             # The log is being replayed, by a run that nobody works in yet.
