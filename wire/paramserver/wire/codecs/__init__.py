@@ -6,8 +6,9 @@ from functools import lru_cache
 
 import numpy as np
 
+from paramserver.wire.codecs.bfloat16 import BFloat16
 from paramserver.wire.codecs.codec import Codec, Origin
-from paramserver.wire.codecs.half_precision import HalfPrecision
+from paramserver.wire.codecs.float16 import Float16
 from paramserver.wire.codecs.int8 import Int8
 from paramserver.wire.codecs.own import OwnCompressor
 from paramserver.wire.errors import TensorError
@@ -41,7 +42,9 @@ def push_codec(wire: WireSection) -> Codec | None:
 @lru_cache
 def halves(name: str) -> Codec | None:
     """Return the codec `bf16` or `fp16`; None for every other name."""
-    return HalfPrecision(name) if name in ("bf16", "fp16") else None
+    if name == "bf16":
+        return BFloat16()
+    return Float16() if name == "fp16" else None
 
 
 def vector_codec(job: Job, layout: Layout) -> OwnCompressor | None:
