@@ -88,7 +88,7 @@ def test_a_run_with_tables_is_computed_again(tmp_path: Path) -> None:
     assert found.same, found.reason
     assert (found.version, found.theta_sha256) == (30, run.theta_sha256)
     assert found.hashes >= 5
-    changed(run.run, "UPDATE gradients SET step = step + 1 WHERE version = 9")
+    changed(run.run, "UPDATE contributions SET step = step + 1 WHERE version = 9")
     assert verify(run.run).differs == 9
     changed(run.run, """UPDATE policies SET train = '{"mode": "ssp"}'""")
     with pytest.raises(RequestError, match="the record lacks the versions of pulled rows"):
@@ -111,12 +111,12 @@ def test_a_switched_policy_is_followed(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("statement", "version"),
     [
-        ("UPDATE gradients SET loss = loss + 1e-9 WHERE version = 7", 7),
-        ("UPDATE gradients SET step = step + 1 WHERE version = 7", 7),
+        ("UPDATE contributions SET loss = loss + 1e-9 WHERE version = 7", 7),
+        ("UPDATE contributions SET step = step + 1 WHERE version = 7", 7),
         ("UPDATE hashes SET theta_sha256 = 'x' WHERE version = 10", 10),
         # What is applied in another way shows in the hash of that version.
-        ("UPDATE gradients SET samples = samples + 1, number = 1000 WHERE version = 8", 8),
-        ("DELETE FROM gradients WHERE version = 7", None),
+        ("UPDATE contributions SET samples = samples + 1, number = 1000 WHERE version = 8", 8),
+        ("DELETE FROM contributions WHERE version = 7", None),
     ],
 )
 def test_the_first_version_that_differs_is_named(tmp_path: Path, statement: str, version: int | None) -> None:
@@ -164,5 +164,5 @@ def test_a_real_run_over_shared_memory_is_verified_by_the_command(tmp_path: Path
     computed = CliRunner().invoke(app, ["log", "--version", "89", "--run", str(result.run), "--hash", "--json"])
     assert computed.exit_code == 0
     assert "computed_at" in computed.output
-    changed(result.run, "UPDATE gradients SET samples = 1 WHERE version = 50")
+    changed(result.run, "UPDATE contributions SET samples = 1 WHERE version = 50")
     assert CliRunner().invoke(app, ["verify", str(result.run)]).exit_code == 1

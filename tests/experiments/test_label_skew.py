@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from experiments.label_skew import deal_by_label
-from paramserver.worker.shards.batches import shard_range
+from paramserver.worker.shards.row_split import shard_range
 
 
 @given(

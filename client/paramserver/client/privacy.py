@@ -19,7 +19,7 @@ from paramserver.wire.job import Job
 from paramserver.wire.privacy import SCORES_PRIVATE_ROWS, expected_batch_size
 from paramserver.worker.models.saved import SavedModel
 
-NEIGHBOURS = "one row is added or removed; the number of rows, the columns and the classes count as public"
+NEIGHBOURS = "one row is used or ignored; the number of rows, the columns and the classes count as public"
 NOT_COVERED = (
     "the server, the workers and anyone with their key or files; validation and test data; preprocessing, tuning and "
     "other runs on the same rows; floating-point and timing attacks"

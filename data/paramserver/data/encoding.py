@@ -4,11 +4,11 @@ A column of numbers or dates is one feature. A missing value gets the mean of it
 the numbers.
 
 A column of categories is one-hot encoded: each category becomes a feature, which is 1 in its rows and 0 in all others.
-If there are too many categories, the rare ones share one more feature with those that the training data did not have.
-Without such a feature, an unknown category is 0 in all of them. If the job allows many features and most of them are 0,
+If there are too many categories, rare and unseen ones share one "other" feature.
+Otherwise, an unseen category is encoded as all zeros. If the job allows many features and most of them are 0,
 the rows are sparse.
 
-The means and the categories are those of all shards. Test data and new rows are encoded in the same way.
+The means and the categories are computed over all shards. Test data and new rows are encoded in the same way.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from paramserver.wire.labels import FEW_CATEGORIES
 
 log = logging.getLogger(__name__)
 
-#: Sparse rows are faster if there are this many times as many features as columns.
+#: Sparse rows are faster above this ratio of features to columns.
 SPARSE_FROM = 5
 #: Rows that are encoded together, so that they stay in the cache.
 BLOCK_ROWS = 1 << 13
@@ -49,12 +49,12 @@ class Encoding:
         self.stats = stats
         #: Mean and deviation of every column; None if the job does not need them.
         self.scaling = scaling
-        # Without a number of features, the categories are hashed already.
+        # `stats.features` is 0 for hashed data, which needs no one-hot encoding.
         self._categories = {each.column: each for each in stats.categories if stats.features}
-        # Sparse data can have more features than fit in memory, but no text columns.
+        # List the numeric columns only if there are categories: for sparse data, the list might not fit in memory.
         self._numbers = np.delete(np.arange(stats.features if self._categories else 0), [*self._categories])
-        #: The first feature of every column, and the end of the last.
-        self._starts = np.cumsum([0, *map(self._width, range(stats.features))]) if self._categories else None
+        #: Column i becomes the features `starts[i]:starts[i + 1]`.
+        self._starts = np.cumsum([0, *map(self._feature_count, range(stats.features))]) if self._categories else None
         allows_many = data.max_categories > FEW_CATEGORIES
         self._is_sparse = allows_many and bool(self._categories) and self.features > SPARSE_FROM * stats.features
         self._means: NDArray[np.float64] | None = None
@@ -93,7 +93,7 @@ class Encoding:
         return found
 
     def feature_names(self, columns: Sequence[str] = ()) -> list[str]:
-        """Return the names of the features, such as `age` and `city=Graz`; [] if the columns have none.
+        """Return the names of the features, such as `age` and `city=Graz`; [] if the columns are unnamed.
 
         `columns` replaces the names of the columns.
         """
@@ -120,7 +120,7 @@ class Encoding:
         by_code = {column: self._features_by_code(column, categories[column]) for column in self._categories}
         blocks = [slice(start, start + BLOCK_ROWS) for start in range(0, len(x), BLOCK_ROWS)]
         if self._is_sparse:
-            return self._one_hot(x, by_code, blocks)
+            return self._sparse_features(x, by_code, blocks)
         features = np.zeros((len(x), self._starts[-1]))
         for block in blocks:
             scaled, into = self._scaled(x[block]), features[block]
@@ -138,7 +138,9 @@ class Encoding:
         filled = x if self._means is None else _filled(x, self._means)
         return filled if self._standardizer is None else self._standardizer.apply(filled)
 
-    def _one_hot(self, x: Features, by_code: Mapping[int, NDArray[np.int64]], blocks: Sequence[slice]) -> Features:
+    def _sparse_features(
+        self, x: Features, by_code: Mapping[int, NDArray[np.int64]], blocks: Sequence[slice]
+    ) -> Features:
         """Return the features as csr, with one entry for each column."""
         assert self._starts is not None
         values, features = np.empty(x.shape), np.empty(x.shape, np.int32)
@@ -162,7 +164,7 @@ class Encoding:
                 found[name, category] += count
         return found
 
-    def _width(self, column: int) -> int:
+    def _feature_count(self, column: int) -> int:
         categories = self._categories.get(column)
         return 1 if categories is None else len(categories.values) + categories.rest
 
@@ -194,10 +196,10 @@ def log_unknown(unknown: Counter[tuple[str, str]]) -> None:
 
 
 def _filled(x: Features, means: NDArray[np.float64]) -> Features:
-    """Return rows, dense or csr, with the mean of the column in every missing value."""
+    """Return rows, dense or csr, with each missing value replaced by its column's mean."""
     if isinstance(x, np.ndarray):
         return np.where(np.isnan(x), means, x)
-    # Hashed columns have keys beyond all others, and no missing values.
+    # Hashed indices lie past the end of `means`. They are never missing, so any value will do.
     of_value = np.append(means, 0)[np.minimum(x.indices, len(means))]
     return mapped_csr(np.where(np.isnan(x.data), of_value, x.data), x.indices, x.indptr, x.shape[1])
 
@@ -206,7 +208,7 @@ def categories_in(codes: NDArray[np.float64], categories: Sequence[str]) -> dict
     """Return the different categories of some rows in ascending order, with their numbers of rows.
 
     Args:
-        codes: the index of each row's category in `categories`, NaN for a missing value, which is an empty category.
+        codes: the index of each row's category in `categories`, NaN if missing, which counts as the category "".
         categories: a list of `Source.categories`.
     """
     found, counts = np.unique(_indices(codes), return_counts=True)

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paramserver.worker.shards.batch_order import BatchOrder, ShardBatches, StepBatches, epoch_order
-from paramserver.worker.shards.batches import shard_range
+from paramserver.worker.shards.row_split import shard_range
 
 counts = st.integers(1, 60)
 

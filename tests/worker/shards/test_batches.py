@@ -4,7 +4,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paramserver.wire.errors import DataError
-from paramserver.worker.shards.batches import Batch, shard_range
+from paramserver.worker.shards.batches import Batch
+from paramserver.worker.shards.row_split import shard_range
 
 counts = st.integers(1, 60)
 

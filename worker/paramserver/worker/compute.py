@@ -173,7 +173,7 @@ class GradientComputation:
         stats, moments = opened.stats(reads_examples(self.model)) if isinstance(opened, Shard) else opened.stats()
         stats.source_version = self._source_version
         if self.job.privacy is not None:
-            privacy.make_public(self.job, stats, self.model)
+            privacy.check_and_hide_labels(self.job, stats, self.model)
         if self._start is not None:
             moments = self._start.add_to(stats, moments, self.model)
         if self._encoding is not None:

@@ -1,4 +1,4 @@
-"""What a worker does differently in a private job: it samples in secret, clips each example, and reports less."""
+"""What a worker does differently in a private job: it samples in secret, clips each example, and hides its labels."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from paramserver.worker.models.mlp import Mlp
 from paramserver.worker.models.model import Model, Params, call, loss_and_gradient
 from paramserver.worker.shards.batches import Batch
 
-#: Maximum number of gradient values of single examples that are in memory at once.
+#: Per-example gradients are computed in blocks of about this many values.
 _BLOCK_VALUES = 1 << 22
 
 
@@ -34,7 +34,7 @@ def poisson_sample(key: bytes, shard: int, step: int, rows: int, rate: float) ->
 def clipped_sum(model: Model, params: Params, batch: Batch, rows: NDArray[np.int64], clip: float) -> Params:
     """Return the sum of the gradients of all examples in float64, each scaled down to a norm of at most `clip`.
 
-    `rows` has the number of each example in its shard, from which its random numbers follow.
+    `rows` holds each example's index in its shard, which seeds its random numbers.
 
     Raises:
         ModelError: if the model fails, or a gradient is not finite.
@@ -44,7 +44,7 @@ def clipped_sum(model: Model, params: Params, batch: Batch, rows: NDArray[np.int
     total = {name: np.zeros(values.shape) for name, values in params.items()}
     for stacked in _example_gradients(model, params, batch, rows):
         flat = {name: values.reshape(len(values), -1).astype(np.float64) for name, values in stacked.items()}
-        factors = _clip_factors([_squares(values) for values in flat.values()], clip)
+        factors = _clip_factors([_squared_norms(values) for values in flat.values()], clip)
         for name, values in flat.items():
             total[name] += (factors @ values).reshape(total[name].shape)
     return total
@@ -63,11 +63,11 @@ def _example_gradients(model: Model, params: Params, batch: Batch, rows: NDArray
 
 
 def _layers(model: Model, params: Params, batch: Batch) -> list[Layer] | None:
-    """Return the layers of a built-in model, if they make up its whole gradient. A subclass may have another loss."""
+    """Return the layers of a built-in model, if they make up its whole gradient. Subclasses may change the loss."""
     if type(model) not in (LinearRegression, LogisticRegression, SoftmaxRegression, Mlp):
         return None
-    has_more = vars(model)["l2"] or vars(model)["alpha"] or "scale" in params
-    return None if has_more else call(model, "layers", params, batch)
+    has_other_terms = vars(model)["l2"] or vars(model)["alpha"] or "scale" in params
+    return None if has_other_terms else call(model, "layers", params, batch)
 
 
 def _clipped_by_layer(layers: list[Layer], params: Params, clip: float) -> Params:
@@ -75,9 +75,10 @@ def _clipped_by_layer(layers: list[Layer], params: Params, clip: float) -> Param
 
     Source: Goodfellow, "Efficient Per-Example Gradient Computations", 2015.
     """
+    # `delta` belongs to the mean loss, so n undoes the mean. The 1 below is the input of the bias.
     n = len(layers[0].inputs)
     pairs = [(each.inputs.astype(np.float64), n * each.delta.reshape(n, -1).astype(np.float64)) for each in layers]
-    factors = _clip_factors([(_squares(inputs) + 1) * _squares(delta) for inputs, delta in pairs], clip)
+    factors = _clip_factors([(_squared_norms(inputs) + 1) * _squared_norms(delta) for inputs, delta in pairs], clip)
     total = {}
     for layer, (inputs, delta) in zip(layers, pairs, strict=True):
         total[layer.weight] = (inputs.T @ (factors[:, None] * delta)).reshape(params[layer.weight].shape)
@@ -85,7 +86,7 @@ def _clipped_by_layer(layers: list[Layer], params: Params, clip: float) -> Param
     return total
 
 
-def _squares(rows: Array) -> Array:
+def _squared_norms(rows: Array) -> Array:
     return np.asarray(np.einsum("ij,ij->i", rows, rows))
 
 
@@ -110,8 +111,8 @@ def check_delta(delta: float, rows: int) -> None:
         )
 
 
-def make_public(job: Job, stats: pb.ShardStats, model: Model) -> None:
-    """Replace the labels that occur in the statistics of a shard by the classes of the job.
+def check_and_hide_labels(job: Job, stats: pb.ShardStats, model: Model) -> None:
+    """Refuse data that a private job cannot use, and replace the labels in `stats` with `privacy.classes`.
 
     Raises:
         DataError: if the shape of the model would depend on the values in the data.

@@ -1,6 +1,6 @@
 """When training ends: after the last step, at the target loss, or once it has converged.
 
-This module imports no grpc, no threading, no time and no random.
+Early stopping is in `validation`. This module imports no grpc, no threading, no time and no random.
 """
 
 from __future__ import annotations

@@ -15,8 +15,9 @@ from paramserver.worker.models import Model, reads_examples
 from paramserver.worker.models.given import given_with
 from paramserver.worker.models.model import call
 from paramserver.worker.shards.batch_order import BatchOrder, batches_of
-from paramserver.worker.shards.batches import Batch, own_range
+from paramserver.worker.shards.batches import Batch
 from paramserver.worker.shards.mapped import MappedFile
+from paramserver.worker.shards.row_split import own_range
 
 #: Keys of the section `data` that choose or change columns. With one of them, data is a table.
 _OF_TABLES = ("label", "standardize", "hash", "features", "ignore", "categories", "numbers", "weight")
