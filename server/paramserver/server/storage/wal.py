@@ -1,9 +1,9 @@
 """The write-ahead log of a job in async or ssp mode: gradients are on disk before they are acknowledged.
 
-Gradients that arrive while a group is being synced make the next group, so one sync serves many.
+Gradients are written in groups, with one disk flush each. Those that arrive during a flush form the next group.
 
-Acknowledgements and the end of the job wait for the disk, see `defer`. Work is given out earlier, because a gradient
-computed at a θ that a crash takes back is refused later. Only a disk that is far behind stops it.
+Acknowledgements and the end of the job wait for the disk, see `defer`. New work need not wait: if a crash loses a
+version of θ, gradients computed from it are refused. Work waits only if the disk is far behind or cannot be written.
 
 The log starts from a snapshot. Every snapshot begins a new segment, and segments older than the oldest snapshot are
 removed. If the log cannot be written, nothing is acknowledged and no work is given out. The server then tries
@@ -87,7 +87,7 @@ class WriteAheadLog:
         self._linger_s = linger_s
         #: Called when a snapshot should be taken as soon as possible.
         self.request_snapshot: Callable[[], None] = lambda: None
-        #: Called when more is durable, or nothing can be written.
+        #: Called when the durable version advances or a write fails.
         self.moved: Callable[[], None] = lambda: None
         self._writer = WalWriter(directory, run.engine.version)
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="log")
@@ -183,7 +183,7 @@ class WriteAheadLog:
             self.request_snapshot()
 
     def defer(self, deliver: Deliver, messages: Sequence[Message], is_promise: bool) -> bool:
-        """Take messages to deliver them later; False if they may be sent now.
+        """Queue the messages and return True, or return False if the caller may send them now.
 
         A promise must stay true after a crash. Any other message waits only if the disk is far behind.
         """
@@ -196,7 +196,7 @@ class WriteAheadLog:
         return True
 
     async def until_durable(self) -> None:
-        """Wait until everything that is counted now is durable.
+        """Wait until every gradient accepted so far is durable.
 
         Raises:
             StateError: if a disk cannot be written.
@@ -343,7 +343,7 @@ class WriteAheadLog:
         self._active, self._errors[0] = False, f"the log cannot be written: {error.strerror}"
         self._pending = [entry for entry in self._pending if isinstance(entry, SnapshotSaved)]
         reason = f"the log in {self._directory.path} cannot be written: {error.strerror}"
-        # The status shows for how long training has waited. A line for every attempt would fill the log.
+        # The status shows for how long training has waited. A line for every attempt would flood stderr.
         if self._trouble is None:
             log.error("%s; training waits for the disk", reason)
         self._note_trouble(reason)
