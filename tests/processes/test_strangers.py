@@ -172,10 +172,12 @@ def test_a_listener_on_the_way_sees_no_parameters(
 ) -> None:
     monkeypatch.setenv(KEY_VARIABLE, key)
     data(cluster.folder)
-    (cluster.folder / "marked.py").write_text(MARKED, encoding="utf-8")
     control = cluster.server()
+    # The listener also sees tests that run beside this one, some without a key. No other test has this server's port.
+    mark = 0.123456789 + int(control.address.rsplit(":", 1)[1])
+    (cluster.folder / "marked.py").write_text(MARKED.replace("0.123456789", repr(mark)), encoding="utf-8")
     cluster.worker(control, "w0", "--transport", transport)
-    with Listener(np.full(16, 0.123456789, np.float32).tobytes()) as listener:
+    with Listener(np.full(16, mark, np.float32).tobytes()) as listener:
         control.train(job(task__use="marked.py:Marked", train__steps=5, train__dtype="float32"))
     assert listener.found == (key == INSECURE)
 
