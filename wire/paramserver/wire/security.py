@@ -175,19 +175,17 @@ def sign(text: str) -> str:
     return "" if key is None else _signature(key, text)
 
 
-def key_for(purpose: str) -> str:
-    """Return a key for one purpose as text, always the same one. It does not reveal this process's key."""
-    signature = sign(f"key for {purpose}")
-    return _encode(bytes.fromhex(signature)) if signature else INSECURE
-
-
 @contextmanager
 def run_key(purpose: str) -> Iterator[str]:
-    """Yield `key_for(purpose)`. Until the end, this process and its children accept it beside their own key."""
-    key = key_for(purpose)
-    if key == INSECURE:
-        yield key
+    """Yield a key for one purpose, always the same one. It does not reveal this process's key.
+
+    Until the block ends, this process and its children accept it beside their own key.
+    """
+    signature = sign(f"key for {purpose}")
+    if not signature:
+        yield INSECURE
         return
+    key = _encode(bytes.fromhex(signature))
     os.environ[RUN_VARIABLE] = f"{os.environ.get(RUN_VARIABLE, '')} {key}".strip()
     try:
         yield key

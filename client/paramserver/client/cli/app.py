@@ -14,7 +14,6 @@ from typer.core import TyperGroup
 
 from paramserver.client.cli import local_commands, model_commands, server_commands
 from paramserver.client.cli.key_command import key
-from paramserver.client.cli.manifest_command import manifest
 from paramserver.client.cli.plan_command import plan
 from paramserver.client.training.ctrl_c import Terminated
 from paramserver.data.user.user_code import check_may_start, only_the_main_thread_starts
@@ -70,7 +69,6 @@ local_commands.register(app)
 app.command()(model_commands.predict)
 app.command()(model_commands.evaluate)
 app.command()(key)
-app.command()(manifest)
 server_commands.register(app)
 app.command()(plan)
 

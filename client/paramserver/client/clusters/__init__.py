@@ -1,1 +1,1 @@
-"""Training on clusters: with launchers such as Slurm, on Kubernetes, and on Ray."""
+"""Training on clusters: with launchers such as Slurm, and on Ray."""

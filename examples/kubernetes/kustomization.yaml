@@ -1,0 +1,21 @@
+# Trains job.toml on Kubernetes. docs/clusters.md explains the steps.
+resources:
+  - server.yaml
+  - workers.yaml
+
+images:
+  - name: paramserver
+    # Your image.
+    newName: registry.example.com/paramserver
+
+configMapGenerator:
+  - name: training
+    # Add the files of your model and small data files here. Together they may have about 190 kB.
+    files:
+      - job.toml
+
+secretGenerator:
+  - name: training
+    # Create this file with: PARAMSERVER_KEY_FILE=key paramserver key
+    files:
+      - key

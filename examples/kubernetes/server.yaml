@@ -1,0 +1,70 @@
+# One pod runs the server, the client and a worker. Its run directory is on a volume, so that Kubernetes can replace
+# the pod on another node.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: training
+spec:
+  template:
+    metadata:
+      labels: { app.kubernetes.io/name: paramserver }
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        seccompProfile: { type: RuntimeDefault }
+      containers:
+        - name: paramserver
+          image: paramserver
+          command: [paramserver, run, /job/files/job.toml, /job/runs/training]
+          env:
+            # The number of workers: this pod and those of workers.yaml.
+            - { name: WORLD_SIZE, value: "4" }
+            - { name: RANK, value: "0" }
+            - { name: MASTER_ADDR, value: training }
+            - { name: MASTER_PORT, value: "50051" }
+            - name: PARAMSERVER_KEY
+              valueFrom:
+                secretKeyRef: { name: training, key: key }
+          # The port speaks TLS, which probes for gRPC do not support.
+          readinessProbe:
+            tcpSocket: { port: 50051 }
+            periodSeconds: 5
+          resources:
+            requests: { cpu: 1 }
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: files, mountPath: /job/files }
+            - { name: tmp, mountPath: /tmp }
+            - { name: runs, mountPath: /job/runs }
+      volumes:
+        - { name: files, configMap: { name: training } }
+        - { name: tmp, emptyDir: {} }
+        - { name: runs, persistentVolumeClaim: { claimName: training } }
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: training
+spec:
+  accessModes: [ReadWriteOnce]
+  resources:
+    requests: { storage: 10Gi }
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: training
+spec:
+  # Without a cluster IP, the name resolves to the pod itself, and workers can reach all of its ports.
+  clusterIP: None
+  selector: { app.kubernetes.io/name: paramserver }
+  ports:
+    - port: 50051
