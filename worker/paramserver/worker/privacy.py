@@ -107,7 +107,7 @@ def check_delta(delta: float, rows: int) -> None:
     if delta * rows >= 1:
         raise JobError(
             f"privacy.delta = {delta:g} is too large for {rows:,} rows: it must be well below 1 / rows, such as "
-            f"{0.1 / rows:.0e}"
+            f"{0.1 / rows:.0e}. If you use noise_for(), pass it the same delta"
         )
 
 
