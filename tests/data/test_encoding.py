@@ -11,8 +11,7 @@ from scipy.sparse import csr_array
 from paramserver.client.local.in_process import Training, at_once
 from paramserver.client.results.evaluate import evaluate
 from paramserver.client.results.training_data import TrainingData
-from paramserver.data.encoding import Encoding
-from paramserver.data.standardize import Standardizer
+from paramserver.data.encoding import Encoding, Standardizer
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job import DataSection, Job

@@ -16,17 +16,18 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from types import MappingProxyType
 
 import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.data.sparse import Features, mapped_csr
-from paramserver.data.standardize import Standardizer
 from paramserver.data.user.access import quote
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job import DataSection
 from paramserver.wire.labels import FEW_CATEGORIES
+from paramserver.wire.moments import Moments
 
 log = logging.getLogger(__name__)
 
@@ -34,6 +35,34 @@ log = logging.getLogger(__name__)
 SPARSE_FROM = 5
 #: Rows that are encoded together, so that they stay in the cache.
 BLOCK_ROWS = 1 << 13
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Standardizer:
+    """Replaces every feature by (x − mean) / std. A constant feature keeps its scale.
+
+    Sparse x is scaled but not centred: centring would make it dense.
+    """
+
+    #: float64, shape (features,).
+    mean: NDArray[np.float64]
+    #: float64, shape (features,), never 0.
+    std: NDArray[np.float64]
+
+    @classmethod
+    def from_moments(cls, total: Moments) -> Standardizer:
+        """Return the transformation for data with these moments."""
+        std = total.std
+        return cls(total.mean, np.where(std == 0, 1.0, std))
+
+    def apply(self, x: Features) -> Features:
+        """Return `x`, shape (n, features), standardised in float64."""
+        if isinstance(x, np.ndarray):
+            shifted = x - self.mean
+            return np.divide(shifted, self.std, out=shifted)
+        # Hashed columns have keys beyond all others, and are not scaled.
+        scale = np.append(self.std, 1)[np.minimum(x.indices, len(self.std))]
+        return type(x)((x.data / scale, x.indices, x.indptr), shape=x.shape)
 
 
 class Encoding:

@@ -3,10 +3,9 @@ import pytest
 from scipy.sparse import csr_array
 
 from paramserver.data import open_source
-from paramserver.data.encoding import Encoding
+from paramserver.data.encoding import Encoding, Standardizer
 from paramserver.data.files import svmlight_file
 from paramserver.data.source import ArraySource
-from paramserver.data.standardize import Standardizer
 from paramserver.data.tables import csv_file
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError

@@ -5,7 +5,7 @@ import pytest
 from scipy.sparse import csr_array
 from sklearn.preprocessing import StandardScaler
 
-from paramserver.data.standardize import Standardizer
+from paramserver.data.encoding import Standardizer
 from paramserver.wire.errors import DataError
 from paramserver.wire.moments import combine
 from paramserver.worker.shards import feature_moments as module

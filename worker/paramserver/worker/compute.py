@@ -18,10 +18,9 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.data.encoding import Encoding
+from paramserver.data.encoding import Encoding, Standardizer
 from paramserver.data.examples import Examples
 from paramserver.data.source import Source
-from paramserver.data.standardize import Standardizer
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.embeddings import Keys, Table, check_job
 from paramserver.wire.errors import ModelError, NotFinite

@@ -9,8 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.data.encoding import Encoding
-from paramserver.data.standardize import Standardizer
+from paramserver.data.encoding import Encoding, Standardizer
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady
 from paramserver.wire.job import Job

@@ -14,9 +14,8 @@ from numpy.typing import NDArray
 from paramserver.client.results.evaluate import scaling_of
 from paramserver.client.results.files import write_theta
 from paramserver.client.training.learning_checks import one_label
-from paramserver.data.encoding import Encoding
+from paramserver.data.encoding import Encoding, Standardizer
 from paramserver.data.sparse import hashed
-from paramserver.data.standardize import Standardizer
 from paramserver.server.job.data_statistics import CollectedStats
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job import Job

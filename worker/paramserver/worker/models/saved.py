@@ -19,8 +19,7 @@ from typing import NamedTuple
 import numpy as np
 from google.protobuf.json_format import ParseError
 
-from paramserver.data.encoding import Encoding
-from paramserver.data.standardize import Standardizer
+from paramserver.data.encoding import Encoding, Standardizer
 from paramserver.data.user.access import data_path
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job import Job

@@ -10,8 +10,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.data.encoding import Encoding
-from paramserver.data.standardize import Standardizer
+from paramserver.data.encoding import Encoding, Standardizer
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job import DataSection
