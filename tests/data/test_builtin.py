@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from sklearn.datasets import load_breast_cancer, load_diabetes, load_digits
 
-from paramserver.data import builtin, open_source
+from paramserver.data import open_source
 from paramserver.wire.errors import DataError
 
 
@@ -68,7 +68,6 @@ def test_reading_a_set_does_not_import_scikit_learn():
 
 
 def test_missing_scikit_learn_is_explained(monkeypatch):
-    builtin._numbers.cache_clear()
     monkeypatch.setitem(sys.modules, "sklearn", None)
     with pytest.raises(DataError, match=r"pip install 'paramserver\[sklearn\]'"):
         open_source("builtin:digits")

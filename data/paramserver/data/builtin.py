@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import lru_cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -74,12 +73,9 @@ def open_builtin(source: str, choice: Choice) -> ArraySource:
     return MemoryReader(source, choice).source((x, y))
 
 
-@lru_cache
 def _numbers(file: str, **options: Any) -> NDArray[np.float64]:
     """Return the numbers of a data file of scikit-learn, without importing that package, which takes seconds."""
     package = find_spec("sklearn")
     if package is None or package.origin is None:
         raise DataError("this data set needs scikit-learn, which is missing: pip install 'paramserver[sklearn]'")
-    table = np.loadtxt(Path(package.origin).with_name("datasets") / "data" / file, **options)
-    table.flags.writeable = False
-    return table
+    return np.loadtxt(Path(package.origin).with_name("datasets") / "data" / file, **options)

@@ -103,8 +103,7 @@ class ReadSource(Source):
     def _part(self, start: int, stop: int) -> ArraySource:
         """Return these rows."""
 
-    def _describe_as(self, part: Source) -> None:
-        """Copy the description of the columns from some rows."""
+    def _copy_description(self, part: Source) -> None:
         for each in ABOUT:
             setattr(self, each, getattr(part, each))
 
@@ -112,14 +111,14 @@ class ReadSource(Source):
         """Infer the description of the columns from the first rows."""
         first = self._part(0, min(self.rows, rows))
         self.features = first.features
-        self._describe_as(first)
+        self._copy_description(first)
 
     def read_rows(self, start: int, stop: int) -> Rows:
         """Read these rows."""
         part = self._part(start, stop)
         part.place = lambda row: self.place(start + row)
         part.notes = tuple(dict.fromkeys((*self.notes, *part.notes)))
-        self._describe_as(part)
+        self._copy_description(part)
         return part.read_rows(0, part.rows)
 
 
@@ -154,7 +153,7 @@ class ArraySource(Source):
     ) -> None:
         self.place = place or place_in(name)
         self._name, self._allow_missing = name, allow_missing
-        _check(name, "x", x, "(rows, features)", x.ndim > 1 and 0 not in x.shape)
+        _check_array(name, "x", x, "(rows, features)", x.ndim > 1 and 0 not in x.shape)
         self.rows, self.shape = x.shape[0], x.shape[1:] if len(x.shape) > 2 else ()
         self._x = x.reshape(self.rows, -1) if self.shape else x
         self.features = self._x.shape[1]
@@ -168,14 +167,14 @@ class ArraySource(Source):
         """Replace the labels."""
         self._given, self.label = y, label
         self._y = y[:, 0] if y.ndim == 2 and y.shape[1] == 1 else y
-        _check(self._name, "y", y, "(rows,) or (rows, labels)", y.ndim in (1, 2) and y.size > 0)
+        _check_array(self._name, "y", y, "(rows,) or (rows, labels)", y.ndim in (1, 2) and y.size > 0)
         if len(y) != self.rows:
             raise DataError(f"{self._name}: x has {self.rows} rows but there are {len(y)} labels")
         self.label_type = {"b": "bool", "f": "float"}.get(y.dtype.kind, "integer")
 
     def set_weights(self, weights: NDArray[Any]) -> None:
         """Replace the weights of the rows."""
-        _check(self._name, "the weights", weights, f"({self.rows},)", weights.shape == (self.rows,))
+        _check_array(self._name, "the weights", weights, f"({self.rows},)", weights.shape == (self.rows,))
         if wrong := np.flatnonzero(~(np.isfinite(weights) & (weights >= 0))).tolist():
             value = quote(weights[wrong[0]].item())
             raise DataError(f"{self.place(wrong[0])}: the weight is {value}; 0 or a positive number is expected")
@@ -227,8 +226,7 @@ class ArraySource(Source):
             raise DataError(f"{self.place(start + row)}: {self.describe_column(column)} {problem}")
 
 
-def _check(name: str, what: str, found: Features, shape: str, is_fit: bool) -> None:
-    """Refuse an array that has another type or shape than expected."""
+def _check_array(name: str, what: str, found: Features, shape: str, is_fit: bool) -> None:
     if found.dtype.kind not in "biuf":
         raise DataError(
             f"{name}: {what}: {found.dtype} found; real numbers are expected, or a table such as a DataFrame"

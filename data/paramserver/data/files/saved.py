@@ -93,11 +93,7 @@ def open_saved(name: str, folder: Path, choice: Choice) -> ArraySource:
 
 
 def _check_sparse(values: NDArray[Any], indices: NDArray[Any], starts: NDArray[Any], features: int) -> None:
-    """Check the numbers that compiled loops use as indices of arrays, because these loops do not check them.
-
-    Raises:
-        ValueError: if one of them is out of range.
-    """
+    """Check the numbers that compiled loops use as indices of arrays, because these loops do not check them."""
     is_fit: Any = values.ndim == starts.ndim == 1 and values.shape == indices.shape
     is_fit = is_fit and {indices.dtype, starts.dtype} <= {np.dtype(np.int32), np.dtype(np.int64)}
     is_fit = is_fit and starts[0] == 0 and starts[-1] == len(values) and (starts[1:] >= starts[:-1]).all()

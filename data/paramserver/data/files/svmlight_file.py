@@ -72,7 +72,7 @@ class _File:
 
     def blocks(self) -> Iterator[Rows]:
         """Yield the rows of the file."""
-        for number, rows in enumerate(_parsed(self._path)):
+        for number, rows in enumerate(_parsed_blocks(self._path)):
             if self._widened(rows) and number:
                 raise _Misfit
             indices = (rows.x.indices - self._base).astype(self._index, copy=False)
@@ -107,8 +107,7 @@ class _File:
         return before != (self._base, self._index, self._value)
 
 
-def _parsed(path: Path) -> Iterator[Rows]:
-    """Yield the rows of a file, block by block."""
+def _parsed_blocks(path: Path) -> Iterator[Rows]:
     if not kernels.AVAILABLE:
         raise DataError(f"{path}: svmlight needs numba, which is missing: pip install 'paramserver[sparse]'")
     line = 1
@@ -117,13 +116,12 @@ def _parsed(path: Path) -> Iterator[Rows]:
             text = UNUSED.sub(b"", block) if b"#" in block or b"q" in block else block
             rows = parse(text)
             if rows is None:
-                raise _malformed(path, text, line)
+                raise _first_malformed_row(path, text, line)
             yield rows
             line += block.count(b"\n")
 
 
-def _malformed(path: Path, text: bytes, first_line: int) -> DataError:
-    """Return the error about the first malformed row."""
+def _first_malformed_row(path: Path, text: bytes, first_line: int) -> DataError:
     line, row = next(each for each in enumerate(text.split(b"\n"), first_line) if parse(each[1]) is None)
     return DataError(
         f"{path}:{line}: {quote(row.decode(errors='replace')[:100])} found; a label and then INDEX:VALUE is expected, "

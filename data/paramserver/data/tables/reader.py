@@ -188,6 +188,5 @@ def _are_measured(categories: Iterable[str]) -> bool:
 
 
 def _are_dates(categories: Iterable[str]) -> bool:
-    """Return whether the first categories of a column are dates."""
     first = [name for name in islice(categories, 20) if name]
     return bool(first) and all(re.match(LOOKS["date"], name) for name in first)

@@ -72,7 +72,7 @@ def given_by(program: str, arguments: list[str], seed: int | None, base: Path | 
         ModelError: if the script may not run here, or does not call `train`.
     """
     folder = (base or Path.cwd()).resolve()
-    _check(program, folder)
+    _check_may_run(program, folder)
     with tempfile.TemporaryDirectory(prefix="paramserver-") as name:
         order = {
             "program": program,
@@ -97,12 +97,7 @@ def given_by(program: str, arguments: list[str], seed: int | None, base: Path | 
     )
 
 
-def _check(program: str, folder: Path) -> None:
-    """Check that a script exists and may run here.
-
-    Raises:
-        ModelError: if not.
-    """
+def _check_may_run(program: str, folder: Path) -> None:
     is_file = program.endswith(".py")
     if (access := restriction()) is not None:
         if is_file:
