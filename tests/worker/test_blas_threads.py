@@ -7,7 +7,7 @@ import sys
 
 from threadpoolctl import threadpool_info
 
-from paramserver.worker.blas_threads import shared_limit, single_threaded_blas
+from paramserver.worker.blas_threads import single_threaded_blas
 
 #: Prints how many pages the first product has mapped that a process makes after getting ready for it.
 FIRST_PRODUCT = """
@@ -34,7 +34,7 @@ def test_two_trainings_in_a_program_leave_its_own_setting() -> None:
         return [library["num_threads"] for library in threadpool_info()]
 
     before = threads()
-    first, second = shared_limit(), shared_limit()
+    first, second = single_threaded_blas(), single_threaded_blas()
     first.__enter__()
     second.__enter__()
     first.__exit__(None, None, None)

@@ -6,39 +6,33 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any
 
 import numpy as np
-from threadpoolctl import ThreadpoolController, threadpool_limits
+from threadpoolctl import ThreadpoolController
 
 #: Guards the two values below.
 _lock = threading.Lock()
-#: Number of open `shared_limit` blocks, and the limit that the first one has set.
+#: Number of open `single_threaded_blas` blocks, and the limit that the first one has set.
 _blocks = 0
 _limit: Any = None
 
 
-def single_threaded_blas() -> threadpool_limits:
-    """Limit BLAS to one thread until the returned context ends.
+@contextmanager
+def single_threaded_blas() -> Iterator[None]:
+    """Limit BLAS to one thread in this block.
 
     With more threads, the order of additions and so the last bits would depend on the number of cores.
-    """
-    limits = threadpool_limits(limits=1)
-    _map_prefetched_pages()
-    return limits
 
-
-@contextmanager
-def shared_limit() -> Iterator[None]:
-    """Limit BLAS to one thread in this block, in a program that does other things too and may have several threads.
-
-    The limit counts for the whole process. So the last block to end restores the program's own setting.
+    The limit counts for the whole process, whose threads may train at the same time. So the last block to end restores
+    the program's own setting.
     """
     global _blocks, _limit
     with _lock:
         if not _blocks:
             _limit = _controller(len(sys.modules)).limit(limits=1)
+            _map_prefetched_pages()
         _blocks += 1
     try:
         yield
@@ -55,6 +49,7 @@ def _controller(_modules: int) -> ThreadpoolController:
     return ThreadpoolController()
 
 
+@cache
 def _map_prefetched_pages() -> None:
     """Write to all of OpenBLAS's buffer once; takes 5 ms.
 

@@ -36,7 +36,7 @@ from paramserver.wire.transport.framing import (
     frame,
     whole,
 )
-from paramserver.worker.blas_threads import shared_limit
+from paramserver.worker.blas_threads import single_threaded_blas
 from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
 from paramserver.worker.identity import Identity
 from paramserver.worker.session import Compute, WorkerSession
@@ -347,7 +347,7 @@ class InProcessClient:
 def _run(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, object]) -> None:
     """Run the loop until the work is done: in the calling thread, unless that has a running loop, as in a notebook."""
     # Like worker processes, for the same bits.
-    with shared_limit():
+    with single_threaded_blas():
         if asyncio._get_running_loop() is None:
             loop.run_until_complete(work)
             return
