@@ -9,6 +9,8 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable
 from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,44 +19,17 @@ from paramserver.wire.notes import MAX_WARNING, MAX_WARNINGS, kind_of
 from paramserver.wire.printable import printable
 
 
+@dataclass
 class _Collected:
     """The warnings of one job."""
 
-    def __init__(self, is_shown: bool) -> None:
-        self.is_shown = is_shown
-        #: The first warning of each kind.
-        self._first: dict[str, str] = {}
-        self._taken = 0
-
-    def add(self, text: str) -> None:
-        if len(self._first) < MAX_WARNINGS:
-            self._first.setdefault(kind_of(text), text)
-
-    def take(self) -> list[str]:
-        if len(self._first) == self._taken:
-            return []
-        new = [*self._first.values()][self._taken :]
-        self._taken += len(new)
-        return new
+    is_shown: bool
+    kinds: set[str] = field(default_factory=set)
+    #: The first warning of each kind, until it is taken.
+    new: list[str] = field(default_factory=list)
 
 
 _collected: ContextVar[_Collected | None] = ContextVar("warnings", default=None)
-
-
-class _Show:
-    """Replaces `warnings.showwarning`."""
-
-    def __init__(self, show: Callable[..., None]) -> None:
-        self._show = show
-
-    def __call__(
-        self, message: Warning | str, category: type[Warning], filename: str, lineno: int, *more: Any, **named: Any
-    ) -> None:
-        collected = _collected.get()
-        if collected is not None:
-            collected.add(_described(str(message), category.__name__, f"{Path(filename).name}, line {lineno}"))
-        if collected is None or collected.is_shown:
-            self._show(message, category, filename, lineno, *more, **named)
 
 
 def collect(is_shown: bool) -> None:
@@ -63,14 +38,28 @@ def collect(is_shown: bool) -> None:
     with warnings.catch_warnings():
         # Python shows a warning once in each process. After this block, it has forgotten which ones it has shown.
         pass
-    if not isinstance(warnings.showwarning, _Show):
-        warnings.showwarning = _Show(warnings.showwarning)
+    if getattr(warnings.showwarning, "func", None) is not _show:
+        warnings.showwarning = partial(_show, warnings.showwarning)
 
 
 def take() -> list[str]:
     """Return the warnings in this context since the last call, one of each kind."""
     collected = _collected.get()
-    return [] if collected is None else collected.take()
+    return [] if collected is None else [collected.new.pop(0) for _ in range(len(collected.new))]
+
+
+def _show(
+    show: Callable[..., None], message: Any, category: type, filename: str, lineno: int, *more: Any, **named: Any
+) -> None:
+    """Collect a warning; `show` is the former `warnings.showwarning`."""
+    collected = _collected.get()
+    if collected is not None and len(collected.kinds) < MAX_WARNINGS:
+        text = _described(str(message), category.__name__, f"{Path(filename).name}, line {lineno}")
+        if kind_of(text) not in collected.kinds:
+            collected.kinds.add(kind_of(text))
+            collected.new.append(text)
+    if collected is None or collected.is_shown:
+        show(message, category, filename, lineno, *more, **named)
 
 
 def _described(text: str, category: str, place: str) -> str:

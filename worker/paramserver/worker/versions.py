@@ -39,7 +39,8 @@ def with_versions(job: Job, base: Path) -> Job:
         found |= {key: source.digest for key, source in _sources(name, base).items()}
     # Every site has data of its own.
     for name in [] if job.data.sites else names:
-        found |= data_versions(name, base)
+        if version := _data_version(name, base):
+            found[name] = version
     return job.model_copy(update={"versions": found})
 
 
@@ -94,14 +95,13 @@ def check_data(job: Job, name: str, base: Path | None) -> str:
         ModelError, DataError: if a file differs.
     """
     check_code(job, name, base)
-    found = data_versions(name, base or Path.cwd())
-    for file, version in found.items():
-        if job.versions.get(file, version) != version:
-            raise DataError(
-                f"{file} is not the data that was submitted: it changed since, or this machine has another version. "
-                "Copy the submitted data to this machine, or submit the job with the version that is here"
-            )
-    return "".join(found.values())
+    version = _data_version(name, base or Path.cwd())
+    if version and job.versions.get(name, version) != version:
+        raise DataError(
+            f"{name} is not the data that was submitted: it changed since, or this machine has another version. "
+            "Copy the submitted data to this machine, or submit the job with the version that is here"
+        )
+    return version
 
 
 def _sources(name: str, base: Path) -> dict[str, CodeFile]:
@@ -117,16 +117,16 @@ def _sources(name: str, base: Path) -> dict[str, CodeFile]:
     return {}
 
 
-def data_versions(name: str, base: Path) -> dict[str, str]:
+def _data_version(name: str, base: Path) -> str:
     """Return the version of the file or folder of files with this name; empty if there is none."""
     if not name or is_url(name) or name.startswith((session_objects.PREFIX, "builtin:")):
-        return {}
+        return ""
     # Whatever is wrong with the data is reported when it is opened.
     with suppress(RequestError, OSError, ValueError):
         path = data_path(base, name)
         if files := [path] if path.is_file() else parts_of(path):
-            return {name: _sampled(files)}
-    return {}
+            return _sampled(files)
+    return ""
 
 
 def _sampled(files: list[Path]) -> str:

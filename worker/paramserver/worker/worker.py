@@ -39,25 +39,16 @@ class Step:
     """
 
     def __init__(
-        self,
-        shard: int,
-        number: int,
-        theta: dict[str, Array],
-        batch: Batch,
-        acknowledged: Future[bool],
-        group: list[Step],
-        group_size: int,
+        self, shard: int, number: int, theta: dict[str, Array], batch: Batch, outcome: Future[bool], unpushed: set[int]
     ) -> None:
         self.shard = shard
         self.number = number
         self.theta = theta
         self.batch = batch
         self._result: Future[Gradient] = Future()
-        self._acknowledged = acknowledged
-        #: The steps that the server assigned together, as far as `Worker.steps` has yielded them.
-        self._group = group
-        self._group_size = group_size
-        group.append(self)
+        self._acknowledged = outcome
+        #: The shards whose steps the server assigned together with this one, until they are pushed.
+        self._unpushed = unpushed
 
     @property
     def is_pushed(self) -> bool:
@@ -82,6 +73,7 @@ class Step:
         if samples < 1:
             raise ParamserverError(f"samples is {samples}; it must be at least 1")
         gradient = check_gradient(self.theta, gradient, loss)
+        self._unpushed.discard(self.shard)
         self._result.set_result(Gradient(loss, gradient, samples))
 
     def wait(self, timeout_s: float | None = None) -> bool:
@@ -99,11 +91,10 @@ class Step:
             ParamserverError: if this step, or another one of its round that this worker was given, is not pushed yet.
             TimeoutError: if there is no outcome after `timeout_s` seconds.
         """
-        missing = self._group_size - sum(step.is_pushed for step in self._group)
-        if missing and not self._acknowledged.done():
+        if self._unpushed and not self._acknowledged.done():
             raise ParamserverError(
                 f"shard {self.shard}, step {self.number} would wait forever: push all steps of its round first "
-                f"({missing} missing)"
+                f"({len(self._unpushed)} missing)"
             )
         return self._acknowledged.result(timeout_s)
 
@@ -168,9 +159,9 @@ class Worker:
             lambda *step: self._session.listen_during(self._compute(*step)),
             self._events.put,
         )
-        #: The current work, and its steps that were yielded.
+        #: The current work, and its shards that are not pushed yet.
         self._work: pb.Work | None = None
-        self._group: list[Step] = []
+        self._unpushed: set[int] = set()
 
     def __enter__(self) -> Self:
         if self._task is not None:
@@ -241,10 +232,10 @@ class Worker:
         """Give a step to the user's loop, and wait for its gradient."""
         work = self._session.work
         if work is not self._work:
-            self._work, self._group = work, []
+            self._work = work
+            self._unpushed = {each.shard for each in work.assignments if each.kind == pb.Assignment.KIND_GRADIENT}
         acknowledged = self._session.expect_acknowledgement(shard, step)
         batch = await self._session.run_in_thread(computation.batch, shard, step)
-        steps = sum(assignment.kind == pb.Assignment.KIND_GRADIENT for assignment in work.assignments)
-        yielded = Step(shard, step, theta, batch, acknowledged, self._group, steps)
+        yielded = Step(shard, step, theta, batch, acknowledged, self._unpushed)
         self._events.put(yielded)
         return await asyncio.wrap_future(yielded._result)
