@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 
 import numpy as np
@@ -73,11 +74,7 @@ class Encoder:
         codec = self._codec
         if codec is None:
             return self._encode_with_residual(flat, shard, step)
-
-        def encode(offset: int, values: Array) -> Array:
-            buffer = np.empty(codec.nbytes(values.size), np.uint8)
-            return self._encode_chunk(flat, values, buffer, Origin(self._seed, shard, step, offset))
-
+        encode = partial(self._encode_chunk, flat, shard, step)
         plain = self._cut(flat, self._covering)
         encoded = [
             [(start, encode(place.start + start, values)) for start, values in chunks]
@@ -103,12 +100,7 @@ class Encoder:
             return [*self.encode(flat, shard, step)]
         [plain] = self._cut(flat, self._own)
         buffer = np.empty(codec.nbytes(min(flat.size, self._sizes[0])), np.uint8)
-
-        def encode(offset: int, values: Array) -> Array:
-            used = buffer[: codec.nbytes(values.size)]
-            return self._encode_chunk(flat, values, used, Origin(self._seed, shard, step, offset))
-
-        return [LazyChunks(plain, encode)]
+        return [LazyChunks(plain, partial(self._encode_chunk, flat, shard, step, buffer=buffer))]
 
     @np.errstate(over="ignore", invalid="ignore")  # `_check` reports it.
     def _encode_with_residual(self, flat: Array, shard: int, step: int) -> list[list[Chunk]]:
@@ -137,11 +129,15 @@ class Encoder:
         self._residuals[shard] = step + 1, whole - flat
         return self._cut(coded, [slice(None)])
 
-    def _encode_chunk(self, flat: Array, values: Array, out: Array, origin: Origin) -> Array:
-        """Encode some values of `flat` into `out`, and return it."""
+    def _encode_chunk(
+        self, flat: Array, shard: int, step: int, offset: int, values: Array, buffer: Array | None = None
+    ) -> Array:
+        """Return the bytes for some values of `flat`, at the start of `buffer` if there is one."""
         assert self._codec is not None
+        nbytes, origin = self._codec.nbytes(values.size), Origin(self._seed, shard, step, offset)
+        out = np.empty(nbytes, np.uint8) if buffer is None else buffer[:nbytes]
         if not self._codec.encode(values, out, origin):
-            check_flat(flat, self._layout, f"shard {origin.shard}, step {origin.step}: ")
+            check_flat(flat, self._layout, f"shard {shard}, step {step}: ")
             decoded = np.empty_like(values)
             self._codec.decode(out.data, decoded)
             self._check(values, decoded, origin)
