@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -23,7 +22,7 @@ from paramserver.worker.models.losses import (
 )
 from paramserver.worker.models.model import Axes, Params
 from paramserver.worker.models.options import check_count, describe_classes
-from paramserver.worker.models.value_loss import ValueLoss
+from paramserver.worker.models.value_loss import LossOptions
 from paramserver.worker.shards.batches import Batch
 
 #: Values of dense x that are processed together. They stay in the cache between the score and the gradient.
@@ -53,25 +52,12 @@ def _scores(params: Params, batch: Batch) -> NDArray[Any]:
 
 
 @dataclass(frozen=True)
-class LinearRegression(Penalty):
+class LinearRegression(LossOptions):
     """A loss of x · w + b, by default the mean squared error, plus (l2 + alpha / rows) · ‖w‖².
 
     w (features,) starts at zero, and b (1,) where it suits the labels of the first batch, so that labels far from zero
     do not move weights that only the penalty holds. Some losses have a parameter `scale`.
     """
-
-    #: One of `value_loss.LOSSES`.
-    loss: str = "squared"
-    quantile: float = 0.5
-
-    def __post_init__(self) -> None:
-        self.value_loss  # noqa: B018 (checks the options)
-        super().__post_init__()
-
-    @cached_property
-    def value_loss(self) -> ValueLoss:
-        """The loss of a value."""
-        return ValueLoss(self.loss, self.quantile)
 
     def init(self, rng: np.random.Generator, batch: Batch) -> Params:  # noqa: ARG002
         """Return weights of zero, and an intercept that suits the labels."""

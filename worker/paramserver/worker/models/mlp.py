@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from itertools import pairwise
 from typing import Any
 
@@ -12,10 +11,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.wire.errors import ModelError
-from paramserver.worker.models.losses import Layer, Penalty, cross_entropy, linear_curvature, penalise, softmax
+from paramserver.worker.models.losses import Layer, cross_entropy, linear_curvature, penalise, softmax
 from paramserver.worker.models.model import Axes, Params
 from paramserver.worker.models.options import check_choice, check_count, describe_classes
-from paramserver.worker.models.value_loss import ValueLoss
+from paramserver.worker.models.value_loss import LossOptions
 from paramserver.worker.shards.batches import Batch
 
 ACTIVATIONS = ("relu", "tanh")
@@ -23,7 +22,7 @@ OUTPUTS = ("auto", "classes", "value")
 
 
 @dataclass(frozen=True)
-class Mlp(Penalty):
+class Mlp(LossOptions):
     """Fully connected layers: softmax and cross-entropy for class labels, else one value and a loss of it.
 
     Layer i has the tensors `w{i}` (inputs, outputs) and `b{i}` (outputs,). Initial weights are normally distributed
@@ -35,14 +34,11 @@ class Mlp(Penalty):
 
     hidden: Sequence[int] = (256,)
     activation: str = "relu"
-    #: Kind of the output. "auto": the type of the labels decides, see `wire.labels`.
+    #: Kind of the output. "auto": the type of the labels decides, see `wire.labels`. Any `loss` but "squared"
+    #: says that the output is a value.
     output: str = "auto"
-    #: One of `value_loss.LOSSES`. All but "squared" say that the output is a value.
-    loss: str = "squared"
-    quantile: float = 0.5
 
     def __post_init__(self) -> None:
-        self.value_loss  # noqa: B018 (checks the options)
         super().__post_init__()
         if not isinstance(self.hidden, list | tuple):
             raise ModelError(f"option 'hidden' is {self.hidden!r}; a list of layer sizes is expected, such as [256]")
@@ -52,11 +48,6 @@ class Mlp(Penalty):
         check_choice("output", self.output, OUTPUTS)
         if self.output == "classes" and self.loss != "squared":
             raise ModelError(f"loss = {self.loss!r} is for values: remove it, or set output = 'value'")
-
-    @cached_property
-    def value_loss(self) -> ValueLoss:
-        """The loss of a value."""
-        return ValueLoss(self.loss, self.quantile)
 
     def init(self, rng: np.random.Generator, batch: Batch) -> Params:
         """Return random weights, and biases at zero or in the middle of the labels.

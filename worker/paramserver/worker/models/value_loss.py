@@ -8,13 +8,14 @@ smooth.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.wire.errors import ModelError
-from paramserver.worker.models.losses import Loss, squared_loss
+from paramserver.worker.models.losses import Loss, Penalty, squared_loss
 from paramserver.worker.models.model import Params
 from paramserver.worker.models.options import check_choice
 from paramserver.worker.models.scores import mean_absolute_error, pinball_loss, poisson_deviance, regression
@@ -118,6 +119,24 @@ class ValueLoss:
             _check_counts(batch.y)
             return found | poisson_deviance(predicted, batch)
         return found if self.name == "squared" else found | mean_absolute_error(predicted, batch)
+
+
+@dataclass(frozen=True, kw_only=True)
+class LossOptions(Penalty):
+    """The options of a model that can predict values."""
+
+    #: One of `LOSSES`.
+    loss: str = "squared"
+    quantile: float = 0.5
+
+    def __post_init__(self) -> None:
+        self.value_loss  # noqa: B018 (checks the options)
+        super().__post_init__()
+
+    @cached_property
+    def value_loss(self) -> ValueLoss:
+        """The loss of a value."""
+        return ValueLoss(self.loss, self.quantile)
 
 
 def poisson_loss(
