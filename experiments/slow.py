@@ -7,7 +7,7 @@ import time
 
 import numpy as np
 
-from paramserver.worker.models.mlp import Mlp
+from paramserver.worker.models.builtin.mlp import Mlp
 from paramserver.worker.models.model import Params
 from paramserver.worker.shards.batches import Batch
 

@@ -23,8 +23,8 @@ try:
 except ImportError:
     raise RequestError("paramserver.jax needs JAX, which is missing: pip install jax") from None
 
-from paramserver.worker.models.array_examples import array_examples
-from paramserver.worker.models.jax_function import JaxFunction, JaxPredictor, tree_of
+from paramserver.worker.models.frameworks.array_examples import array_examples
+from paramserver.worker.models.frameworks.jax_function import JaxFunction, JaxPredictor, tree_of
 
 __all__ = ["train"]
 

@@ -28,7 +28,7 @@ from paramserver.wire.job import Job
 from paramserver.wire.job_faults import explain
 from paramserver.wire.optimizer_section import OptimizerSection, TensorGroup
 from paramserver.wire.transport.address import Server
-from paramserver.worker.models.torch_examples import has_repeats
+from paramserver.worker.models.frameworks.torch_examples import has_repeats
 
 try:
     import torch
@@ -38,9 +38,9 @@ except ImportError:
 from torch.utils.data import DataLoader
 
 from paramserver.worker.models import load_model
-from paramserver.worker.models.saved import read_saved
-from paramserver.worker.models.torch_examples import TorchExamples, examples_of
-from paramserver.worker.models.torch_module import TorchModule, seeded, set_state, without_compiler
+from paramserver.worker.models.frameworks.torch_examples import TorchExamples, examples_of
+from paramserver.worker.models.frameworks.torch_module import TorchModule, seeded, set_state, without_compiler
+from paramserver.worker.models.saved_model import read_saved
 from paramserver.worker.versions import check_code
 
 __all__ = ["Model", "load", "train"]

@@ -11,7 +11,7 @@ from paramserver.data.encoding import Encoding
 from paramserver.data.user import session_objects
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job import Job
-from paramserver.worker.models.saved import SavedModel
+from paramserver.worker.models.saved_model import SavedModel
 from paramserver.worker.shards.batches import Batch
 
 ROWS = 96

@@ -12,7 +12,7 @@ from torch import nn  # noqa: E402
 
 import paramserver as ps  # noqa: E402
 from paramserver.torch import train  # noqa: E402
-from paramserver.worker.models.torch_module import TorchModule  # noqa: E402
+from paramserver.worker.models.frameworks.torch_module import TorchModule  # noqa: E402
 from paramserver.worker.privacy import clipped_sum  # noqa: E402
 
 X = torch.randn(400, 4, generator=torch.Generator().manual_seed(0))

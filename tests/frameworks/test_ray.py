@@ -22,7 +22,7 @@ HEALTH = {"health_check_initial_delay_ms": 500, "health_check_period_ms": 500, "
 
 SLOW = """
 import time
-from paramserver.worker.models.linear import SoftmaxRegression
+from paramserver.worker.models.builtin.linear import SoftmaxRegression
 
 class Slow(SoftmaxRegression):
     def loss_and_grad(self, params, batch):

@@ -18,8 +18,8 @@ import paramserver as ps
 from processes.cluster import DEADLINE_S, Cluster, Control, elsewhere
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
-from paramserver.worker.models.given import checksums  # noqa: E402
-from paramserver.worker.models.torch_module import TorchModule  # noqa: E402
+from paramserver.worker.models.frameworks.script_model import checksums  # noqa: E402
+from paramserver.worker.models.frameworks.torch_module import TorchModule  # noqa: E402
 
 #: Every process imports PyTorch, which takes seconds on a busy machine.
 pytestmark = pytest.mark.timeout(300)

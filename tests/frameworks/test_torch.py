@@ -431,7 +431,7 @@ def test_what_would_be_lost_is_refused_by_name() -> None:
 
 
 def test_several_gpus_are_taken_in_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    from paramserver.worker.models import torch_module
+    from paramserver.worker.models.frameworks import torch_module
 
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     found = []

@@ -19,7 +19,7 @@ from processes.forked import Process
 
 SLOW = """
 import time
-from paramserver.worker.models.linear import LinearRegression
+from paramserver.worker.models.builtin.linear import LinearRegression
 
 class Slow(LinearRegression):
     def loss_and_grad(self, params, batch):
@@ -29,7 +29,7 @@ class Slow(LinearRegression):
 
 PICKY = """
 import os
-from paramserver.worker.models.linear import LinearRegression
+from paramserver.worker.models.builtin.linear import LinearRegression
 
 if os.environ["RANK"] == "0":
     raise ValueError("no GPU here")

@@ -18,7 +18,7 @@ from processes.test_training_processes import data, job
 #: Steps of 25 ms, which run beside the event loop; a process for which there is a file computes for ever.
 STEADY = """
 import os, time
-from paramserver.worker.models.linear import LinearRegression
+from paramserver.worker.models.builtin.linear import LinearRegression
 
 class Steady(LinearRegression):
     def loss_and_grad(self, params, batch):

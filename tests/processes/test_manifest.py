@@ -22,7 +22,7 @@ train.steps = 30
 """
 
 MODEL = """
-from paramserver.worker.models.linear import LinearRegression
+from paramserver.worker.models.builtin.linear import LinearRegression
 
 class Mine(LinearRegression):
     pass

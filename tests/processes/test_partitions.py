@@ -76,7 +76,7 @@ def partitioned(tables: dict[str, Any], count: int) -> dict[str, Any]:
 SLOW = """
 import time
 import numpy as np
-from paramserver.worker.models.linear import LinearRegression
+from paramserver.worker.models.builtin.linear import LinearRegression
 
 class Slow(LinearRegression):
     def loss_and_grad(self, params, batch):

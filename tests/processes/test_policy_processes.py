@@ -19,7 +19,7 @@ SOLUTION = (2.0, -1.0)
 #: Steps take long enough for a test to act in the middle of a run.
 SLOW = """
 import time
-from paramserver.worker.models.linear import LinearRegression
+from paramserver.worker.models.builtin.linear import LinearRegression
 
 class Slow(LinearRegression):
     def loss_and_grad(self, params, batch):

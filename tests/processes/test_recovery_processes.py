@@ -23,7 +23,7 @@ from processes.test_training_processes import data, job
 #: Steps take long enough for a test to act in the middle of a run.
 SLOW = """
 import time
-from paramserver.worker.models.linear import LinearRegression
+from paramserver.worker.models.builtin.linear import LinearRegression
 
 class Slow(LinearRegression):
     def loss_and_grad(self, params, batch):

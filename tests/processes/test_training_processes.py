@@ -34,7 +34,7 @@ class Wide:
 #: Steps take long enough for a test to act in the middle of a run.
 SLOW = """
 import time
-from paramserver.worker.models.linear import LinearRegression
+from paramserver.worker.models.builtin.linear import LinearRegression
 
 class Slow(LinearRegression):
     def loss_and_grad(self, params, batch):

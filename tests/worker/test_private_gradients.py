@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paramserver.worker.models import load_model
+from paramserver.worker.models.builtin.value_loss import LOSSES
 from paramserver.worker.models.model import loss_and_gradient
-from paramserver.worker.models.value_loss import LOSSES
 from paramserver.worker.privacy import clipped_sum, poisson_sample
 from paramserver.worker.shards.batches import Batch
 

@@ -22,7 +22,7 @@ from paramserver.client.training.train_call import train
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job import DataSection, Job
 from paramserver.wire.logs import warn_once
-from paramserver.worker.models.mlp import Mlp
+from paramserver.worker.models.builtin.mlp import Mlp
 from paramserver.worker.shards.shard import have_gaps, open_data
 
 try:

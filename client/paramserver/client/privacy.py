@@ -17,7 +17,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, RequestError
 from paramserver.wire.job import Job
 from paramserver.wire.privacy import SCORES_PRIVATE_ROWS, expected_batch_size
-from paramserver.worker.models.saved import SavedModel
+from paramserver.worker.models.saved_model import SavedModel
 
 NEIGHBOURS = "one row is used or ignored; the number of rows, the columns and the classes count as public"
 NOT_COVERED = (

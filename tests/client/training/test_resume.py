@@ -19,7 +19,7 @@ from paramserver.server.storage.state_directory import StateDirectory
 
 SLOW = """
 import time
-from paramserver.worker.models.linear import LinearRegression
+from paramserver.worker.models.builtin.linear import LinearRegression
 
 class Slow(LinearRegression):
     def loss_and_grad(self, params, batch):

@@ -148,7 +148,7 @@ def test_a_worker_that_is_killed_changes_no_bit(tmp_path: Path) -> None:
     (tmp_path / "mortal.py").write_text(
         "import os, signal, time\n"
         "from pathlib import Path\n"
-        "from paramserver.worker.models.linear import LinearRegression\n"
+        "from paramserver.worker.models.builtin.linear import LinearRegression\n"
         "class Mortal(LinearRegression):\n"
         "    computed = 0\n"
         "    def loss_and_grad(self, params, batch):\n"

@@ -17,8 +17,8 @@ from paramserver.data.memory import write_table
 from paramserver.data.user.access import Access, data_path, restricted
 from paramserver.data.user.user_code import load_object
 from paramserver.wire.errors import DataError, ModelError
-from paramserver.worker.models.mlp import Mlp
-from paramserver.worker.models.start import open_start
+from paramserver.worker.models.builtin.mlp import Mlp
+from paramserver.worker.models.warm_start import open_start
 
 
 @pytest.fixture

@@ -8,6 +8,7 @@ from paramserver.data.user import session_objects
 from paramserver.data.user.access import Access, restricted
 from paramserver.data.user.user_code import load_object, only_the_main_thread_starts
 from paramserver.wire.errors import DataError, ModelError
+from paramserver.worker.models.frameworks.array_examples import ArrayExamples
 
 
 @pytest.fixture(autouse=True)
@@ -174,3 +175,13 @@ def test_a_file_with_an_object_runs_only_the_content_that_its_name_promises(tmp_
     other.replace(file)
     with pytest.raises(ModelError, match=r"cannot be loaded: .*does not match the hash in its name"):
         load_object(f"{file.name}:Line", tmp_path, ModelError)
+
+
+def test_a_file_that_names_a_class_by_its_former_module_is_loaded(tmp_path, monkeypatch):
+    former = "paramserver.worker.models.array_examples"
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, former, sys.modules[ArrayExamples.__module__])
+        patch.setattr(ArrayExamples, "__module__", former)
+        file = session_objects.write(tmp_path, "data", ArrayExamples([1, 2]))
+    assert former.encode() in file.read_bytes()
+    assert type(load_object(f"{file.name}:data", tmp_path, ModelError)) is ArrayExamples

@@ -31,6 +31,7 @@ from paramserver.wire.privacy import expected_batch_size
 from paramserver.worker import privacy
 from paramserver.worker.methods import load_own_methods
 from paramserver.worker.models import Model, classifies, declared_tables, evaluate, load_model, reads_examples
+from paramserver.worker.models.builtin.online_learning import distinct
 from paramserver.worker.models.embeddings import keys_of, with_tables_apart
 from paramserver.worker.models.loading import BUILT_IN
 from paramserver.worker.models.model import (
@@ -43,8 +44,7 @@ from paramserver.worker.models.model import (
     loss_and_gradient,
     takes_out,
 )
-from paramserver.worker.models.online import distinct
-from paramserver.worker.models.start import Start, open_start
+from paramserver.worker.models.warm_start import Start, open_start
 from paramserver.worker.shards.batches import Batch
 from paramserver.worker.shards.example_shard import ExampleShard, open_examples
 from paramserver.worker.shards.shard import Shard, open_data, open_test

@@ -15,10 +15,10 @@ from paramserver.wire.job import Job
 from paramserver.wire.labels import listed, to_send
 from paramserver.wire.layout import Array
 from paramserver.wire.privacy import secret_uniform
-from paramserver.worker.models.framework_model import reads_examples
-from paramserver.worker.models.linear import LinearRegression, LogisticRegression, SoftmaxRegression
-from paramserver.worker.models.losses import Layer
-from paramserver.worker.models.mlp import Mlp
+from paramserver.worker.models.builtin.linear import LinearRegression, LogisticRegression, SoftmaxRegression
+from paramserver.worker.models.builtin.losses import Layer
+from paramserver.worker.models.builtin.mlp import Mlp
+from paramserver.worker.models.frameworks.framework_model import reads_examples
 from paramserver.worker.models.model import Model, Params, call, loss_and_gradient
 from paramserver.worker.shards.batches import Batch
 

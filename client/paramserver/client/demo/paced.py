@@ -6,7 +6,7 @@ import os
 import time
 from dataclasses import dataclass
 
-from paramserver.worker.models.linear import LinearRegression
+from paramserver.worker.models.builtin.linear import LinearRegression
 from paramserver.worker.models.model import Params
 from paramserver.worker.shards.batches import Batch
 

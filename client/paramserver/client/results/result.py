@@ -20,7 +20,7 @@ from paramserver.server.job.timeline import Span
 from paramserver.wire.errors import NotReady
 from paramserver.wire.job import Job
 from paramserver.wire.new_files import write_text
-from paramserver.worker.models.saved import SCALING
+from paramserver.worker.models.saved_model import SCALING
 
 
 @dataclass(frozen=True, eq=False, repr=False, kw_only=True)

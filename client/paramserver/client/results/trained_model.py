@@ -37,7 +37,7 @@ from paramserver.wire.security import KEY_VARIABLE
 from paramserver.worker.models import Model, load_model, reads_examples, with_rows
 from paramserver.worker.models.loading import BUILT_IN
 from paramserver.worker.models.model import call
-from paramserver.worker.models.saved import DATA, JOB, SCALING, THETA, SavedModel, read_saved
+from paramserver.worker.models.saved_model import DATA, JOB, SCALING, THETA, SavedModel, read_saved
 from paramserver.worker.shards.batches import Batch
 from paramserver.worker.shards.example_shard import are_read_by_model, batch_of
 from paramserver.worker.shards.shard import features_of, known_columns, read_test

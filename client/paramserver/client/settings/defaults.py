@@ -27,7 +27,7 @@ from paramserver.wire.renamed import RENAMED
 from paramserver.wire.section import Section
 from paramserver.worker.models import load_model, reads_examples
 from paramserver.worker.models.loading import BUILT_IN
-from paramserver.worker.models.start import at_path
+from paramserver.worker.models.warm_start import at_path
 
 #: The user's settings by section, as in a job file.
 Sections = dict[str, dict[str, Any]]

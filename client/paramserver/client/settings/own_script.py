@@ -10,7 +10,7 @@ from typing import Any
 from paramserver.data.user import session_objects
 from paramserver.data.user.access import is_installed
 from paramserver.wire.errors import ModelError
-from paramserver.worker.models.given import checksums
+from paramserver.worker.models.frameworks.script_model import checksums
 
 #: How often this program has called `train`.
 _calls = 0

@@ -10,7 +10,7 @@ from torch.optim import lr_scheduler
 
 from paramserver.client.settings.familiar_names import with_our_names
 from paramserver.wire.errors import JobError
-from paramserver.worker.models.torch_module import without_compiler
+from paramserver.worker.models.frameworks.torch_module import without_compiler
 
 #: The PyTorch optimizers that have the same update rule here. That of SparseAdam leaves out rows without gradient.
 _NAMES: dict[type[Any], str] = {

@@ -42,6 +42,12 @@ _WITH_ARRAYS = b"\x93ARRAYS\0"
 _HEADER_BYTES = len(_WITH_ARRAYS) + 8
 _ALIGNMENT = 64
 
+#: Saved models and runs may name classes by the modules that had them before.
+_MOVED = {
+    f"paramserver.worker.models.{name}": f"paramserver.worker.models.frameworks.{name}"
+    for name in ("torch_module", "torch_examples", "jax_function", "array_examples")
+}
+
 #: Each object in a list of its own, so that one object can have several names.
 _objects: dict[str, list[Any]] = {}
 _numbers = count(2)
@@ -214,7 +220,12 @@ def read(path: Path) -> Any:
             offset += size
     # With the same order of folders, each name finds the same module as in that program.
     sys.path[:] = [*folders, *(folder for folder in sys.path if folder not in folders)]
-    return pickle.load(file, buffers=arrays)
+    return _Unpickler(file, buffers=arrays).load()
+
+
+class _Unpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        return super().find_class(_MOVED.get(module, module), name)
 
 
 def _aligned(offset: int) -> int:

@@ -1,7 +1,7 @@
-"""Built-in models, and the methods that every model has."""
+"""The methods that every model has, and how models are loaded, scored and continued."""
 
 from paramserver.worker.models.embeddings import declared_tables, with_rows
-from paramserver.worker.models.framework_model import reads_examples
+from paramserver.worker.models.frameworks.framework_model import reads_examples
 from paramserver.worker.models.loading import load_model
 from paramserver.worker.models.model import Model, classifies, evaluate, loss_of, metrics
 

@@ -9,7 +9,7 @@ import numpy as np
 from paramserver.wire.embeddings import Keys, Table, check_tables, initial_rows, tensor_names
 from paramserver.wire.errors import ModelError, RequestError
 from paramserver.wire.layout import Array
-from paramserver.worker.models.framework_model import reads_examples
+from paramserver.worker.models.frameworks.framework_model import reads_examples
 from paramserver.worker.models.model import Model, Params, call, describe
 from paramserver.worker.shards.batches import Batch
 

@@ -12,12 +12,12 @@ from paramserver.data.user import session_objects
 from paramserver.data.user.script import program_of
 from paramserver.data.user.user_code import explain, load_object
 from paramserver.wire.errors import ModelError, RequestError, nearest
-from paramserver.worker.models.given import load_given
-from paramserver.worker.models.linear import LinearRegression, LogisticRegression, SoftmaxRegression
-from paramserver.worker.models.matrix_factorization import MatrixFactorization
-from paramserver.worker.models.mlp import Mlp
+from paramserver.worker.models.builtin.linear import LinearRegression, LogisticRegression, SoftmaxRegression
+from paramserver.worker.models.builtin.matrix_factorization import MatrixFactorization
+from paramserver.worker.models.builtin.mlp import Mlp
+from paramserver.worker.models.builtin.sparse import FactorizationMachine, SparseLogisticRegression
+from paramserver.worker.models.frameworks.script_model import load_given
 from paramserver.worker.models.model import Model, has_loss
-from paramserver.worker.models.sparse import FactorizationMachine, SparseLogisticRegression
 
 BUILT_IN: dict[str, Callable[..., Model]] = {
     "linear_regression": LinearRegression,
@@ -34,7 +34,7 @@ def load_model(use: str, options: dict[str, Any], base: Path | None = None) -> M
     """Return the model that a job names: a built-in one, `module:Name`, or `file.py:Name` relative to `base`.
 
     A class or function is called with the options. Any other object is the model itself and takes no options. For a
-    model that a script gives to `train`, they say how to run the script, see `given`.
+    model that a script gives to `train`, they say how to run the script, see `script_model`.
 
     Raises:
         ModelError: if it cannot be found or imported, has other options, lacks `init`, or has a method that looks like

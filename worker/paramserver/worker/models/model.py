@@ -14,7 +14,7 @@ from paramserver.data.user.user_code import explain
 from paramserver.wire.errors import ModelError, NotFinite, ParamserverError, nearest
 from paramserver.wire.layout import Array, Layout, is_finite
 from paramserver.worker.models import autodiff
-from paramserver.worker.models.framework_model import reads_examples
+from paramserver.worker.models.frameworks.framework_model import reads_examples
 from paramserver.worker.models.scores import accuracy, probabilistic, regression
 from paramserver.worker.shards.batches import Batch
 

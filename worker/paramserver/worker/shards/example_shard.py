@@ -12,11 +12,11 @@ from paramserver.data.examples import Examples, as_given
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job import Job
 from paramserver.worker.models import Model, reads_examples
-from paramserver.worker.models.given import given_with
+from paramserver.worker.models.frameworks.script_model import given_with
 from paramserver.worker.models.model import call
 from paramserver.worker.shards.batch_order import BatchOrder, batches_of
 from paramserver.worker.shards.batches import Batch
-from paramserver.worker.shards.mapped import MappedFile
+from paramserver.worker.shards.mapped_file import MappedFile
 from paramserver.worker.shards.row_split import own_range
 
 #: Keys of the section `data` that choose or change columns. With one of them, data is a table.

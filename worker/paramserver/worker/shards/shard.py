@@ -39,7 +39,7 @@ from paramserver.worker.shards.batch_order import BatchOrder, batches_of
 from paramserver.worker.shards.batches import Batch, RowWeights
 from paramserver.worker.shards.example_shard import are_read_by_model, batch_of, open_examples
 from paramserver.worker.shards.feature_moments import LARGE_SCALE, large_feature, moments
-from paramserver.worker.shards.mapped import mapped_file
+from paramserver.worker.shards.mapped_file import mapped_file
 from paramserver.worker.shards.row_split import own_range
 
 log = logging.getLogger(__name__)

@@ -12,8 +12,8 @@ from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset,
 
 from paramserver.data.examples import Examples
 from paramserver.wire.errors import DataError
-from paramserver.worker.models.array_examples import as_array, inputs_and_targets
-from paramserver.worker.models.trees import mapped, rows_in
+from paramserver.worker.models.frameworks.array_examples import as_array, inputs_and_targets
+from paramserver.worker.models.frameworks.trees import mapped, rows_in
 
 #: The names that datasets of Hugging Face give to targets.
 TARGETS = ("labels", "label")

@@ -12,7 +12,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job import DataSection
 from paramserver.wire.moments import Moments
-from paramserver.worker.shards.earlier import (
+from paramserver.worker.shards.warm_start_statistics import (
     add_earlier,
     class_places,
     feature_places,

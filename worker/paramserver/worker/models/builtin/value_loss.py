@@ -15,9 +15,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.wire.errors import ModelError
-from paramserver.worker.models.losses import Loss, Penalty, squared_loss
+from paramserver.worker.models.builtin.losses import Loss, Penalty, squared_loss
+from paramserver.worker.models.builtin.option_checks import check_choice
 from paramserver.worker.models.model import Params
-from paramserver.worker.models.options import check_choice
 from paramserver.worker.models.scores import mean_absolute_error, pinball_loss, poisson_deviance, regression
 from paramserver.worker.shards.batches import Batch
 

@@ -11,10 +11,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.wire.errors import ModelError
-from paramserver.worker.models.losses import Layer, cross_entropy, linear_curvature, penalise, softmax
+from paramserver.worker.models.builtin.losses import Layer, cross_entropy, linear_curvature, penalise, softmax
+from paramserver.worker.models.builtin.option_checks import check_choice, check_count, describe_classes
+from paramserver.worker.models.builtin.value_loss import LossOptions
 from paramserver.worker.models.model import Axes, Params
-from paramserver.worker.models.options import check_choice, check_count, describe_classes
-from paramserver.worker.models.value_loss import LossOptions
 from paramserver.worker.shards.batches import Batch
 
 ACTIVATIONS = ("relu", "tanh")

@@ -19,14 +19,14 @@ from paramserver.wire.errors import ModelError
 from paramserver.wire.job import Job
 from paramserver.worker.compute import GradientComputation
 from paramserver.worker.models import load_model, metrics
+from paramserver.worker.models.builtin.sparse import sum_rows
 from paramserver.worker.models.embeddings import declared_tables, keys_of
 from paramserver.worker.models.model import loss_and_gradient
-from paramserver.worker.models.sparse import sum_rows
 from paramserver.worker.shards.batches import Batch
 from paramserver.worker.shards.shard import open_test
 
 #: Public data that may lie beside the project; own data stand in for them in the other tests.
-FOLDERS = [folder / "shared" / "data" for folder in Path(__file__).parents[3].parents[:2]]
+FOLDERS = [folder / "shared" / "data" for folder in Path(__file__).parents[4].parents[:2]]
 MUSHROOMS = next((folder for folder in FOLDERS if (folder / "agaricus.txt.train").exists()), None)
 
 CASES: list[tuple[str, dict[str, Any], int]] = [

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.wire.errors import ModelError
-from paramserver.worker.models.losses import (
+from paramserver.worker.models.builtin.losses import (
     Layer,
     Loss,
     Penalty,
@@ -20,9 +20,9 @@ from paramserver.worker.models.losses import (
     softmax,
     two_classes,
 )
+from paramserver.worker.models.builtin.option_checks import check_count, describe_classes
+from paramserver.worker.models.builtin.value_loss import LossOptions
 from paramserver.worker.models.model import Axes, Params
-from paramserver.worker.models.options import check_count, describe_classes
-from paramserver.worker.models.value_loss import LossOptions
 from paramserver.worker.shards.batches import Batch
 
 #: Values of dense x that are processed together. They stay in the cache between the score and the gradient.

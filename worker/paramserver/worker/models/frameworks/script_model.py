@@ -20,8 +20,8 @@ import numpy as np
 from paramserver.data.examples import Examples
 from paramserver.data.user.script import given_by, name_of, program_of
 from paramserver.wire.errors import ModelError
-from paramserver.worker.models.framework_model import FrameworkModel
-from paramserver.worker.models.trees import leaves
+from paramserver.worker.models.frameworks.framework_model import FrameworkModel
+from paramserver.worker.models.frameworks.trees import leaves
 from paramserver.worker.shards.batches import Batch
 
 #: Processors of different kinds draw the same random numbers except for their last bits, so a hash would not do.
@@ -106,7 +106,7 @@ def _same_random_numbers() -> Any:
     """Return a context in which transforms of PyTorch draw the same numbers in every process."""
     if "torch" not in sys.modules:
         return nullcontext()
-    from paramserver.worker.models.torch_module import seeded
+    from paramserver.worker.models.frameworks.torch_module import seeded
 
     return seeded(0)
 

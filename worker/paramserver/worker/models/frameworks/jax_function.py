@@ -11,10 +11,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.wire.errors import ModelError
-from paramserver.worker.models.array_examples import ArrayExamples, array_examples
-from paramserver.worker.models.framework_model import FrameworkModel, blocks_of, scores_of
+from paramserver.worker.models.frameworks.array_examples import ArrayExamples, array_examples
+from paramserver.worker.models.frameworks.framework_model import FrameworkModel, blocks_of, scores_of
+from paramserver.worker.models.frameworks.trees import mapped
 from paramserver.worker.models.model import Params
-from paramserver.worker.models.trees import mapped
 from paramserver.worker.shards.batches import Batch
 
 

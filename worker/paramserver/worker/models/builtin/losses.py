@@ -9,8 +9,8 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from paramserver.worker.models.builtin.option_checks import check_l2
 from paramserver.worker.models.model import Params
-from paramserver.worker.models.options import check_l2
 from paramserver.worker.shards.batches import Batch
 
 #: Examples whose numbers fit in the cache together.

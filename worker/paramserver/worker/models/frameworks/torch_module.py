@@ -20,13 +20,18 @@ from torch.nn import functional
 from paramserver.wire.embeddings import Keys, Table
 from paramserver.wire.errors import ModelError
 from paramserver.wire.optimizer_section import TensorGroup, group_of
-from paramserver.worker.models.forward import Forward
-from paramserver.worker.models.framework_model import FrameworkModel, blocks_of, scores_of
+from paramserver.worker.models.frameworks.framework_model import FrameworkModel, blocks_of, scores_of
+from paramserver.worker.models.frameworks.torch_embeddings import (
+    SparseEmbeddings,
+    sparse_weights,
+    tables_of,
+    with_whole_weights,
+)
+from paramserver.worker.models.frameworks.torch_examples import TorchExamples, examples_of, inputs_of, split
+from paramserver.worker.models.frameworks.torch_forward import Forward
+from paramserver.worker.models.frameworks.torch_vmap import stacked_gradients
+from paramserver.worker.models.frameworks.trees import mapped
 from paramserver.worker.models.model import Params
-from paramserver.worker.models.torch_embeddings import SparseEmbeddings, sparse_weights, tables_of, with_whole_weights
-from paramserver.worker.models.torch_examples import TorchExamples, examples_of, inputs_of, split
-from paramserver.worker.models.torch_vmap import stacked_gradients
-from paramserver.worker.models.trees import mapped
 from paramserver.worker.shards.batches import Batch
 
 #: A buffer of batch normalisation that only counts the steps.

@@ -10,10 +10,16 @@ from numpy.typing import NDArray
 
 from paramserver.wire.embeddings import Keys, Table
 from paramserver.wire.errors import ModelError
-from paramserver.worker.models.losses import log_loss, squared_loss, two_classes
+from paramserver.worker.models.builtin.losses import log_loss, squared_loss, two_classes
+from paramserver.worker.models.builtin.online_learning import learn_scores
+from paramserver.worker.models.builtin.option_checks import (
+    check_choice,
+    check_count,
+    check_l2,
+    check_scale,
+    describe_classes,
+)
 from paramserver.worker.models.model import Axes, Params
-from paramserver.worker.models.online import learn_scores
-from paramserver.worker.models.options import check_choice, check_count, check_l2, check_scale, describe_classes
 from paramserver.worker.shards.batches import Batch
 
 
@@ -52,7 +58,7 @@ class SparseLogisticRegression:
         return loss, {"w": each[:, None], "b": delta.sum(keepdims=True)}
 
     def learn(self, params: Params, places: dict[str, NDArray[np.int32]], batch: Batch, learning_rate: float) -> float:
-        """Learn example by example, and return the mean loss; see `online`."""
+        """Learn example by example, and return the mean loss; see `online_learning`."""
         return learn_scores(params, places, batch, learning_rate, is_logistic=True)
 
     def axes(self, batch: Batch) -> Axes:  # noqa: ARG002
@@ -135,7 +141,7 @@ class FactorizationMachine:
         return loss, grad | {"b": delta.sum(keepdims=True)}
 
     def learn(self, params: Params, places: dict[str, NDArray[np.int32]], batch: Batch, learning_rate: float) -> float:
-        """Learn example by example, and return the mean loss; see `online`."""
+        """Learn example by example, and return the mean loss; see `online_learning`."""
         return learn_scores(params, places, batch, learning_rate, self.classifies(batch), self.l2)
 
     def predict(self, params: Params, batch: Batch) -> NDArray[Any]:

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from paramserver.worker.models.trees import leaves, mapped
+from paramserver.worker.models.frameworks.trees import leaves, mapped
 
 
 def stacked_gradients(

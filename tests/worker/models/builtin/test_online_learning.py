@@ -9,8 +9,8 @@ import pytest
 from scipy.sparse import csr_array
 
 from paramserver.worker.models import load_model
+from paramserver.worker.models.builtin.online_learning import distinct
 from paramserver.worker.models.embeddings import declared_tables, keys_of
-from paramserver.worker.models.online import distinct
 from paramserver.worker.shards.batches import Batch, RowWeights
 
 CASES: list[tuple[str, dict[str, Any], int]] = [

@@ -10,10 +10,10 @@ from numpy.typing import NDArray
 
 from paramserver.wire.embeddings import Keys, Table
 from paramserver.wire.errors import ModelError
-from paramserver.worker.models.losses import squared_loss
+from paramserver.worker.models.builtin.losses import squared_loss
+from paramserver.worker.models.builtin.online_learning import learn_pairs
+from paramserver.worker.models.builtin.option_checks import check_count, check_l2, check_scale
 from paramserver.worker.models.model import Axes, Params
-from paramserver.worker.models.online import learn_pairs
-from paramserver.worker.models.options import check_count, check_l2, check_scale
 from paramserver.worker.shards.batches import Batch
 
 
@@ -87,7 +87,7 @@ class MatrixFactorization:
         return loss, {"factors": grad, "mean": delta.sum(keepdims=True), "deviation": of_deviation}
 
     def learn(self, params: Params, places: dict[str, NDArray[np.int32]], batch: Batch, learning_rate: float) -> float:
-        """Learn example by example, and return the mean loss; see `online`. Mean and deviation stay as they are."""
+        """Learn example by example, and return the mean loss; see `online_learning`. Mean and deviation stay as they are."""
         scaled = replace(batch, y=(batch.y - params["mean"]) / params["deviation"])
         loss = learn_pairs(params["factors"], places["factors"], scaled, learning_rate, self.l2)
         return loss * float(params["deviation"][0]) ** 2

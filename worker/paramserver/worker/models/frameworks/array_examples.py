@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from paramserver.data.examples import Examples
 from paramserver.wire.errors import DataError
-from paramserver.worker.models.trees import leaves, mapped, rows_in
+from paramserver.worker.models.frameworks.trees import leaves, mapped, rows_in
 
 
 class ArrayExamples(Examples):

@@ -24,11 +24,11 @@ from paramserver.wire.job import Job
 from paramserver.wire.layout import Array
 from paramserver.wire.moments import Moments
 from paramserver.worker.models.embeddings import declared_tables
-from paramserver.worker.models.framework_model import reads_examples
+from paramserver.worker.models.frameworks.framework_model import reads_examples
 from paramserver.worker.models.model import Model, call, classifies
-from paramserver.worker.models.saved import DATA, read_description, read_tensors, read_theta
+from paramserver.worker.models.saved_model import DATA, read_description, read_tensors, read_theta
 from paramserver.worker.shards.batches import Batch
-from paramserver.worker.shards.earlier import (
+from paramserver.worker.shards.warm_start_statistics import (
     add_earlier,
     class_places,
     feature_places,

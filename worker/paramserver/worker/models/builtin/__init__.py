@@ -1,0 +1,1 @@
+"""The built-in models, in numpy, with their losses."""
