@@ -46,8 +46,8 @@ from paramserver.wire.errors import StateError as StateError
 from paramserver.wire.errors import Unreachable as Unreachable
 from paramserver.wire.job import Job as Job
 from paramserver.worker.models.model import Model as Model
+from paramserver.worker.own_loop import Step as Step
+from paramserver.worker.own_loop import Worker as Worker
 from paramserver.worker.shards.batches import Batch as Batch
-from paramserver.worker.worker import Step as Step
-from paramserver.worker.worker import Worker as Worker
 
 __version__: str

@@ -37,11 +37,11 @@ except ImportError:
 
 from torch.utils.data import DataLoader
 
+from paramserver.worker.file_versions import check_code
 from paramserver.worker.models import load_model
 from paramserver.worker.models.frameworks.torch_examples import TorchExamples, examples_of
 from paramserver.worker.models.frameworks.torch_module import TorchModule, seeded, set_state, without_compiler
 from paramserver.worker.models.saved_model import read_saved
-from paramserver.worker.versions import check_code
 
 __all__ = ["Model", "load", "train"]
 

@@ -17,7 +17,7 @@ import pytest
 from paramserver import Client, RequestError, Worker
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.job import Job
-from paramserver.worker.worker import Step
+from paramserver.worker.own_loop import Step
 from processes.cluster import DEADLINE_S, Cluster, Control, elsewhere, until
 from processes.test_partitions import Servers
 from processes.test_recovery_processes import STEPS, kill, resource_limit, slow_job, start

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from paramserver.data.memory import MemoryReader
 from paramserver.data.source import ArraySource
-from paramserver.data.tables.columns import Choice
+from paramserver.data.tables.column_roles import Choice
 from paramserver.wire.errors import DataError, nearest
 
 Arrays = tuple[NDArray[Any], NDArray[Any]]

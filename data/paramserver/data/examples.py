@@ -12,8 +12,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.data.files.remote import is_url
-from paramserver.data.function import call
-from paramserver.data.kinds import open_source
+from paramserver.data.formats import open_source
+from paramserver.data.function_source import call
 from paramserver.data.source import ArraySource
 from paramserver.data.user import session_objects
 from paramserver.data.user.access import data_path, restriction

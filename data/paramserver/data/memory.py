@@ -11,12 +11,12 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from paramserver.data.files.saved import save
+from paramserver.data.files.npy_folder import save
 from paramserver.data.source import ArraySource, place_in
 from paramserver.data.sparse import as_csr
 from paramserver.data.tables.cells import kind_of, numbers
-from paramserver.data.tables.column import Column
-from paramserver.data.tables.columns import UNNAMED_LABEL, Choice, Columns, cleaned
+from paramserver.data.tables.column_roles import UNNAMED_LABEL, Choice, Columns, cleaned
+from paramserver.data.tables.column_types import Column
 from paramserver.data.tables.reader import TableReader, describe_labels
 from paramserver.wire.errors import DataError
 

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from paramserver.data.sparse import HASHED_FEATURES, Features, row_range, rows_in_block, stack_rows
 from paramserver.data.tables.cells import Kind
-from paramserver.data.tables.columns import Known
+from paramserver.data.tables.column_roles import Known
 from paramserver.data.user.access import quote
 from paramserver.wire.errors import DataError
 

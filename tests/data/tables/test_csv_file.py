@@ -16,7 +16,7 @@ from hypothesis.extra.numpy import array_shapes, arrays
 from cells import cells
 from paramserver.data import open_source
 from paramserver.data.tables import csv_file
-from paramserver.data.tables.columns import Known
+from paramserver.data.tables.column_roles import Known
 from paramserver.wire.errors import DataError
 
 Write = Callable[..., str]

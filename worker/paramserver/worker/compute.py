@@ -29,6 +29,7 @@ from paramserver.wire.layout import Array
 from paramserver.wire.moments import Moments
 from paramserver.wire.privacy import expected_batch_size
 from paramserver.worker import privacy
+from paramserver.worker.file_versions import check_code, check_data, check_source
 from paramserver.worker.methods import load_own_methods
 from paramserver.worker.models import Model, classifies, declared_tables, evaluate, load_model, reads_examples
 from paramserver.worker.models.builtin.online_learning import distinct
@@ -48,7 +49,6 @@ from paramserver.worker.models.warm_start import Start, open_start
 from paramserver.worker.shards.batches import Batch
 from paramserver.worker.shards.example_shard import ExampleShard, open_examples
 from paramserver.worker.shards.shard import Shard, open_data, open_test
-from paramserver.worker.versions import check_code, check_data, check_source
 
 
 @dataclass(frozen=True, slots=True)

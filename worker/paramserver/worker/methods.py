@@ -11,7 +11,7 @@ from paramserver.data.user.user_code import load_object
 from paramserver.wire.errors import JobError
 from paramserver.wire.job import Job
 from paramserver.wire.methods import METHODS, explained, make_known, own_methods
-from paramserver.worker.versions import check_code
+from paramserver.worker.file_versions import check_code
 
 
 def load_own_methods(job: Job, base: Path | None, keys: Collection[str] = tuple(METHODS)) -> None:

@@ -28,7 +28,7 @@ from paramserver.wire.errors import JobFailed, RequestError
 from paramserver.wire.job import Job
 from paramserver.wire.new_files import make_private, write_text
 from paramserver.wire.security import FILE_VARIABLE, KEY_VARIABLE, run_key, write_key
-from paramserver.worker.versions import with_versions
+from paramserver.worker.file_versions import with_versions
 
 #: How long a worker waits for a server that has not started or does not answer. Launchers may start rank 0 last.
 PATIENCE_S = 300

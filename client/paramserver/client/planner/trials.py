@@ -16,7 +16,7 @@ from paramserver.client.planner.recipes import changed
 from paramserver.client.simulation import SimulatedWorker, simulate
 from paramserver.wire.errors import Busy, JobFailed, NotReady, ParamserverError, RequestError, failure
 from paramserver.wire.job import Job
-from paramserver.worker.versions import with_versions
+from paramserver.worker.file_versions import with_versions
 
 #: Share of the steps whose time does not count: the first ones compile code and touch memory for the first time.
 WARM_UP = 0.2

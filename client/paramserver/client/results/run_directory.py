@@ -28,8 +28,8 @@ from paramserver.wire.errors import JobError, RequestError
 from paramserver.wire.job import Job
 from paramserver.wire.new_files import make_private, write_text
 from paramserver.wire.security import KEY_VARIABLE, ensure_key, is_signed, sign
+from paramserver.worker.file_versions import changed
 from paramserver.worker.models.saved_model import DATA, JOB, SCALING, THETA
-from paramserver.worker.versions import changed
 
 log = logging.getLogger(__name__)
 

@@ -26,7 +26,7 @@ from paramserver.data import Source, open_source
 from paramserver.data.encoding import Encoding, log_unknown
 from paramserver.data.memory import open_table
 from paramserver.data.sparse import Features, hashed
-from paramserver.data.tables.columns import EVERY
+from paramserver.data.tables.column_roles import EVERY
 from paramserver.data.user import session_objects
 from paramserver.wire.errors import DataError, ModelError, RequestError
 from paramserver.wire.job import Job

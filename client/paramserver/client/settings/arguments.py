@@ -28,9 +28,9 @@ from paramserver.wire.errors import DataError, JobError, ModelError, nearest
 from paramserver.wire.job import Job
 from paramserver.wire.methods import METHODS
 from paramserver.wire.renamed import RENAMED
+from paramserver.worker.file_versions import with_versions
 from paramserver.worker.models.loading import BUILT_IN
 from paramserver.worker.shards.shard import column_choice
-from paramserver.worker.versions import with_versions
 
 #: The keys of a job that are arguments of their own.
 _ARGUMENTS = frozenset({"use", "options", "source", "test", "validation", "name"})

@@ -17,7 +17,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from paramserver.data import open_source
-from paramserver.data.tables.columns import EVERY
+from paramserver.data.tables.column_roles import EVERY
 from paramserver.wire.errors import JobError, ParamserverError
 from paramserver.wire.job import NEEDED_BY_SEARCH, DataSection, Job, TrainSection
 from paramserver.wire.labels import MAX_CATEGORIES

@@ -28,9 +28,9 @@ from paramserver.wire.embeddings import check_job
 from paramserver.wire.errors import DataError, JobFailed, RequestError
 from paramserver.wire.job import Job
 from paramserver.wire.transport.address import Server
+from paramserver.worker.file_versions import with_versions
 from paramserver.worker.methods import load_own_methods
 from paramserver.worker.models import declared_tables, load_model
-from paramserver.worker.versions import with_versions
 
 #: A run with a directory that takes longer must survive a crash.
 LONG_S = 60.0

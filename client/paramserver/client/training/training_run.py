@@ -43,9 +43,9 @@ from paramserver.wire.errors import (
 from paramserver.wire.fingerprint import theta_sha256
 from paramserver.wire.job import Job
 from paramserver.wire.logs import warn_once
+from paramserver.worker.file_versions import check_code
 from paramserver.worker.models import Model, load_model, reads_examples
 from paramserver.worker.shards.batches import Batch
-from paramserver.worker.versions import check_code
 
 #: How long a server may take to restart during a job. Workers wait just as long.
 ABSENT_S = 60.0

@@ -18,9 +18,9 @@ from pathlib import Path
 
 import numpy as np
 
-from paramserver.data.files.saved import open_saved, save
+from paramserver.data.files.npy_folder import open_saved, save
 from paramserver.data.source import ArraySource, Rows, joined
-from paramserver.data.tables.columns import Choice
+from paramserver.data.tables.column_roles import Choice
 
 #: Smaller files are not cached: every process parses them.
 LARGE_BYTES = 1 << 24

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from paramserver.data.files.cache import LARGE_BYTES, entry
 from paramserver.data.memory import MemoryReader
 from paramserver.data.source import ArraySource
-from paramserver.data.tables.columns import Choice
+from paramserver.data.tables.column_roles import Choice
 from paramserver.data.user.access import data_path
 from paramserver.wire.errors import DataError, nearest
 

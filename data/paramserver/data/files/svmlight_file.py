@@ -14,10 +14,10 @@ from typing import Any
 import numpy as np
 
 from paramserver.data.files.cache import shared
-from paramserver.data.files.packed import open_unpacked, read_lines
+from paramserver.data.files.compressed import open_unpacked, read_lines
 from paramserver.data.source import ArraySource, Rows
 from paramserver.data.sparse import HASHED_FEATURES, mapped_csr
-from paramserver.data.tables.columns import Choice
+from paramserver.data.tables.column_roles import Choice
 from paramserver.data.user.access import quote
 from paramserver.wire import kernels
 from paramserver.wire.errors import DataError

@@ -12,7 +12,7 @@ from pyarrow import ipc, parquet
 
 from paramserver.data.files.parts import Part
 from paramserver.data.source import ArraySource, ReadSource, joined, place_in
-from paramserver.data.tables.columns import Choice, Columns, cleaned
+from paramserver.data.tables.column_roles import Choice, Columns, cleaned
 from paramserver.data.tables.reader import TableReader
 from paramserver.wire.errors import DataError
 

@@ -1,4 +1,4 @@
-"""Reads csv files. The module `column` infers the types of their columns."""
+"""Reads csv files. The module `column_types` infers the types of their columns."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ import pyarrow as pa
 from pyarrow import csv as arrow_csv
 
 from paramserver.data.files.cache import shared
-from paramserver.data.files.packed import open_unpacked, read_from
+from paramserver.data.files.compressed import open_unpacked, read_from
 from paramserver.data.files.parts import Part
 from paramserver.data.source import ArraySource, Rows, place_in
-from paramserver.data.tables.columns import Choice, Columns, cleaned
+from paramserver.data.tables.column_roles import Choice, Columns, cleaned
 from paramserver.data.tables.csv_dialect import NUMBER, is_year, sniff
 from paramserver.data.tables.reader import TableReader
 from paramserver.wire.errors import DataError

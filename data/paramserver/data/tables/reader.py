@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 from paramserver.data.source import ArraySource, Rows
 from paramserver.data.sparse import HASHED_FEATURES, Features, hashed, mapped_csr
 from paramserver.data.tables.cells import Kind
-from paramserver.data.tables.column import LOOKS, Column
-from paramserver.data.tables.columns import EVERY, UNNAMED_LABEL, Columns, refuse_both
+from paramserver.data.tables.column_roles import EVERY, UNNAMED_LABEL, Columns, refuse_both
+from paramserver.data.tables.column_types import LOOKS, Column
 from paramserver.wire.errors import DataError
 from paramserver.wire.labels import MAX_CATEGORIES, common_type
 

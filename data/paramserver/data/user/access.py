@@ -23,7 +23,7 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from paramserver.data.user.definitions import defined_names
+from paramserver.data.user.defined_names import defined_names
 from paramserver.wire.errors import DataError, RequestError, nearest
 
 log = logging.getLogger(__name__)

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from paramserver.data.user.access import is_installed
-from paramserver.data.user.definitions import tree_of
+from paramserver.data.user.defined_names import tree_of
 
 
 class CodeFile(NamedTuple):

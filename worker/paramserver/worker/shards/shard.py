@@ -15,7 +15,7 @@ from paramserver.data.encoding import Encoding, categories_in, log_unknown
 from paramserver.data.source import Rows, Source
 from paramserver.data.sparse import HASHED_FEATURES, Features, take_rows, with_features
 from paramserver.data.tables.cells import Kind
-from paramserver.data.tables.columns import Known
+from paramserver.data.tables.column_roles import Known
 from paramserver.data.user import session_objects
 from paramserver.data.user.access import quote
 from paramserver.v1 import paramserver_pb2 as pb

@@ -1,6 +1,6 @@
 """Loads what a script gives to `train`, and checks that it is the same as where the job was submitted.
 
-The files that the script imports are compared before, see `versions`. Checksums find what they cannot show: other
+The files that the script imports are compared before, see `file_versions`. Checksums find what they cannot show: other
 random numbers, and other files that the script reads.
 """
 

@@ -15,7 +15,7 @@ from paramserver.data.user.imported_files import sources_of
 from paramserver.data.user.user_code import load_object
 from paramserver.wire.errors import DataError, ModelError
 from paramserver.wire.job import Job
-from paramserver.worker.versions import WHOLE_BYTES, changed, check_code, check_data, check_source, with_versions
+from paramserver.worker.file_versions import WHOLE_BYTES, changed, check_code, check_data, check_source, with_versions
 
 
 @pytest.fixture(autouse=True)

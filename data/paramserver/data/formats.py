@@ -8,17 +8,17 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.data.builtin import open_builtin
+from paramserver.data.files.compressed import open_unpacked, read_from, unpacker
 from paramserver.data.files.npy_file import open_npy, open_npz
-from paramserver.data.files.packed import open_unpacked, read_from, unpacker
+from paramserver.data.files.npy_folder import DESCRIPTION, open_saved
 from paramserver.data.files.parts import parts_of
 from paramserver.data.files.remote import downloaded, is_url
-from paramserver.data.files.saved import DESCRIPTION, open_saved
 from paramserver.data.files.svmlight_file import open_svmlight
-from paramserver.data.function import open_function
+from paramserver.data.function_source import open_function
 from paramserver.data.memory import MemoryReader
 from paramserver.data.source import Source
 from paramserver.data.tables.arrow_files import ArrowSource
-from paramserver.data.tables.columns import Choice
+from paramserver.data.tables.column_roles import Choice
 from paramserver.data.tables.csv_file import open_csv
 from paramserver.data.user import session_objects
 from paramserver.data.user.access import data_path, restriction

@@ -9,7 +9,7 @@ from typing import Any
 
 from paramserver.data.memory import MemoryReader
 from paramserver.data.source import ArraySource, ReadSource, Source, place_in
-from paramserver.data.tables.columns import Choice
+from paramserver.data.tables.column_roles import Choice
 from paramserver.data.user.user_code import explain, load_object
 from paramserver.wire.errors import DataError, ParamserverError
 

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from paramserver.data.source import ABOUT, ArraySource, Rows
 from paramserver.data.sparse import mapped_csr
-from paramserver.data.tables.columns import Choice
+from paramserver.data.tables.column_roles import Choice
 from paramserver.wire.errors import DataError
 
 DESCRIPTION = "paramserver-table.json"

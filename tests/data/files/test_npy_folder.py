@@ -13,10 +13,10 @@ from numpy.typing import NDArray
 from scipy.sparse import csr_array
 
 from paramserver.data import open_source
-from paramserver.data.files.saved import open_saved, save
+from paramserver.data.files.npy_folder import open_saved, save
 from paramserver.data.memory import write_table
 from paramserver.data.source import ArraySource, Rows
-from paramserver.data.tables.columns import Choice
+from paramserver.data.tables.column_roles import Choice
 from paramserver.wire.errors import DataError
 
 Change = Callable[[NDArray[Any]], NDArray[Any]]
