@@ -23,7 +23,7 @@ from paramserver.wire.errors import RequestError
 from paramserver.wire.job import DataSection, Job
 from paramserver.wire.logs import warn_once
 from paramserver.worker.models.builtin.mlp import Mlp
-from paramserver.worker.shards.shard import have_gaps, open_data
+from paramserver.worker.shards.shard import have_missing_values, open_data
 
 try:
     from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin, is_classifier
@@ -183,7 +183,7 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         if self.missing == "drop":
             with self._job_on(x, np.zeros(len(y))) as job:
                 source = open_data(job)
-                is_whole = ~have_gaps(source.read(0, source.rows)[0])
+                is_whole = ~have_missing_values(source.read(0, source.rows)[0])
             # If no row is left, the error of `train` says what to do.
             if is_whole.any() and not is_whole.all():
                 warn_once(log, f"{(~is_whole).sum()} of {len(y)} rows have an empty cell and are left out")

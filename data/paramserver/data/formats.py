@@ -1,4 +1,4 @@
-"""Finds the kind of a data source by its prefix, its suffix, or the first bytes of the file."""
+"""Opens a data source. Finds its format by its prefix, its suffix, or the first bytes of the file."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.data.builtin import open_builtin
-from paramserver.data.files.compressed import open_unpacked, read_from, unpacker
+from paramserver.data.files.compressed import decompressor, open_decompressed, read_from
 from paramserver.data.files.npy_file import open_npy, open_npz
 from paramserver.data.files.npy_folder import DESCRIPTION, open_saved
 from paramserver.data.files.parts import parts_of
@@ -24,8 +24,8 @@ from paramserver.data.user import session_objects
 from paramserver.data.user.access import data_path, restriction
 from paramserver.wire.errors import DataError
 
-#: The suffixes of each kind of file, and the first bytes of files with other names. If none matches, the file is csv.
-KINDS = {
+#: The suffixes of each format, and the first bytes of files with other names. If none matches, the file is csv.
+FORMATS = {
     "npy": (".npy", rb"\x93NUMPY"),
     "npz": (".npz", rb"PK\x03\x04"),
     "arrow": (".parquet .pq .feather .arrow", rb"PAR1|ARROW1"),
@@ -33,7 +33,7 @@ KINDS = {
     "csv": (".csv .tsv", rb""),
 }
 OPENING_BYTES = 4096
-PACKED_SUFFIXES = (".gz", ".bz2", ".xz", ".zst")
+COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz", ".zst")
 TABLES = ("csv", "arrow")
 #: Suffixes of files that are not supported, but whose content could be taken for something else.
 FOREIGN = {".xlsx", ".xls", ".ods", ".zip", ".json", ".jsonl", ".orc", ".h5", ".hdf5", ".pkl", ".dta", ".sav", ".arff"}
@@ -77,7 +77,7 @@ def open_source(source: str, label: str = "", base: Path | None = None, **choice
 
 def _open_files(path: Path, parts: Sequence[Path], base: Path | None, choice: Choice) -> Source:
     # Spark writes empty parts.
-    kinds = {_kind(part) for part in ([part for part in parts if part.stat().st_size] or parts)}
+    kinds = {_format_of(part) for part in ([part for part in parts if part.stat().st_size] or parts)}
     kind = min(kinds)
     if len(parts) > 1 and (len(kinds) > 1 or kind not in TABLES):
         raise DataError(
@@ -99,14 +99,14 @@ def _open_files(path: Path, parts: Sequence[Path], base: Path | None, choice: Ch
             return open_csv(path, parts, choice)
 
 
-def _kind(path: Path) -> str:
+def _format_of(path: Path) -> str:
     if path.suffix.lower() in FOREIGN:
         raise DataError(f"{path}: {path.suffix} files are not supported: save it as csv, or read it with pandas")
-    with open_unpacked(path) as file:
+    with open_decompressed(path) as file:
         opening = read_from(file, OPENING_BYTES, path)
-    suffix = (Path(path.stem).suffix if path.suffix.lower() in PACKED_SUFFIXES else path.suffix).lower()
-    of_suffix = [kind for kind, (suffixes, _) in KINDS.items() if suffix in suffixes.split()]
-    kind = (of_suffix or [kind for kind, (_, pattern) in KINDS.items() if re.match(pattern, opening)])[0]
-    if kind in ("npy", "npz", "arrow") and unpacker(path):
+    suffix = (Path(path.stem).suffix if path.suffix.lower() in COMPRESSED_SUFFIXES else path.suffix).lower()
+    of_suffix = [kind for kind, (suffixes, _) in FORMATS.items() if suffix in suffixes.split()]
+    kind = (of_suffix or [kind for kind, (_, pattern) in FORMATS.items() if re.match(pattern, opening)])[0]
+    if kind in ("npy", "npz", "arrow") and decompressor(path):
         raise DataError(f"{path}: a compressed {kind} file; decompress it first")
     return kind

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.data.memory import MemoryReader
-from paramserver.data.source import ArraySource, ReadSource, Source, place_in
+from paramserver.data.source import ArraySource, LazySource, Source, place_in
 from paramserver.data.tables.column_roles import Choice
 from paramserver.data.user.user_code import explain, load_object
 from paramserver.wire.errors import DataError, ParamserverError
@@ -34,7 +34,7 @@ def open_function(name: str, base: Path | None, choice: Choice) -> Source:
     return MemoryReader(repr(name), choice).source(call(name, function))
 
 
-class RangeSource(ReadSource):
+class RangeSource(LazySource):
     """A function with the parameters `start` and `stop`."""
 
     def __init__(self, name: str, function: Callable[..., Any], choice: Choice) -> None:

@@ -12,14 +12,24 @@ from numpy.typing import NDArray
 
 from paramserver.data.sparse import HASHED_FEATURES, Features, row_range, rows_in_block, stack_rows
 from paramserver.data.tables.cells import Kind
-from paramserver.data.tables.column_roles import Known
+from paramserver.data.tables.column_roles import TrainingColumns
 from paramserver.data.user.access import quote
 from paramserver.wire.errors import DataError
 
 #: Number of values that are searched at once for missing values.
 CHECKED_VALUES = 1 << 20
 #: The attributes of a source that describe its columns.
-ABOUT = "columns", "label", "notes", "shape", "categories", "whole", "dates", "label_categories", "label_type"
+COLUMN_ATTRIBUTES = (
+    "columns",
+    "label",
+    "notes",
+    "shape",
+    "categories",
+    "whole",
+    "dates",
+    "label_categories",
+    "label_type",
+)
 
 
 class Rows(NamedTuple):
@@ -80,12 +90,12 @@ class Source(ABC):
         return f"feature {self.columns[column]!r}" if has_names else f"feature {column}"
 
     @property
-    def known(self) -> Known:
+    def known(self) -> TrainingColumns:
         """The columns that test data and new rows must match, if this is the training data."""
         kinds: dict[int, Kind] = dict.fromkeys(self.dates, "date")
         if self.features != HASHED_FEATURES:
             kinds |= dict.fromkeys(self.categories, "category")
-        return Known(self.columns, self.label, kinds, self.label_categories is not None, self.features)
+        return TrainingColumns(self.columns, self.label, kinds, self.label_categories is not None, self.features)
 
     def read(self, start: int, stop: int) -> tuple[Features, NDArray[Any]]:
         """Return x (stop − start, features) and y (stop − start,) of these rows."""
@@ -96,7 +106,7 @@ class Source(ABC):
         """Return these rows with their weights, without reading others."""
 
 
-class ReadSource(Source):
+class LazySource(Source):
     """A source that reads rows when they are needed."""
 
     @abstractmethod
@@ -104,7 +114,7 @@ class ReadSource(Source):
         """Return these rows."""
 
     def _copy_description(self, part: Source) -> None:
-        for each in ABOUT:
+        for each in COLUMN_ATTRIBUTES:
             setattr(self, each, getattr(part, each))
 
     def _sample(self, rows: int) -> None:

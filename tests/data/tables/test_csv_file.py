@@ -16,7 +16,7 @@ from hypothesis.extra.numpy import array_shapes, arrays
 from cells import cells
 from paramserver.data import open_source
 from paramserver.data.tables import csv_file
-from paramserver.data.tables.column_roles import Known
+from paramserver.data.tables.column_roles import TrainingColumns
 from paramserver.wire.errors import DataError
 
 Write = Callable[..., str]
@@ -255,7 +255,7 @@ def test_an_error_far_down_in_a_large_file_has_its_line(
 
 
 #: Titles, label, kinds of the columns, whether the label is text, and number of features.
-KNOWN = Known(("a", "zip"), "y", {1: "category"}, False, 2)
+KNOWN = TrainingColumns(("a", "zip"), "y", {1: "category"}, False, 2)
 
 
 @pytest.mark.parametrize(
@@ -290,7 +290,7 @@ def test_other_data_that_do_not_fit_are_refused(write: Write, text: str, message
 def test_new_rows_need_neither_titles_nor_label(
     write: Write, text: str, titles: tuple[str, ...], columns: list[Any]
 ) -> None:
-    known = Known(titles, "fee", {0: "category"}, False, 2)
+    known = TrainingColumns(titles, "fee", {0: "category"}, False, 2)
     numbers = ["price", "fee"] if titles else ["1", "2"]
     source = open_source(write(text), known=known, has_label=False, allow_missing=True, numbers=numbers)
     assert cells(source)[0] == columns

@@ -45,7 +45,7 @@ from paramserver.worker.models.model import (
     loss_and_gradient,
     takes_out,
 )
-from paramserver.worker.models.warm_start import Start, open_start
+from paramserver.worker.models.warm_start import WarmStart, open_start
 from paramserver.worker.shards.batches import Batch
 from paramserver.worker.shards.example_shard import ExampleShard, open_examples
 from paramserver.worker.shards.shard import Shard, open_data, open_test
@@ -292,7 +292,7 @@ class GradientComputation:
         return open_data(self.job, self._base, None if earlier is None else earlier.stats)
 
     @cached_property
-    def _start(self) -> Start | None:
+    def _start(self) -> WarmStart | None:
         """What the job starts from."""
         return open_start(self.job, self._base) if self.job.task.start else None
 

@@ -33,7 +33,7 @@ from paramserver.wire.transport.malloc import release_free_memory
 from paramserver.worker import user_warnings
 from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
 from paramserver.worker.exchange.embedding_rows import (
-    Aside,
+    OnOtherMessage,
     RowExchange,
     RowExchanges,
     Wanted,
@@ -287,10 +287,12 @@ class WorkerSession:
         if tables != declared:
             raise ModelError(f"the job has the tables {tables}, but the model on this worker declares {declared}")
         if tables:
-            servers: list[tuple[Stream, Aside]] = [(self._stream, self._take_message)]
+            servers: list[tuple[Stream, OnOtherMessage]] = [(self._stream, self._take_message)]
             servers += [(other.stream, other.take_unrequested) for other in self._others]
             dtype, limit = parameters.layout.dtype, self._chunk_bytes
-            self._rows = RowExchanges([RowExchange(stream, tables, dtype, limit, aside) for stream, aside in servers])
+            self._rows = RowExchanges(
+                [RowExchange(stream, tables, dtype, limit, on_other) for stream, on_other in servers]
+            )
         self._pushes = Pushes(
             self._stream, self._others, computation.job, layout, parameters, self._rows, self._chunk_bytes
         )

@@ -22,7 +22,7 @@ from paramserver.worker.models import Model, with_rows
 from paramserver.worker.models.loading import BUILT_IN
 from paramserver.worker.models.model import call
 from paramserver.worker.shards.batches import Batch
-from paramserver.worker.shards.shard import features_of, have_gaps, open_data
+from paramserver.worker.shards.shard import features_of, have_missing_values, open_data
 
 #: Losses at the end of a training that must all be above the first. A single one may be that of an unusual batch.
 LAST = 10
@@ -122,7 +122,7 @@ def _sample(
     x, y = source.read(0, source.rows)
     rows = np.unique(np.linspace(0, source.rows - 1, SAMPLE, dtype=np.int64))
     if job.data.missing == "drop":
-        rows = rows[~have_gaps(x)[rows]]
+        rows = rows[~have_missing_values(x)[rows]]
     x = features_of(take_rows(x, rows), source, encoding_of(job, status), job, name)
     batch = Batch(x, np.zeros(len(rows), job.train.dtype), stats.classes, kind=kind_of_labels(stats))
     return np.asarray(call(model, "predict", with_rows(model, theta, batch, job.train.seed), batch)), y

@@ -33,7 +33,7 @@ MAX_AGE_S = 7 * 86400
 ENTRIES_OF_FILE = 2
 
 
-def shared(
+def cached_source(
     path: Path,
     parts: Sequence[Path],
     choice: Choice,

@@ -15,7 +15,7 @@ import pyarrow as pa
 from paramserver.wire.errors import DataError
 
 #: How to open a compressed file, by its first bytes.
-PACKED: dict[bytes, Callable[..., Any]] = {
+DECOMPRESSORS: dict[bytes, Callable[..., Any]] = {
     b"\x1f\x8b": gzip.open,
     b"BZh": bz2.open,
     b"\xfd7zXZ": lzma.open,
@@ -24,7 +24,7 @@ PACKED: dict[bytes, Callable[..., Any]] = {
 
 
 def read_from(file: IO[bytes], count: int | None, path: Path) -> bytes:
-    """Read up to `count` bytes of a file that `open_unpacked` has opened, fewer only at its end; None: all.
+    """Read up to `count` bytes of a file that `open_decompressed` has opened, fewer only at its end; None: all.
 
     Raises:
         DataError: if the file is damaged.
@@ -50,13 +50,13 @@ def read_lines(file: IO[bytes], path: Path, size: int) -> Iterator[bytes]:
         yield rest
 
 
-def open_unpacked(path: Path) -> IO[bytes]:
+def open_decompressed(path: Path) -> IO[bytes]:
     """Open a file for reading, and decompress it if necessary."""
-    return cast(IO[bytes], (unpacker(path) or open)(path, "rb"))
+    return cast(IO[bytes], (decompressor(path) or open)(path, "rb"))
 
 
-def unpacker(path: Path) -> Callable[..., Any] | None:
+def decompressor(path: Path) -> Callable[..., Any] | None:
     """Return the function that opens a compressed file; None for others."""
     with path.open("rb") as file:
-        opening = file.read(max(map(len, PACKED)))
-    return next((PACKED[each] for each in PACKED if opening.startswith(each)), None)
+        opening = file.read(max(map(len, DECOMPRESSORS)))
+    return next((DECOMPRESSORS[each] for each in DECOMPRESSORS if opening.startswith(each)), None)

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.lib import format as npy_format
 from numpy.typing import NDArray
 
-from paramserver.data.source import ABOUT, ArraySource, Rows
+from paramserver.data.source import COLUMN_ATTRIBUTES, ArraySource, Rows
 from paramserver.data.sparse import mapped_csr
 from paramserver.data.tables.column_roles import Choice
 from paramserver.wire.errors import DataError
@@ -58,7 +58,7 @@ def save(folder: Path, blocks: Iterable[Rows], describe: Callable[[Rows], ArrayS
             npy_format.write_array_header_1_0(file, headers[name])
     assert first is not None
     source = describe(first)
-    about = {each: getattr(source, each) for each in ABOUT} | {"categories": {**source.categories}}
+    about = {each: getattr(source, each) for each in COLUMN_ATTRIBUTES} | {"categories": {**source.categories}}
     (folder / DESCRIPTION).write_text(json.dumps({"features": source.features, "about": about}))
 
 
@@ -83,7 +83,7 @@ def open_saved(name: str, folder: Path, choice: Choice) -> ArraySource:
         source = ArraySource(name, x, arrays["y"], weights=arrays.get("weights"), allow_missing=choice.allow_missing)
         # Unfinished runs may still have the former names.
         about = {key.replace("texts", "categories"): value for key, value in saved["about"].items()}
-        for each in ABOUT:
+        for each in COLUMN_ATTRIBUTES:
             value = about[each]
             setattr(source, each, tuple(value) if isinstance(value, list) else value)
         source.categories = {int(column): categories for column, categories in source.categories.items()}

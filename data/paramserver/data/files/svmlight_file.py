@@ -13,8 +13,8 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.data.files.cache import shared
-from paramserver.data.files.compressed import open_unpacked, read_lines
+from paramserver.data.files.cache import cached_source
+from paramserver.data.files.compressed import open_decompressed, read_lines
 from paramserver.data.source import ArraySource, Rows
 from paramserver.data.sparse import HASHED_FEATURES, mapped_csr
 from paramserver.data.tables.column_roles import Choice
@@ -46,13 +46,13 @@ def open_svmlight(path: Path, choice: Choice) -> ArraySource:
     file = _File(path, choice)
     while True:
         try:
-            return shared(path, [path], choice, file.blocks, file.source)
-        except _Misfit:
+            return cached_source(path, [path], choice, file.blocks, file.source)
+        except _TypesTooNarrow:
             # Reading starts again with other types, which later rows need.
             continue
 
 
-class _Misfit(Exception):
+class _TypesTooNarrow(Exception):
     """Earlier rows were read with types that do not suit a later one."""
 
 
@@ -74,7 +74,7 @@ class _File:
         """Yield the rows of the file."""
         for number, rows in enumerate(_parsed_blocks(self._path)):
             if self._widened(rows) and number:
-                raise _Misfit
+                raise _TypesTooNarrow
             indices = (rows.x.indices - self._base).astype(self._index, copy=False)
             x = mapped_csr(rows.x.data.astype(self._value), indices, rows.x.indptr, np.iinfo(self._index).max)
             yield Rows(x, rows.y)
@@ -111,7 +111,7 @@ def _parsed_blocks(path: Path) -> Iterator[Rows]:
     if not kernels.AVAILABLE:
         raise DataError(f"{path}: svmlight needs numba, which is missing: pip install 'paramserver[sparse]'")
     line = 1
-    with open_unpacked(path) as file:
+    with open_decompressed(path) as file:
         for block in read_lines(file, path, BLOCK_BYTES):
             text = UNUSED.sub(b"", block) if b"#" in block or b"q" in block else block
             rows = parse(text)

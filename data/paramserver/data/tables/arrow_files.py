@@ -11,7 +11,7 @@ import pyarrow as pa
 from pyarrow import ipc, parquet
 
 from paramserver.data.files.parts import Part
-from paramserver.data.source import ArraySource, ReadSource, joined, place_in
+from paramserver.data.source import ArraySource, LazySource, joined, place_in
 from paramserver.data.tables.column_roles import Choice, Columns, cleaned
 from paramserver.data.tables.reader import TableReader
 from paramserver.wire.errors import DataError
@@ -20,7 +20,7 @@ from paramserver.wire.errors import DataError
 SAMPLE_ROWS = 1000
 
 
-class ArrowSource(ReadSource):
+class ArrowSource(LazySource):
     """The rows of one or several files.
 
     Args:

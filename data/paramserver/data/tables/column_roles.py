@@ -42,11 +42,11 @@ class Choice:
     #: False for new rows, which need no label.
     has_label: bool = True
     #: If this is not the training data: what the columns of the training data are.
-    known: Known | None = None
+    known: TrainingColumns | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
+class TrainingColumns:
     """The columns of the training data."""
 
     #: `Source.columns` and `Source.label`.
@@ -147,7 +147,7 @@ class Columns:
             )
         return Roles(features, label if choice.has_label else None, weight)
 
-    def _as_known(self, known: Known) -> Roles:
+    def _as_known(self, known: TrainingColumns) -> Roles:
         """Return the columns that have the names of the training data."""
         choice = self.choice
         features = tuple(known.columns)

@@ -129,7 +129,7 @@ class Column:
         strings = as_text(cells)
         cells = self._typed(strings)
         if not self._fit(cells):
-            raise self._misfit(strings, place)
+            raise self._wrong_cell(strings, place)
         return cells
 
     def _inferred(self, strings: Any, place: Callable[[int], str]) -> Any:
@@ -141,13 +141,13 @@ class Column:
         for kind, pattern in LOOKS.items() if is_text(cells.type) else ():
             if pc.mean(pc.match_substring_regex(with_nulls(strings), pattern).cast(pa.int8())).as_py() > 0.5:
                 self.kind = kind
-                raise self._misfit(strings, place)
+                raise self._wrong_cell(strings, place)
         return cells
 
     def _fit(self, cells: Any) -> bool:
         return kind_of(cells.type) == self.kind or cells.null_count == len(cells)
 
-    def _misfit(self, strings: Any, place: Callable[[int], str]) -> DataError:
+    def _wrong_cell(self, strings: Any, place: Callable[[int], str]) -> DataError:
         """Return the error about the first text that is not what the column holds."""
         start, stop = 0, len(strings)
         while stop - start > 1:

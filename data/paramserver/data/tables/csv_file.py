@@ -13,8 +13,8 @@ from typing import Any, cast
 import pyarrow as pa
 from pyarrow import csv as arrow_csv
 
-from paramserver.data.files.cache import shared
-from paramserver.data.files.compressed import open_unpacked, read_from
+from paramserver.data.files.cache import cached_source
+from paramserver.data.files.compressed import open_decompressed, read_from
 from paramserver.data.files.parts import Part
 from paramserver.data.source import ArraySource, Rows, place_in
 from paramserver.data.tables.column_roles import Choice, Columns, cleaned
@@ -41,7 +41,7 @@ class CsvFile(Part):
     """
 
     def __init__(self, table: Path, path: Path, named: Collection[str] | None) -> None:
-        with open_unpacked(path) as file:
+        with open_decompressed(path) as file:
             head = read_from(file, SNIFF_BYTES, path)
         # The last row may not be complete.
         head = head if len(head) < SNIFF_BYTES else head[: head.rfind(b"\n") + 1]
@@ -96,10 +96,10 @@ class CsvFile(Part):
 
     def _opened(self) -> Any:
         """Open the file. A small one ends without the empty rows that spreadsheets write."""
-        with open_unpacked(self.path) as file:
+        with open_decompressed(self.path) as file:
             content = read_from(file, BLOCK_BYTES, self.path)
         if len(content) == BLOCK_BYTES:
-            return open_unpacked(self.path)
+            return open_decompressed(self.path)
         filled = len(content.rstrip(f" \t\r\n{self._dialect.delimiter}".encode()))
         return io.BytesIO(content[: content.find(b"\n", filled) + 1 or None])
 
@@ -107,7 +107,7 @@ class CsvFile(Part):
         """Yield file and line of every row, for error messages, and its cells."""
         above = self._dialect.lines_above
         with (
-            open_unpacked(self.path) as file,
+            open_decompressed(self.path) as file,
             io.TextIOWrapper(cast(io.BytesIO, file), "utf-8-sig", "surrogateescape", newline="") as lines,
             # Python cannot read cells of more than 128 KiB.
             suppress(csv.Error),
@@ -184,6 +184,6 @@ def open_csv(path: Path, parts: Sequence[Path], choice: Choice) -> ArraySource:
         DataError: with file and line, if a file is malformed.
     """
     table = _Table(path, [part for part in parts if part.stat().st_size] or parts[:1], choice)
-    source = shared(path, parts, choice, table.blocks, table.source)
+    source = cached_source(path, parts, choice, table.blocks, table.source)
     source.place = table.place
     return source

@@ -130,7 +130,7 @@ class Access:
     def check_source(self, name: str, spec: ModuleSpec, attribute: str, error: type[RequestError]) -> None:
         """Raise an error of the given type if the job may not run a module, or if the module's text shows that it does
         not define the attribute that the job names."""
-        if self._is_allowed(spec.name) or spec.origin is None:
+        if self._is_listed(spec.name) or spec.origin is None:
             return
         self.check_code_file(Path(spec.origin), error)
         names = defined_names(Path(spec.origin).read_bytes()) if spec.origin.endswith(".py") else None
@@ -163,11 +163,11 @@ class Access:
                 f"the job uses the code {name!r}, which is loaded only from a folder that you name with --base DIR"
             )
 
-    def _is_allowed(self, module: str) -> bool:
+    def _is_listed(self, module: str) -> bool:
         return any(module == allowed or module.startswith(f"{allowed}.") for allowed in self.modules)
 
     def _allows(self, module: str) -> bool:
-        if self._is_allowed(module):
+        if self._is_listed(module):
             return True
         loaded = sys.modules.get(module)
         if loaded is not None:

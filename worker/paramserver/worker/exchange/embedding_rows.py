@@ -28,7 +28,7 @@ T = TypeVar("T")
 MAX_ASKED = 16
 
 #: Acts on a message that does not answer a pull.
-Aside = Callable[[pb.TrainResponse, memoryview], Awaitable[None]]
+OnOtherMessage = Callable[[pb.TrainResponse, memoryview], Awaitable[None]]
 
 
 class WorkGivenUp(Exception):
@@ -136,13 +136,18 @@ class RowExchange:
     """Pulls and pushes rows on one stream, for one job; `tables` has the order of the layout."""
 
     def __init__(
-        self, stream: Stream, tables: Mapping[str, Table], dtype: np.dtype[Any], chunk_bytes: int, aside: Aside
+        self,
+        stream: Stream,
+        tables: Mapping[str, Table],
+        dtype: np.dtype[Any],
+        chunk_bytes: int,
+        on_other: OnOtherMessage,
     ) -> None:
         self._stream = stream
         self._tables = tables
         self._dtype = dtype
         self._chunk_bytes = chunk_bytes
-        self._aside = aside
+        self._on_other = on_other
         self._number = 0
 
     async def pull(self, assignment: pb.Assignment, keys: Mapping[str, Keys]) -> dict[str, Array]:
@@ -190,7 +195,7 @@ class RowExchange:
             if kind in ("rows", "work"):
                 # A duplicate: the server sends no new work before this work is done.
                 continue
-            await self._aside(message, payload)
+            await self._on_other(message, payload)
             if kind in ("job", "ended"):
                 raise WorkGivenUp(asks_again=False)
             refusal = message.refusal

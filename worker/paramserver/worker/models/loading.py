@@ -16,7 +16,7 @@ from paramserver.worker.models.builtin.linear import LinearRegression, LogisticR
 from paramserver.worker.models.builtin.matrix_factorization import MatrixFactorization
 from paramserver.worker.models.builtin.mlp import Mlp
 from paramserver.worker.models.builtin.sparse import FactorizationMachine, SparseLogisticRegression
-from paramserver.worker.models.frameworks.script_model import load_given
+from paramserver.worker.models.frameworks.script_model import load_script_model
 from paramserver.worker.models.model import Model, has_loss
 
 BUILT_IN: dict[str, Callable[..., Model]] = {
@@ -48,7 +48,7 @@ def load_model(use: str, options: dict[str, Any], base: Path | None = None) -> M
             f"Allowed: {', '.join(BUILT_IN)}, module:Name, file.py:Name"
         )
     if program_of(use) and not session_objects.is_named(use):
-        return cast(Model, load_given(use, options, base))
+        return cast(Model, load_script_model(use, options, base))
     found = load_object(use, base, ModelError)
     if inspect.isclass(found) or not any(hasattr(found, method) for method in ("init", "loss", "loss_and_grad")):
         if not callable(found):

@@ -40,7 +40,7 @@ from paramserver.worker.shards.warm_start_statistics import (
 Places = NDArray[np.int64]
 
 
-class Start(NamedTuple):
+class WarmStart(NamedTuple):
     """What a job starts from."""
 
     #: The value of `task.start`.
@@ -170,7 +170,7 @@ class Start(NamedTuple):
         return f"task.start = {self.name!r}"
 
 
-def open_start(job: Job, base: Path | None) -> Start:
+def open_start(job: Job, base: Path | None) -> WarmStart:
     """Open what a job starts from: a saved model, a run directory or a file of parameters.
 
     Raises:
@@ -179,7 +179,7 @@ def open_start(job: Job, base: Path | None) -> Start:
     name = job.task.start
     if session_objects.is_named(name):
         saved = session_objects.find(name)
-        start = Start(name, saved.job, saved.encoding, lambda: saved.theta)
+        start = WarmStart(name, saved.job, saved.encoding, lambda: saved.theta)
     else:
         try:
             start = at_path(name, data_path(base, name))
@@ -191,19 +191,19 @@ def open_start(job: Job, base: Path | None) -> Start:
     return start
 
 
-def at_path(name: str, path: Path) -> Start:
+def at_path(name: str, path: Path) -> WarmStart:
     """Open a saved model, a run directory or a file of parameters; `name` is the value of `task.start`.
 
     Raises:
         RequestError: if there is no model, or it is damaged.
     """
     if path.is_dir():
-        return Start(name, *read_description(path), partial(read_theta, path))
+        return WarmStart(name, *read_description(path), partial(read_theta, path))
     if not path.exists():
         raise RequestError(f"no such file or directory: {path}")
     # A file in a run directory comes with the encoding of the run.
     job, encoding = read_description(path.parent) if (path.parent / DATA).exists() else (None, None)
-    return Start(name, job, encoding, partial(read_tensors, path))
+    return WarmStart(name, job, encoding, partial(read_tensors, path))
 
 
 def _placed(initial: Array, earlier: Array | None, axes: Sequence[Places | None] | None) -> Array | None:

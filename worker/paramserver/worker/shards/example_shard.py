@@ -12,7 +12,7 @@ from paramserver.data.examples import Examples, as_given
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job import Job
 from paramserver.worker.models import Model, reads_examples
-from paramserver.worker.models.frameworks.script_model import given_with
+from paramserver.worker.models.frameworks.script_model import script_data
 from paramserver.worker.models.model import call
 from paramserver.worker.shards.batch_order import BatchOrder, batches_of
 from paramserver.worker.shards.batches import Batch
@@ -69,7 +69,7 @@ def open_examples(job: Job, name: str, model: Model, base: Path | None) -> Examp
         return None
     if not reads_examples(model):
         return None
-    data = given_with(model, name) or as_given(name, base)
+    data = script_data(model, name) or as_given(name, base)
     if data is None or isinstance(data, Examples):
         return data
     examples: Examples = call(model, "examples", data)

@@ -92,7 +92,7 @@ def _sparse(x: Features, weights: NDArray[Any] | None) -> Moments:
     has_zeros = total(columns) < rows
     zeros = np.where(has_zeros, np.maximum(each.sum() - total(columns, of_value), 0), 0)
     is_empty = np.isnan(values)
-    if has_gaps := is_empty.any():
+    if has_missing := is_empty.any():
         columns, values, of_value = columns[~is_empty], values[~is_empty], of_value[~is_empty]
     counts: NDArray[np.float64] = zeros + total(columns, of_value)
     # As above, but only for features without zeros. Of several values for a column, numpy keeps the last.
@@ -101,4 +101,4 @@ def _sparse(x: Features, weights: NDArray[Any] | None) -> Moments:
     shift[has_zeros] = 0
     mean = shift + total(columns, of_value * (values - shift[columns])) / np.where(counts == 0, 1, counts)
     m2 = total(columns, of_value * np.square(values - mean[columns])) + zeros * np.square(mean)
-    return Moments(rows if weights is None and not has_gaps else counts, mean, m2)
+    return Moments(rows if weights is None and not has_missing else counts, mean, m2)

@@ -15,7 +15,7 @@ from paramserver.data.encoding import Encoding, categories_in, log_unknown
 from paramserver.data.source import Rows, Source
 from paramserver.data.sparse import HASHED_FEATURES, Features, take_rows, with_features
 from paramserver.data.tables.cells import Kind
-from paramserver.data.tables.column_roles import Known
+from paramserver.data.tables.column_roles import TrainingColumns
 from paramserver.data.user import session_objects
 from paramserver.data.user.access import quote
 from paramserver.v1 import paramserver_pb2 as pb
@@ -70,7 +70,7 @@ class Shard:
 
     def __init__(self, job: Job, shard: int, source: Source) -> None:
         rows = source.read_rows(*own_range(job.data, shard, source.rows))
-        rows, notes = _without_gaps(rows, f"shard {shard}") if job.data.missing == "drop" else (rows, ())
+        rows, notes = _complete_rows(rows, f"shard {shard}") if job.data.missing == "drop" else (rows, ())
         self.rows, self.features = rows.x.shape
         self._source = source
         self._notes = (*source.notes, *notes)
@@ -283,11 +283,11 @@ def known_columns(job: Job, stats: pb.DatasetStats) -> dict[str, Any]:
     """Return which columns to read from other data, so that it is read in the same way as the training data."""
     kinds: dict[int, Kind] = {each.column: "category" for each in stats.categories if stats.features}
     kinds |= dict.fromkeys(stats.dates, "date")
-    known = Known(tuple(stats.columns), stats.label, kinds, bool(stats.names), stats.features)
+    known = TrainingColumns(tuple(stats.columns), stats.label, kinds, bool(stats.names), stats.features)
     return column_choice(job.data) | {"known": known}
 
 
-def have_gaps(x: Features) -> NDArray[np.bool_]:
+def have_missing_values(x: Features) -> NDArray[np.bool_]:
     """Return which rows, dense or csr, have an empty cell: shape (n,)."""
     if isinstance(x, np.ndarray):
         return np.asarray(np.isnan(x).any(axis=1))
@@ -297,19 +297,19 @@ def have_gaps(x: Features) -> NDArray[np.bool_]:
     return found
 
 
-def _without_gaps(rows: Rows, where: str) -> tuple[Rows, tuple[str, ...]]:
+def _complete_rows(rows: Rows, where: str) -> tuple[Rows, tuple[str, ...]]:
     """Return the rows without an empty cell, and a note about the others."""
-    has_gap = np.isnan(rows.y.reshape(len(rows.y), -1)).any(axis=1) | have_gaps(rows.x)
-    count = int(has_gap.sum())
+    is_incomplete = np.isnan(rows.y.reshape(len(rows.y), -1)).any(axis=1) | have_missing_values(rows.x)
+    count = int(is_incomplete.sum())
     if not count:
         return rows, ()
-    if count == len(has_gap):
+    if count == len(is_incomplete):
         raise DataError(
             f'all {count} rows of {where} have an empty cell, so missing = "drop" leaves none: leave out the '
             'columns with the most empty cells (`ignore`), or use missing = "mean"'
         )
-    note = f"rows with an empty cell are left out (for example {count} of {len(has_gap)} rows of {where})"
-    return _chosen(rows, np.flatnonzero(~has_gap)), (note,)
+    note = f"rows with an empty cell are left out (for example {count} of {len(is_incomplete)} rows of {where})"
+    return _chosen(rows, np.flatnonzero(~is_incomplete)), (note,)
 
 
 def _with_weight(rows: Rows, where: str) -> Rows:
@@ -422,7 +422,7 @@ def read_test(job: Job, source: Source, name: str, encoding: Encoding, model: Mo
         missing = f"there is no column {job.data.weight!r} with weights, so all rows count alike"
         warn_once(log, f"{Path(name).name}: {missing}")
     if job.data.missing == "drop":
-        rows, _ = _without_gaps(rows, name)
+        rows, _ = _complete_rows(rows, name)
     log_unknown(encoding.unknown(rows.x, source.categories))
     known = () if stats.names else labels_of(stats)
     y, numbers = labelled(rows.y, source, stats, known, dtype)

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from paramserver.data.examples import Examples
 from paramserver.wire.errors import DataError
-from paramserver.worker.models.frameworks.trees import leaves, mapped, rows_in
+from paramserver.worker.models.frameworks.trees import rows_in, tree_leaves, tree_map
 
 
 class ArrayExamples(Examples):
@@ -30,7 +30,7 @@ class ArrayExamples(Examples):
 
     def take(self, rows: NDArray[np.int64]) -> tuple[Any, Any]:
         """Return the inputs and the targets of these examples."""
-        return mapped(lambda each: each[rows], self._x), mapped(lambda each: each[rows], self._y)
+        return tree_map(lambda each: each[rows], self._x), tree_map(lambda each: each[rows], self._y)
 
     def only(self, rows: NDArray[np.int64]) -> Self:
         """Return some of the examples."""
@@ -70,7 +70,7 @@ def inputs_and_targets(
             y = class_numbers_of(y, names)
     x = as_tree(x, as_leaf, rows_in(y))
     if not rows_in((x, y)):
-        sizes = ", ".join(str(len(each) if each.ndim else 0) for each in leaves((x, y)))
+        sizes = ", ".join(str(len(each) if each.ndim else 0) for each in tree_leaves((x, y)))
         raise DataError(f"the parts of the data have {sizes} rows; the same number is expected, above 0")
     return x, y, names
 

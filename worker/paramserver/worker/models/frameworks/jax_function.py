@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from paramserver.wire.errors import ModelError
 from paramserver.worker.models.frameworks.array_examples import ArrayExamples, array_examples
 from paramserver.worker.models.frameworks.framework_model import FrameworkModel, blocks_of, scores_of
-from paramserver.worker.models.frameworks.trees import mapped
+from paramserver.worker.models.frameworks.trees import tree_map
 from paramserver.worker.models.model import Params
 from paramserver.worker.shards.batches import Batch
 
@@ -67,7 +67,7 @@ class JaxFunction(FrameworkModel):
             x, y = batch.x, batch.whole_labels if self.classifies(batch) else batch.y
         else:
             x, y = batch.examples.take(batch.x)
-        x, y = mapped(_with_jax_integers, x), mapped(_with_jax_integers, y)
+        x, y = tree_map(_with_jax_integers, x), tree_map(_with_jax_integers, y)
         return (x, y, jax.random.key(batch.seed % 2**32)) if self._takes_key else (x, y)
 
 

@@ -21,7 +21,7 @@ from paramserver.data.examples import Examples
 from paramserver.data.user.script import given_by, name_of, program_of
 from paramserver.wire.errors import ModelError
 from paramserver.worker.models.frameworks.framework_model import FrameworkModel
-from paramserver.worker.models.frameworks.trees import leaves
+from paramserver.worker.models.frameworks.trees import tree_leaves
 from paramserver.worker.shards.batches import Batch
 
 #: Processors of different kinds draw the same random numbers except for their last bits, so a hash would not do.
@@ -42,11 +42,11 @@ _WHAT = {
 }
 
 #: The data that came with a model, by their names in the job.
-_given: WeakKeyDictionary[FrameworkModel, dict[str, Examples]] = WeakKeyDictionary()
+_script_data: WeakKeyDictionary[FrameworkModel, dict[str, Examples]] = WeakKeyDictionary()
 
 
-def load_given(use: str, options: Mapping[str, Any], base: Path | None) -> FrameworkModel:
-    """Return the model with a name such as `train.py:train(model)`; `given_with` then returns the data.
+def load_script_model(use: str, options: Mapping[str, Any], base: Path | None) -> FrameworkModel:
+    """Return the model with a name such as `train.py:train(model)`; `script_data` then returns the data.
 
     Args:
         use: the name.
@@ -71,13 +71,13 @@ def load_given(use: str, options: Mapping[str, Any], base: Path | None) -> Frame
                 "an environment variable, both must be the same on this machine. If it draws random numbers, give "
                 "every generator a seed, as in torch.manual_seed(0)"
             )
-    _given[model] = {name_of(program, part): each for part, each in objects.items() if part != "model"}
+    _script_data[model] = {name_of(program, part): each for part, each in objects.items() if part != "model"}
     return model
 
 
-def given_with(model: FrameworkModel, name: str) -> Examples | None:
+def script_data(model: FrameworkModel, name: str) -> Examples | None:
     """Return the data with this name that came with a model; None if there are none."""
-    return _given.get(model, {}).get(name)
+    return _script_data.get(model, {}).get(name)
 
 
 def checksums(objects: Mapping[str, Any]) -> dict[str, float]:
@@ -94,7 +94,7 @@ def checksums(objects: Mapping[str, Any]) -> dict[str, float]:
         if isinstance(each, Examples):
             rows = np.unique(np.linspace(0, len(each) - 1, _COMPARED, dtype=np.int64))
             with _same_random_numbers():
-                found[part] = _checksum(leaves(each.take(rows)))
+                found[part] = _checksum(tree_leaves(each.take(rows)))
             if part == "data":
                 # If the loss function fails, the training reports the error.
                 with suppress(Exception):

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset,
 from paramserver.data.examples import Examples
 from paramserver.wire.errors import DataError
 from paramserver.worker.models.frameworks.array_examples import as_array, inputs_and_targets
-from paramserver.worker.models.frameworks.trees import mapped, rows_in
+from paramserver.worker.models.frameworks.trees import rows_in, tree_map
 
 #: The names that datasets of Hugging Face give to targets.
 TARGETS = ("labels", "label")
@@ -55,7 +55,7 @@ class TorchExamples(Examples):
         chosen = rows if self._rows is None else self._rows[rows]
         if self._collate is None:
             index = torch.from_numpy(np.ascontiguousarray(chosen))
-            return mapped(
+            return tree_map(
                 lambda all_: all_[index] if isinstance(all_, torch.Tensor) else torch.from_numpy(all_[chosen]),
                 self._source,
             )

@@ -30,7 +30,7 @@ from paramserver.worker.models.frameworks.torch_embeddings import (
 from paramserver.worker.models.frameworks.torch_examples import TorchExamples, examples_of, inputs_of, split
 from paramserver.worker.models.frameworks.torch_forward import Forward
 from paramserver.worker.models.frameworks.torch_vmap import stacked_gradients
-from paramserver.worker.models.frameworks.trees import mapped
+from paramserver.worker.models.frameworks.trees import tree_map
 from paramserver.worker.models.model import Params
 from paramserver.worker.shards.batches import Batch
 
@@ -84,7 +84,7 @@ class TorchModule(FrameworkModel):
         #: Parts that stay in evaluation mode while the module trains, such as frozen batch normalisations.
         self._frozen_parts = _frozen_parts(without_compiler(module))
         #: The module on its device, with its tensors of θ; None until it is first used in this process.
-        self._placed: _Placed | None = None
+        self._placed: _OnDevice | None = None
         #: The step that `keys` was called for; None if it is over.
         self._step: _Step | None = None
         #: Whether the first step has shown that nothing else changes.
@@ -123,7 +123,7 @@ class TorchModule(FrameworkModel):
     @property
     def averaged(self) -> list[str]:
         """The names of the running statistics."""
-        return [*statistics(without_compiler(self._module), self._frozen_parts)]
+        return [*running_statistics(without_compiler(self._module), self._frozen_parts)]
 
     @property
     def description(self) -> str:
@@ -139,7 +139,7 @@ class TorchModule(FrameworkModel):
 
     def init(self, rng: np.random.Generator, batch: Batch) -> Params:  # noqa: ARG002
         """Return the present parameters of the module, and its running statistics."""
-        tensors = travelling(without_compiler(self._module), self._frozen_parts)
+        tensors = theta_tensors(without_compiler(self._module), self._frozen_parts)
         initial = {} if self._placed is None else self._placed.initial
         return {name: initial.get(name, tensor).detach().cpu().numpy().copy() for name, tensor in tensors.items()}
 
@@ -154,7 +154,7 @@ class TorchModule(FrameworkModel):
         with seeded(batch.seed ^ 1):
             inputs, target = self._inputs(placed, batch)
         # Some modules change their inputs.
-        again = mapped(torch.clone, inputs)
+        again = tree_map(torch.clone, inputs)
         placed.train()
         with seeded(batch.seed), self._autocast(placed):
             keys = placed.embeddings.keys(lambda: placed.forward_plain(again))
@@ -262,7 +262,7 @@ class TorchModule(FrameworkModel):
                 found.append({"params": [tensor], "lr": lr, "weight_decay": decay})
         return found
 
-    def _backward(self, placed: _Placed, batch: Batch) -> float:
+    def _backward(self, placed: _OnDevice, batch: Batch) -> float:
         """Compute the gradients of a batch in training mode, and return its loss.
 
         Raises:
@@ -415,26 +415,26 @@ class TorchModule(FrameworkModel):
         set_state(module, whole)
         return module.eval()
 
-    def _with(self, params: Mapping[str, Any]) -> _Placed:
+    def _with(self, params: Mapping[str, Any]) -> _OnDevice:
         """Return the module with these parameters."""
         placed = self._place()
         placed.copy(params)
         return placed
 
-    def _place(self) -> _Placed:
+    def _place(self) -> _OnDevice:
         """Return the module on its device."""
         # More threads would change the last bits of sums. Workers use the other cores.
         if torch.get_num_threads() != 1:
             torch.set_num_threads(1)
         if self._placed is None:
             # Not a copy: the loss may use the module too, for example for a penalty.
-            self._placed = _Placed(self._module, self._frozen_parts, self._device or _default_device())
+            self._placed = _OnDevice(self._module, self._frozen_parts, self._device or _default_device())
         return self._placed
 
-    def _autocast(self, placed: _Placed) -> torch.autocast:
+    def _autocast(self, placed: _OnDevice) -> torch.autocast:
         return torch.autocast(placed.like.device.type, torch.bfloat16, enabled=self._amp)
 
-    def _loss_of(self, placed: _Placed, batch: Batch) -> tuple[torch.Tensor, Any, Any]:
+    def _loss_of(self, placed: _OnDevice, batch: Batch) -> tuple[torch.Tensor, Any, Any]:
         """Return loss, output and target."""
         inputs, target = self._inputs(placed, batch)
         with self._autocast(placed):
@@ -445,7 +445,7 @@ class TorchModule(FrameworkModel):
             raise ModelError(f"the loss is of {found}; a single number is expected, such as loss.mean()")
         return loss, output, target
 
-    def _inputs(self, placed: _Placed, batch: Batch) -> tuple[Any, Any]:
+    def _inputs(self, placed: _OnDevice, batch: Batch) -> tuple[Any, Any]:
         if self._step is not None and self._step.batch is batch:
             return self._step.inputs, self._step.target
         if batch.examples is not None:
@@ -467,7 +467,7 @@ class _Step(NamedTuple):
     keys: dict[str, Keys]
 
 
-class _Placed:
+class _OnDevice:
     """The module on the device where it trains, until `release`."""
 
     def __init__(self, module: torch.nn.Module, frozen_parts: Collection[str], device: str) -> None:
@@ -485,7 +485,7 @@ class _Placed:
             if isinstance(part, torch.nn.modules.batchnorm._BatchNorm) and part.track_running_stats
         ]
         #: The tensors of θ by name.
-        self.tensors = travelling(self.plain, frozen_parts)
+        self.tensors = theta_tensors(self.plain, frozen_parts)
         self.like = next(iter(self.tensors.values()))
         self.forward, self.forward_plain = Forward(module, self.plain), Forward(self.plain, self.plain)
         self.embeddings = SparseEmbeddings(self.plain)
@@ -569,7 +569,7 @@ class _Placed:
                     )
             return found
 
-        found = mapped(move, tree)
+        found = tree_map(move, tree)
         self._is_precise = True
         return found
 
@@ -623,12 +623,12 @@ def _numpy(tensor: torch.Tensor) -> NDArray[Any]:
     return np.asarray((tensor.float() if tensor.dtype == torch.bfloat16 else tensor).numpy())
 
 
-def travelling(module: torch.nn.Module, frozen_parts: Collection[str]) -> dict[str, torch.Tensor]:
+def theta_tensors(module: torch.nn.Module, frozen_parts: Collection[str]) -> dict[str, torch.Tensor]:
     """Return the tensors of θ by name: trainable parameters, then running statistics."""
     found = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
     if not found:
         raise ModelError("the module has no parameters to train: none has requires_grad")
-    return found | statistics(module, frozen_parts)
+    return found | running_statistics(module, frozen_parts)
 
 
 def _normalise_single(part: torch.nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
@@ -641,7 +641,7 @@ def _normalise_single(part: torch.nn.Module, inputs: tuple[torch.Tensor, ...]) -
         part.eval()
 
 
-def statistics(module: torch.nn.Module, frozen_parts: Collection[str]) -> dict[str, torch.Tensor]:
+def running_statistics(module: torch.nn.Module, frozen_parts: Collection[str]) -> dict[str, torch.Tensor]:
     """Return the running means and variances of the batch normalisations that learn them.
 
     Some modules keep them in evaluation mode while they train.

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from paramserver.worker.models.frameworks.trees import leaves, mapped
+from paramserver.worker.models.frameworks.trees import tree_leaves, tree_map
 
 
 def stacked_gradients(
@@ -25,14 +25,14 @@ def stacked_gradients(
 
     def loss_of(params: dict[str, torch.Tensor], values: list[torch.Tensor]) -> Any:
         rest = iter(values)
-        return torch.func.functional_call(whole, params, mapped(lambda _: next(rest), examples[0])).sum()
+        return torch.func.functional_call(whole, params, tree_map(lambda _: next(rest), examples[0])).sum()
 
     try:
         # Values that are not tensors, such as strings, are taken from the first example, so they must all be equal.
-        first, *others = (mapped(lambda value: (value.shape, value.dtype), example) for example in examples)
+        first, *others = (tree_map(lambda value: (value.shape, value.dtype), example) for example in examples)
         if any(other != first for other in others) or any(tensor._backward_hooks for tensor in tensors.values()):
             return None
-        stacked = [torch.stack(values) for values in zip(*map(leaves, examples), strict=True)]
+        stacked = [torch.stack(values) for values in zip(*map(tree_leaves, examples), strict=True)]
         # PyTorch warns about operations that `vmap` does not speed up.
         with warnings.catch_warnings(action="ignore"):
             gradients, losses = torch.func.vmap(torch.func.grad_and_value(loss_of), (None, 0))(detached, stacked)
