@@ -15,8 +15,8 @@ from paramserver.server.parameters.decoder import Decoder
 from paramserver.wire.errors import ModelError, TensorError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Layout
-from paramserver.worker.exchange.compression import Chunk, Encoder
-from paramserver.worker.exchange.other_servers import send_chunks
+from paramserver.worker.exchange.chunks import Chunk, send_chunks
+from paramserver.worker.exchange.compression import Encoder
 
 Array = np.ndarray[Any, Any]
 

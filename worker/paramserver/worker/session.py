@@ -32,6 +32,7 @@ from paramserver.wire.partitioning import parts_of
 from paramserver.wire.transport.malloc import release_free_memory
 from paramserver.worker import user_warnings
 from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
+from paramserver.worker.exchange.chunks import in_chunks
 from paramserver.worker.exchange.embedding_rows import (
     OnOtherMessage,
     RowExchange,
@@ -41,10 +42,10 @@ from paramserver.worker.exchange.embedding_rows import (
     count_rows,
     send_initial_rows,
 )
-from paramserver.worker.exchange.other_servers import OtherServers, in_chunks, prove
+from paramserver.worker.exchange.other_servers import OtherServers
 from paramserver.worker.exchange.parameters import LocalParameters
 from paramserver.worker.exchange.pushes import PackedGradient, Pushes
-from paramserver.worker.exchange.stream import Stream
+from paramserver.worker.exchange.stream import Stream, prove
 from paramserver.worker.heartbeats import Heartbeats
 from paramserver.worker.identity import Identity
 

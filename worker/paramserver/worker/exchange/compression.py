@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from functools import partial
 from itertools import chain
 
@@ -14,29 +13,8 @@ from paramserver.wire.errors import ModelError, NotFinite
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout, is_finite
 from paramserver.wire.partitioning import parts_of
+from paramserver.worker.exchange.chunks import Chunk, Chunks, LazyChunks
 from paramserver.worker.models.model import check_flat
-
-#: The part of a vector that one message carries: its offset in elements, and its values or their encoded bytes.
-Chunk = tuple[int, Array]
-
-
-@dataclass(frozen=True, slots=True)
-class LazyChunks:
-    """Chunks that are encoded on demand into one buffer, so that each is still in the cache when it is sent."""
-
-    plain: list[Chunk]
-    #: Maps offset and values to bytes, which are valid until the next call.
-    encode: Callable[[int, Array], Array]
-
-    def __len__(self) -> int:
-        return len(self.plain)
-
-    def __iter__(self) -> Iterator[Chunk]:
-        return ((start, self.encode(start, values)) for start, values in self.plain)
-
-
-#: The chunks of a gradient for one server.
-Chunks = list[Chunk] | LazyChunks
 
 
 class Encoder:

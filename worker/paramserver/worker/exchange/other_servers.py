@@ -11,16 +11,13 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
-import numpy as np
-
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.codecs import Codec
 from paramserver.wire.errors import PeerGone, ProtocolError
-from paramserver.wire.layout import Array, read_values
-from paramserver.wire.transport import shared_memory as sharing
+from paramserver.wire.layout import Array
 from paramserver.wire.transport.framing import Message, frame
 from paramserver.wire.transport.shared_memory import SharedVector
-from paramserver.worker.exchange.compression import Chunk, Chunks
+from paramserver.worker.exchange.chunks import Chunks, bytes_of_chunk, read_chunk, send_chunks
 from paramserver.worker.exchange.embedding_rows import WorkGivenUp, gather_all
 from paramserver.worker.exchange.stream import Stream
 
@@ -237,70 +234,3 @@ class OtherServers:
         for other in self._others:
             if other.welcome.cluster != welcome.cluster:
                 raise PeerGone(f"{other.stream.address} is not connected to the coordinator at {address}")
-
-
-async def send_chunks(stream: Stream, chunks: Chunks, framed: Callable[[int, Array, bool], Message]) -> None:
-    """Send the chunks of a gradient; `framed` makes a message of (offset, chunk, whether it is the last).
-
-    Raises:
-        grpc.RpcError: if the stream has ended or broken.
-        ModelError: if a chunk cannot be encoded.
-    """
-    numbered = enumerate(chunks, start=1)
-    messages = (framed(start, chunk, number == len(chunks)) for number, (start, chunk) in numbered)
-    if isinstance(chunks, list):
-        await stream.send_all(list(messages))
-        return
-    for message in messages:
-        await stream.send_all([message])
-
-
-def prove(welcome: pb.Welcome, address: str) -> bytes:
-    """Return the content of a server's probe, which proves that this process can read its memory.
-
-    Raises:
-        ProtocolError: if it cannot, with the reason.
-    """
-    if not sharing.AVAILABLE:
-        raise ProtocolError("this system has no anonymous shared memory (memfd_create)")
-    if not welcome.HasField("probe"):
-        raise ProtocolError(f"the server at {address} offers no shared memory")
-    probe = welcome.probe
-    try:
-        return sharing.read_probe(probe.pid, probe.descriptor)
-    except ProtocolError as error:
-        raise ProtocolError(
-            f"the server at {address} runs on another machine, in another container or as another user ({error})"
-        ) from None
-
-
-def read_chunk(out: Array, offset: int, payload: memoryview, codec: Codec | None) -> bool:
-    """Decode a chunk to its place in a vector, and return whether all values are finite.
-
-    Raises:
-        ProtocolError: if it does not fit.
-    """
-    if codec is None:
-        values = read_values(payload, out.dtype, offset, out.size)
-        target = out[offset : offset + values.size]
-        # A chunk that was received in place needs no copy.
-        if not np.may_share_memory(target, values):
-            target[:] = values
-        return True
-    count = payload.nbytes // codec.nbytes(1)
-    if count == 0 or offset + count > out.size or payload.nbytes != codec.nbytes(count):
-        raise ProtocolError(f"a chunk of {payload.nbytes} bytes of θ at offset {offset} does not fit")
-    return codec.decode(payload, out[offset : offset + count])
-
-
-def bytes_of_chunk(out: Array, offset: int, nbytes: int) -> memoryview | None:
-    """Return the bytes of a vector that a chunk fills, or None if it does not fit."""
-    start = offset * out.itemsize
-    fits = nbytes % out.itemsize == 0 and start + nbytes <= out.nbytes
-    return out.view(np.uint8).data[start : start + nbytes] if fits else None
-
-
-def in_chunks(flat: Array, chunk_bytes: int) -> list[Chunk]:
-    """Return the chunks of a vector, at least one, each with its offset."""
-    size = chunk_bytes // flat.itemsize
-    return [(start, flat[start : start + size]) for start in range(0, max(1, flat.size), size)]

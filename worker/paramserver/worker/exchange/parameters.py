@@ -13,7 +13,8 @@ from paramserver.wire.job import Job
 from paramserver.wire.layout import GRID, Array, Layout
 from paramserver.wire.partitioning import parts_of
 from paramserver.wire.transport.shared_memory import SharedVector
-from paramserver.worker.exchange.other_servers import OtherServers, bytes_of_chunk, read_chunk
+from paramserver.worker.exchange.chunks import bytes_of_chunk, read_chunk
+from paramserver.worker.exchange.other_servers import OtherServers
 
 
 class LocalParameters:

@@ -16,9 +16,10 @@ from paramserver.wire.layout import Array, Layout, pack
 from paramserver.wire.transport.framing import Message, frame
 from paramserver.wire.transport.shared_memory import SharedVector
 from paramserver.worker.compute import Gradient
-from paramserver.worker.exchange.compression import Chunks, Encoder
+from paramserver.worker.exchange.chunks import Chunks, in_chunks, send_chunks
+from paramserver.worker.exchange.compression import Encoder
 from paramserver.worker.exchange.embedding_rows import RowExchanges, Wanted
-from paramserver.worker.exchange.other_servers import OtherServers, in_chunks, send_chunks
+from paramserver.worker.exchange.other_servers import OtherServers
 from paramserver.worker.exchange.parameters import LocalParameters
 from paramserver.worker.exchange.stream import Stream
 from paramserver.worker.models.model import check_finite, check_flat

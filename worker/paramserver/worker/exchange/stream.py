@@ -14,9 +14,10 @@ from typing import Any, Self
 import grpc
 
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ParamserverError
+from paramserver.wire.errors import ParamserverError, ProtocolError
 from paramserver.wire.layout import Array
 from paramserver.wire.message_size import check_size
+from paramserver.wire.transport import shared_memory as sharing
 from paramserver.wire.transport.data_channel import MAX_BYTES, DataChannel
 from paramserver.wire.transport.framing import (
     Data,
@@ -327,3 +328,22 @@ class Stream:
         if code is grpc.StatusCode.OK:
             code, details = grpc.StatusCode.UNAVAILABLE, "the server ended the stream"
         return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), details=details)
+
+
+def prove(welcome: pb.Welcome, address: str) -> bytes:
+    """Return the content of a server's probe, which proves that this process can read its memory.
+
+    Raises:
+        ProtocolError: if it cannot, with the reason.
+    """
+    if not sharing.AVAILABLE:
+        raise ProtocolError("this system has no anonymous shared memory (memfd_create)")
+    if not welcome.HasField("probe"):
+        raise ProtocolError(f"the server at {address} offers no shared memory")
+    probe = welcome.probe
+    try:
+        return sharing.read_probe(probe.pid, probe.descriptor)
+    except ProtocolError as error:
+        raise ProtocolError(
+            f"the server at {address} runs on another machine, in another container or as another user ({error})"
+        ) from None
