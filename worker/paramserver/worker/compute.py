@@ -293,7 +293,6 @@ class GradientComputation:
 
     @cached_property
     def _start(self) -> WarmStart | None:
-        """What the job starts from."""
         return open_start(self.job, self._base) if self.job.task.start else None
 
     def _open(self, shard: int) -> Shard | ExampleShard:

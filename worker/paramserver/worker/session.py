@@ -166,7 +166,6 @@ class WorkerSession:
         return await asyncio.get_running_loop().run_in_executor(self._executor, inside)
 
     async def _take_message(self, message: pb.TrainResponse, payload: memoryview) -> None:
-        """Act on a message."""
         match message.WhichOneof("kind"):
             case "work":
                 await self._take_work(message.work, payload)
@@ -442,7 +441,6 @@ class WorkerSession:
         return await pushes.prepare(assignment, version, gradient, buffer, wanted)
 
     async def _send_scores(self, assignment: pb.Assignment, version: int) -> None:
-        """Score θ on the validation data."""
         if self._parameters is None:
             raise ProtocolError("the server assigned a validation without parameters")
         computation, theta = self._current, self._parameters.views

@@ -23,14 +23,14 @@ DECOMPRESSORS: dict[bytes, Callable[..., Any]] = {
 }
 
 
-def read_from(file: IO[bytes], count: int | None, path: Path) -> bytes:
-    """Read up to `count` bytes of a file that `open_decompressed` has opened, fewer only at its end; None: all.
+def read_from(file: IO[bytes], count: int, path: Path) -> bytes:
+    """Read up to `count` bytes of a file that `open_decompressed` has opened, fewer only at its end.
 
     Raises:
         DataError: if the file is damaged.
     """
     try:
-        return file.read(count)  # type: ignore[arg-type]
+        return file.read(count)
     except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
         raise DataError(f"{path}: cannot be read: {error}") from None
 

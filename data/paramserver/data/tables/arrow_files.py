@@ -98,8 +98,6 @@ class ArrowFile(Part):
 
 
 class _ParquetGroups:
-    """The row groups of a Parquet file."""
-
     def __init__(self, path: Path) -> None:
         self._file = parquet.ParquetFile(path)
         self.schema, about = self._file.schema_arrow, self._file.metadata

@@ -80,7 +80,7 @@ class Encoder:
         buffer = np.empty(codec.nbytes(min(flat.size, self._sizes[0])), np.uint8)
         return [LazyChunks(plain, partial(self._encode_chunk, flat, shard, step, buffer=buffer))]
 
-    @np.errstate(over="ignore", invalid="ignore")  # `_check` reports it.
+    @np.errstate(over="ignore", invalid="ignore")  # `_check_finite` reports it.
     def _encode_with_residual(self, flat: Array, shard: int, step: int) -> list[list[Chunk]]:
         """Encode the sum of residual and gradient, and keep what is not sent as the new residual.
 
@@ -97,7 +97,7 @@ class Encoder:
         elif self._in_rounds:
             # All shards are at the same step, so older residuals belong to shards of other workers.
             self._residuals = {other: kept for other, kept in self._residuals.items() if kept[0] >= step}
-        self._check(flat, flat, origin)
+        self._check_finite(flat, flat, origin)
         if self._wire.flushes_residual(step):
             return self._cut(flat, self._own)
         whole = flat.copy()
@@ -118,7 +118,7 @@ class Encoder:
             check_flat(flat, self._layout, f"shard {shard}, step {step}: ")
             decoded = np.empty_like(values)
             self._codec.decode(out.data, decoded)
-            self._check(values, decoded, origin)
+            self._check_finite(values, decoded, origin)
         return out
 
     def _cut(self, vector: Array, places: list[slice]) -> list[list[Chunk]]:
@@ -129,8 +129,7 @@ class Encoder:
             for own, size in zip(owns, self._sizes, strict=True)
         ]
 
-    def _check(self, values: Array, decoded: Array, origin: Origin) -> None:
-        """Check that the decoded values are finite."""
+    def _check_finite(self, values: Array, decoded: Array, origin: Origin) -> None:
         if is_finite(decoded):
             return
         index = int(np.argmax(~np.isfinite(decoded)))

@@ -474,11 +474,7 @@ def _test_label(job: Job, key: str) -> str:
 
 
 def _in_dtype(values: Features, dtype: np.dtype[Any]) -> Features:
-    """Return features or labels in the job's dtype.
-
-    Raises:
-        DataError: if it cannot hold one of them.
-    """
+    """Return features or labels in the job's dtype, and refuse a value that is too large for it."""
     is_dense = isinstance(values, np.ndarray)
     try:
         with np.errstate(over="raise"):

@@ -87,7 +87,7 @@ class MatrixFactorization:
         return loss, {"factors": grad, "mean": delta.sum(keepdims=True), "deviation": of_deviation}
 
     def learn(self, params: Params, places: dict[str, NDArray[np.int32]], batch: Batch, learning_rate: float) -> float:
-        """Learn example by example, and return the mean loss; see `online_learning`. Mean and deviation stay as they are."""
+        """Learn example by example, see `online_learning`, and return the mean loss. Mean and deviation stay fixed."""
         scaled = replace(batch, y=(batch.y - params["mean"]) / params["deviation"])
         loss = learn_pairs(params["factors"], places["factors"], scaled, learning_rate, self.l2)
         return loss * float(params["deviation"][0]) ** 2

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from paramserver.wire.embeddings import Keys, Table, tensor_names
+from paramserver.wire.embeddings import Keys, tensor_names
 from paramserver.wire.errors import ModelError
 
 
@@ -35,11 +35,6 @@ def sparse_weights(module: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
         (of_embeddings if is_sparse else of_others).update(part.parameters(recurse=False))
     found = of_embeddings - of_others
     return {name: weight for name, weight in module.named_parameters() if weight in found and weight.requires_grad}
-
-
-def tables_of(module: torch.nn.Module) -> dict[str, Table]:
-    """Return an embedding table for each weight of an embedding with `sparse=True`. The keys are row numbers."""
-    return {name: Table(weight.shape[1]) for name, weight in sparse_weights(module).items()}
 
 
 def with_whole_weights(theta: Mapping[str, NDArray[Any]], module: torch.nn.Module) -> dict[str, NDArray[Any]]:
@@ -66,14 +61,13 @@ class SparseEmbeddings:
     """
 
     def __init__(self, module: torch.nn.Module) -> None:
-        self._weights = sparse_weights(module)
-        self.tables = tables_of(module)
+        self.weights = sparse_weights(module)
         #: The weights during a step. All rows that it does not look up are NaN, so that it cannot use old values.
-        self._of_steps = {name: torch.full_like(weight, torch.nan) for name, weight in self._weights.items()}
+        self._of_steps = {name: torch.full_like(weight, torch.nan) for name, weight in self.weights.items()}
         self._parts = [
             (name, part)
             for part in module.modules()
-            for name, weight in self._weights.items()
+            for name, weight in self.weights.items()
             if getattr(part, "weight", None) is weight
         ]
         #: Whether a forward pass calls each embedding once, as nearly all modules do; None before the first pass.
@@ -84,7 +78,7 @@ class SparseEmbeddings:
 
         To find them, the forward pass is run with earlier values. It ends as soon as they are known.
         """
-        found = {name: list[NDArray[Any]]() for name in self._weights}
+        found = {name: list[NDArray[Any]]() for name in self.weights}
         called: list[torch.nn.Module] = []
 
         def note(name: str, part: torch.nn.Module, inputs: tuple[Any, ...], named: dict[str, Any]) -> None:
@@ -108,15 +102,15 @@ class SparseEmbeddings:
     @contextmanager
     def with_rows(self, keys: Mapping[str, Keys], params: Mapping[str, NDArray[Any]]) -> Iterator[None]:
         """Give the module these rows for a step."""
-        whole = {name: weight.data for name, weight in self._weights.items()}
+        whole = {name: weight.data for name, weight in self.weights.items()}
         places = {name: torch.from_numpy(keys[name]).to(weight.device) for name, weight in whole.items()}
         try:
-            for name, weight in self._weights.items():
+            for name, weight in self.weights.items():
                 weight.data = self._of_steps[name]
                 weight.data.index_copy_(0, places[name], torch.from_numpy(np.array(params[name])).to(weight))
             yield
         finally:
-            for name, weight in self._weights.items():
+            for name, weight in self.weights.items():
                 self._of_steps[name].index_fill_(0, places[name], torch.nan)
                 weight.data = whole[name]
 
@@ -126,7 +120,7 @@ class SparseEmbeddings:
         Raises:
             ModelError: if the step uses other rows than those that it looked up before.
         """
-        for weight in self._weights.values():
+        for weight in self.weights.values():
             weight.data = weight.data.nan_to_num(nan=0.0)
         if math.isfinite(loss()):
             raise self._unforeseen()
@@ -137,7 +131,7 @@ class SparseEmbeddings:
         Raises:
             ModelError: if other rows have one.
         """
-        weight = self._weights[name]
+        weight = self.weights[name]
         known, gradient = torch.from_numpy(keys).to(weight.device), weight.grad
         found = torch.zeros(len(keys), weight.shape[1], dtype=weight.dtype, device=weight.device)
         if gradient is None:
@@ -152,7 +146,7 @@ class SparseEmbeddings:
 
     def _unforeseen(self) -> ModelError:
         return ModelError(
-            f"the module uses rows of {' or '.join(self._weights)} that it did not look up just before with the same "
+            f"the module uses rows of {' or '.join(self.weights)} that it did not look up just before with the same "
             "batch. An embedding with sparse=True has only the rows that the batch looks up, whatever the values of "
             "the parameters are: set sparse=False"
         )

@@ -24,7 +24,6 @@ from paramserver.worker.models.frameworks.framework_model import FrameworkModel,
 from paramserver.worker.models.frameworks.torch_embeddings import (
     SparseEmbeddings,
     sparse_weights,
-    tables_of,
     with_whole_weights,
 )
 from paramserver.worker.models.frameworks.torch_examples import TorchExamples, examples_of, inputs_of, split
@@ -144,12 +143,12 @@ class TorchModule(FrameworkModel):
         return {name: initial.get(name, tensor).detach().cpu().numpy().copy() for name, tensor in tensors.items()}
 
     def tables(self) -> dict[str, Table]:
-        """Return an embedding table for each weight of an embedding with `sparse=True`."""
-        return tables_of(without_compiler(self._module))
+        """Return an embedding table for each weight of an embedding with `sparse=True`. The keys are row numbers."""
+        return {name: Table(each.shape[1]) for name, each in sparse_weights(without_compiler(self._module)).items()}
 
     def keys(self, batch: Batch) -> dict[str, Keys]:
         """Return the numbers of the rows that the batch looks up in the tables."""
-        placed = self._place()
+        placed = self._on_device()
         # The examples are read once, although the module gets them twice.
         with seeded(batch.seed ^ 1):
             inputs, target = self._inputs(placed, batch)
@@ -177,8 +176,8 @@ class TorchModule(FrameworkModel):
         Raises:
             ModelError: if the module changes another buffer, which would be lost.
         """
-        placed, keys = self._place(), dict[str, Keys]()
-        if placed.embeddings.tables:
+        placed, keys = self._on_device(), dict[str, Keys]()
+        if placed.embeddings.weights:
             if self._step is None or self._step.batch is not batch:
                 self.keys(batch)
             assert self._step is not None
@@ -216,7 +215,7 @@ class TorchModule(FrameworkModel):
             )
         if not self._is_checked:
             self.loss_and_grad(params, singles[0])
-        placed, examples = self._with(params), []
+        placed, examples = self._with_parameters(params), []
         placed.train()
         # One by one: padding to the longest example of a batch would let one example affect the others.
         for single in singles:
@@ -242,7 +241,7 @@ class TorchModule(FrameworkModel):
 
         Each call starts with moments of zero, so that the result does not depend on which worker computes it.
         """
-        placed = self._with(params)
+        placed = self._with_parameters(params)
         optimizer = torch.optim.AdamW(self._parameter_groups(placed.tensors, learning_rate), learning_rate)
         losses, sizes = [], []
         for batch in batches:
@@ -263,11 +262,7 @@ class TorchModule(FrameworkModel):
         return found
 
     def _backward(self, placed: _OnDevice, batch: Batch) -> float:
-        """Compute the gradients of a batch in training mode, and return its loss.
-
-        Raises:
-            ModelError: if the module changes a parameter or another buffer, which would be lost.
-        """
+        """Compute the gradients of a batch in training mode, and return its loss."""
         placed.train()
         placed.module.zero_grad(set_to_none=True)
         check = nullcontext() if self._is_checked else placed.checking()
@@ -305,7 +300,7 @@ class TorchModule(FrameworkModel):
             torch.set_num_threads(threads)
 
     def _evaluate(self, params: Params, batch: Batch) -> tuple[float, dict[str, float]]:
-        placed, losses, sizes = self._with(params), list[float](), list[float]()
+        placed, losses, sizes = self._with_parameters(params), list[float](), list[float]()
         found: list[tuple[NDArray[Any], ...]] = []
         outputs, targets = [], []
         placed.module.eval()
@@ -374,7 +369,7 @@ class TorchModule(FrameworkModel):
 
     def _outputs(self, params: Params, batch: Batch) -> torch.Tensor:
         """Return the outputs for the inputs of a batch, in evaluation mode."""
-        placed = self._with(params)
+        placed = self._with_parameters(params)
         placed.module.eval()
         found = []
         with torch.no_grad(), seeded(batch.seed):
@@ -415,14 +410,12 @@ class TorchModule(FrameworkModel):
         set_state(module, whole)
         return module.eval()
 
-    def _with(self, params: Mapping[str, Any]) -> _OnDevice:
-        """Return the module with these parameters."""
-        placed = self._place()
+    def _with_parameters(self, params: Mapping[str, Any]) -> _OnDevice:
+        placed = self._on_device()
         placed.copy(params)
         return placed
 
-    def _place(self) -> _OnDevice:
-        """Return the module on its device."""
+    def _on_device(self) -> _OnDevice:
         # More threads would change the last bits of sums. Workers use the other cores.
         if torch.get_num_threads() != 1:
             torch.set_num_threads(1)
