@@ -18,10 +18,9 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.data.encoding import Encoding
+from paramserver.data.encoding import Encoding, Standardizer
 from paramserver.data.examples import Examples
 from paramserver.data.source import Source
-from paramserver.data.standardize import Standardizer
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.embeddings import Keys, Table, check_job
 from paramserver.wire.errors import ModelError, NotFinite
@@ -30,8 +29,10 @@ from paramserver.wire.layout import Array
 from paramserver.wire.moments import Moments
 from paramserver.wire.privacy import expected_batch_size
 from paramserver.worker import privacy
+from paramserver.worker.file_versions import check_code, check_data, check_source
 from paramserver.worker.methods import load_own_methods
 from paramserver.worker.models import Model, classifies, declared_tables, evaluate, load_model, reads_examples
+from paramserver.worker.models.builtin.online_learning import distinct
 from paramserver.worker.models.embeddings import keys_of, with_tables_apart
 from paramserver.worker.models.loading import BUILT_IN
 from paramserver.worker.models.model import (
@@ -44,12 +45,10 @@ from paramserver.worker.models.model import (
     loss_and_gradient,
     takes_out,
 )
-from paramserver.worker.models.online import distinct
-from paramserver.worker.models.start import Start, open_start
+from paramserver.worker.models.warm_start import WarmStart, open_start
 from paramserver.worker.shards.batches import Batch
 from paramserver.worker.shards.example_shard import ExampleShard, open_examples
 from paramserver.worker.shards.shard import Shard, open_data, open_test
-from paramserver.worker.versions import check_code, check_data, check_source
 
 
 @dataclass(frozen=True, slots=True)
@@ -293,8 +292,7 @@ class GradientComputation:
         return open_data(self.job, self._base, None if earlier is None else earlier.stats)
 
     @cached_property
-    def _start(self) -> Start | None:
-        """What the job starts from."""
+    def _start(self) -> WarmStart | None:
         return open_start(self.job, self._base) if self.job.task.start else None
 
     def _open(self, shard: int) -> Shard | ExampleShard:

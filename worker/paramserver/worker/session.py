@@ -32,8 +32,9 @@ from paramserver.wire.partitioning import parts_of
 from paramserver.wire.transport.malloc import release_free_memory
 from paramserver.worker import user_warnings
 from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
+from paramserver.worker.exchange.chunks import in_chunks
 from paramserver.worker.exchange.embedding_rows import (
-    Aside,
+    OnOtherMessage,
     RowExchange,
     RowExchanges,
     Wanted,
@@ -41,10 +42,10 @@ from paramserver.worker.exchange.embedding_rows import (
     count_rows,
     send_initial_rows,
 )
-from paramserver.worker.exchange.other_servers import OtherServers, in_chunks, prove
+from paramserver.worker.exchange.other_servers import OtherServers
 from paramserver.worker.exchange.parameters import LocalParameters
 from paramserver.worker.exchange.pushes import PackedGradient, Pushes
-from paramserver.worker.exchange.stream import Stream
+from paramserver.worker.exchange.stream import Stream, prove
 from paramserver.worker.heartbeats import Heartbeats
 from paramserver.worker.identity import Identity
 
@@ -165,7 +166,6 @@ class WorkerSession:
         return await asyncio.get_running_loop().run_in_executor(self._executor, inside)
 
     async def _take_message(self, message: pb.TrainResponse, payload: memoryview) -> None:
-        """Act on a message."""
         match message.WhichOneof("kind"):
             case "work":
                 await self._take_work(message.work, payload)
@@ -287,10 +287,12 @@ class WorkerSession:
         if tables != declared:
             raise ModelError(f"the job has the tables {tables}, but the model on this worker declares {declared}")
         if tables:
-            servers: list[tuple[Stream, Aside]] = [(self._stream, self._take_message)]
+            servers: list[tuple[Stream, OnOtherMessage]] = [(self._stream, self._take_message)]
             servers += [(other.stream, other.take_unrequested) for other in self._others]
             dtype, limit = parameters.layout.dtype, self._chunk_bytes
-            self._rows = RowExchanges([RowExchange(stream, tables, dtype, limit, aside) for stream, aside in servers])
+            self._rows = RowExchanges(
+                [RowExchange(stream, tables, dtype, limit, on_other) for stream, on_other in servers]
+            )
         self._pushes = Pushes(
             self._stream, self._others, computation.job, layout, parameters, self._rows, self._chunk_bytes
         )
@@ -439,7 +441,6 @@ class WorkerSession:
         return await pushes.prepare(assignment, version, gradient, buffer, wanted)
 
     async def _send_scores(self, assignment: pb.Assignment, version: int) -> None:
-        """Score θ on the validation data."""
         if self._parameters is None:
             raise ProtocolError("the server assigned a validation without parameters")
         computation, theta = self._current, self._parameters.views

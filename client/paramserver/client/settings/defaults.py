@@ -17,7 +17,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from paramserver.data import open_source
-from paramserver.data.tables.columns import EVERY
+from paramserver.data.tables.column_roles import EVERY
 from paramserver.wire.errors import JobError, ParamserverError
 from paramserver.wire.job import NEEDED_BY_SEARCH, DataSection, Job, TrainSection
 from paramserver.wire.labels import MAX_CATEGORIES
@@ -27,7 +27,7 @@ from paramserver.wire.renamed import RENAMED
 from paramserver.wire.section import Section
 from paramserver.worker.models import load_model, reads_examples
 from paramserver.worker.models.loading import BUILT_IN
-from paramserver.worker.models.start import at_path
+from paramserver.worker.models.warm_start import at_path
 
 #: The user's settings by section, as in a job file.
 Sections = dict[str, dict[str, Any]]

@@ -13,11 +13,11 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.data.files.cache import shared
-from paramserver.data.files.packed import open_unpacked, read_lines
+from paramserver.data.files.cache import cached_source
+from paramserver.data.files.compressed import open_decompressed, read_lines
 from paramserver.data.source import ArraySource, Rows
 from paramserver.data.sparse import HASHED_FEATURES, mapped_csr
-from paramserver.data.tables.columns import Choice
+from paramserver.data.tables.column_roles import Choice
 from paramserver.data.user.access import quote
 from paramserver.wire import kernels
 from paramserver.wire.errors import DataError
@@ -46,13 +46,13 @@ def open_svmlight(path: Path, choice: Choice) -> ArraySource:
     file = _File(path, choice)
     while True:
         try:
-            return shared(path, [path], choice, file.blocks, file.source)
-        except _Misfit:
+            return cached_source(path, [path], choice, file.blocks, file.source)
+        except _TypesTooNarrow:
             # Reading starts again with other types, which later rows need.
             continue
 
 
-class _Misfit(Exception):
+class _TypesTooNarrow(Exception):
     """Earlier rows were read with types that do not suit a later one."""
 
 
@@ -72,9 +72,9 @@ class _File:
 
     def blocks(self) -> Iterator[Rows]:
         """Yield the rows of the file."""
-        for number, rows in enumerate(_parsed(self._path)):
+        for number, rows in enumerate(_parsed_blocks(self._path)):
             if self._widened(rows) and number:
-                raise _Misfit
+                raise _TypesTooNarrow
             indices = (rows.x.indices - self._base).astype(self._index, copy=False)
             x = mapped_csr(rows.x.data.astype(self._value), indices, rows.x.indptr, np.iinfo(self._index).max)
             yield Rows(x, rows.y)
@@ -107,23 +107,21 @@ class _File:
         return before != (self._base, self._index, self._value)
 
 
-def _parsed(path: Path) -> Iterator[Rows]:
-    """Yield the rows of a file, block by block."""
+def _parsed_blocks(path: Path) -> Iterator[Rows]:
     if not kernels.AVAILABLE:
         raise DataError(f"{path}: svmlight needs numba, which is missing: pip install 'paramserver[sparse]'")
     line = 1
-    with open_unpacked(path) as file:
+    with open_decompressed(path) as file:
         for block in read_lines(file, path, BLOCK_BYTES):
             text = UNUSED.sub(b"", block) if b"#" in block or b"q" in block else block
             rows = parse(text)
             if rows is None:
-                raise _malformed(path, text, line)
+                raise _first_malformed_row(path, text, line)
             yield rows
             line += block.count(b"\n")
 
 
-def _malformed(path: Path, text: bytes, first_line: int) -> DataError:
-    """Return the error about the first malformed row."""
+def _first_malformed_row(path: Path, text: bytes, first_line: int) -> DataError:
     line, row = next(each for each in enumerate(text.split(b"\n"), first_line) if parse(each[1]) is None)
     return DataError(
         f"{path}:{line}: {quote(row.decode(errors='replace')[:100])} found; a label and then INDEX:VALUE is expected, "

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from functools import partial
 from itertools import chain
 
 import numpy as np
@@ -13,29 +13,8 @@ from paramserver.wire.errors import ModelError, NotFinite
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout, is_finite
 from paramserver.wire.partitioning import parts_of
+from paramserver.worker.exchange.chunks import Chunk, Chunks, LazyChunks
 from paramserver.worker.models.model import check_flat
-
-#: The part of a vector that one message carries: its offset in elements, and its values or their encoded bytes.
-Chunk = tuple[int, Array]
-
-
-@dataclass(frozen=True, slots=True)
-class LazyChunks:
-    """Chunks that are encoded on demand into one buffer, so that each is still in the cache when it is sent."""
-
-    plain: list[Chunk]
-    #: Maps offset and values to bytes, which are valid until the next call.
-    encode: Callable[[int, Array], Array]
-
-    def __len__(self) -> int:
-        return len(self.plain)
-
-    def __iter__(self) -> Iterator[Chunk]:
-        return ((start, self.encode(start, values)) for start, values in self.plain)
-
-
-#: The chunks of a gradient for one server.
-Chunks = list[Chunk] | LazyChunks
 
 
 class Encoder:
@@ -73,11 +52,7 @@ class Encoder:
         codec = self._codec
         if codec is None:
             return self._encode_with_residual(flat, shard, step)
-
-        def encode(offset: int, values: Array) -> Array:
-            buffer = np.empty(codec.nbytes(values.size), np.uint8)
-            return self._encode_chunk(flat, values, buffer, Origin(self._seed, shard, step, offset))
-
+        encode = partial(self._encode_chunk, flat, shard, step)
         plain = self._cut(flat, self._covering)
         encoded = [
             [(start, encode(place.start + start, values)) for start, values in chunks]
@@ -103,14 +78,9 @@ class Encoder:
             return [*self.encode(flat, shard, step)]
         [plain] = self._cut(flat, self._own)
         buffer = np.empty(codec.nbytes(min(flat.size, self._sizes[0])), np.uint8)
+        return [LazyChunks(plain, partial(self._encode_chunk, flat, shard, step, buffer=buffer))]
 
-        def encode(offset: int, values: Array) -> Array:
-            used = buffer[: codec.nbytes(values.size)]
-            return self._encode_chunk(flat, values, used, Origin(self._seed, shard, step, offset))
-
-        return [LazyChunks(plain, encode)]
-
-    @np.errstate(over="ignore", invalid="ignore")  # `_check` reports it.
+    @np.errstate(over="ignore", invalid="ignore")  # `_check_finite` reports it.
     def _encode_with_residual(self, flat: Array, shard: int, step: int) -> list[list[Chunk]]:
         """Encode the sum of residual and gradient, and keep what is not sent as the new residual.
 
@@ -127,7 +97,7 @@ class Encoder:
         elif self._in_rounds:
             # All shards are at the same step, so older residuals belong to shards of other workers.
             self._residuals = {other: kept for other, kept in self._residuals.items() if kept[0] >= step}
-        self._check(flat, flat, origin)
+        self._check_finite(flat, flat, origin)
         if self._wire.flushes_residual(step):
             return self._cut(flat, self._own)
         whole = flat.copy()
@@ -137,14 +107,18 @@ class Encoder:
         self._residuals[shard] = step + 1, whole - flat
         return self._cut(coded, [slice(None)])
 
-    def _encode_chunk(self, flat: Array, values: Array, out: Array, origin: Origin) -> Array:
-        """Encode some values of `flat` into `out`, and return it."""
+    def _encode_chunk(
+        self, flat: Array, shard: int, step: int, offset: int, values: Array, buffer: Array | None = None
+    ) -> Array:
+        """Return the bytes for some values of `flat`, at the start of `buffer` if there is one."""
         assert self._codec is not None
+        nbytes, origin = self._codec.nbytes(values.size), Origin(self._seed, shard, step, offset)
+        out = np.empty(nbytes, np.uint8) if buffer is None else buffer[:nbytes]
         if not self._codec.encode(values, out, origin):
-            check_flat(flat, self._layout, f"shard {origin.shard}, step {origin.step}: ")
+            check_flat(flat, self._layout, f"shard {shard}, step {step}: ")
             decoded = np.empty_like(values)
             self._codec.decode(out.data, decoded)
-            self._check(values, decoded, origin)
+            self._check_finite(values, decoded, origin)
         return out
 
     def _cut(self, vector: Array, places: list[slice]) -> list[list[Chunk]]:
@@ -155,8 +129,7 @@ class Encoder:
             for own, size in zip(owns, self._sizes, strict=True)
         ]
 
-    def _check(self, values: Array, decoded: Array, origin: Origin) -> None:
-        """Check that the decoded values are finite."""
+    def _check_finite(self, values: Array, decoded: Array, origin: Origin) -> None:
         if is_finite(decoded):
             return
         index = int(np.argmax(~np.isfinite(decoded)))

@@ -1,0 +1,152 @@
+"""Versions of the files that a job names, so that all processes use the files that were submitted.
+
+The client writes the versions of its files to the job. A worker whose files differ refuses the job and names the file.
+If only the workers have the data, their versions are compared with each other.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from paramserver.data.files.parts import parts_of
+from paramserver.data.files.remote import is_url
+from paramserver.data.user import session_objects
+from paramserver.data.user.access import data_path
+from paramserver.data.user.imported_files import CodeFile, sources_of
+from paramserver.data.user.script import program_of
+from paramserver.wire.errors import DataError, ModelError, RequestError
+from paramserver.wire.job import Job
+from paramserver.wire.methods import own_methods
+
+#: Files up to this size are compared completely. Of larger files, `_SAMPLES` blocks are compared, including the first
+#: and the last.
+WHOLE_BYTES = 1 << 22
+_SAMPLES = 64
+_BLOCK_BYTES = WHOLE_BYTES // _SAMPLES
+
+#: The keys of `data` that can name files.
+_DATA = ("source", "label", "validation", "test")
+
+
+def with_versions(job: Job, base: Path) -> Job:
+    """Return the job with the versions of the files that it names, as they are now on this machine."""
+    names = [getattr(job.data, key) for key in _DATA]
+    found: dict[str, str] = {}
+    for name in (job.task.use, *own_methods(job).values(), *names):
+        found |= {key: source.digest for key, source in _sources(name, base).items()}
+    # Every site has data of its own.
+    for name in [] if job.data.sites else names:
+        if version := _data_version(name, base):
+            found[name] = version
+    return job.model_copy(update={"versions": found})
+
+
+def changed(before: Job, now: Job) -> list[str]:
+    """Return the files that have different versions in two jobs."""
+    return [name for name, version in before.versions.items() if now.versions.get(name, version) != version]
+
+
+def check_code(job: Job, name: str, base: Path | None) -> None:
+    """Check that the code of `module:Name` or `file.py:Name` is that of the job.
+
+    Raises:
+        ModelError: if a file differs.
+    """
+    sources = _sources(name, base or Path.cwd()) if job.versions else {}
+    # A version of a file that imports more or less differs itself.
+    for key in sorted(sources.keys() & job.versions):
+        if sources[key].digest != job.versions[key]:
+            file = sources[key].file
+            raise ModelError(
+                f"{key} is not the file that was submitted: {file} was edited since, or this machine has another "
+                "version. Copy the submitted file to this machine, or submit the job with the version that is here"
+            )
+
+
+def check_source(job: Job, base: Path | None, known: str) -> str:
+    """Check that the training data is that of the job, and of the other workers, which have the version `known`.
+
+    Returns:
+        The version; empty if the data is not a file, or if every site has its own.
+
+    Raises:
+        ModelError, DataError: if a file differs.
+    """
+    if job.data.sites:
+        check_code(job, job.data.source, base)
+        return ""
+    check_data(job, job.data.label, base)
+    version = check_data(job, job.data.source, base)
+    if version and known and version != known:
+        raise DataError(
+            f"{job.data.source} differs from the data of the other workers, or it was changed during the training. "
+            "Copy the same data to all machines"
+        )
+    return version
+
+
+def check_data(job: Job, name: str, base: Path | None) -> str:
+    """Check that a data source is that of the job, and return its version; empty if it is not a file.
+
+    Raises:
+        ModelError, DataError: if a file differs.
+    """
+    check_code(job, name, base)
+    version = _data_version(name, base or Path.cwd())
+    if version and job.versions.get(name, version) != version:
+        raise DataError(
+            f"{name} is not the data that was submitted: it changed since, or this machine has another version. "
+            "Copy the submitted data to this machine, or submit the job with the version that is here"
+        )
+    return version
+
+
+def _sources(name: str, base: Path) -> dict[str, CodeFile]:
+    """Return the user's files behind `module:Name`, `file.py:Name` or `train.py:train(model)`; none for other names.
+
+    An imported file has a key such as `net.py > layers.py`, since two files may import different modules of one name.
+    """
+    origin, _, attribute = name.rpartition(":")
+    if not (attribute.isidentifier() or program_of(name)) or session_objects.is_named(name):
+        return {}
+    with suppress(OSError):
+        return {key if key == origin else f"{origin} > {key}": each for key, each in sources_of(origin, base).items()}
+    return {}
+
+
+def _data_version(name: str, base: Path) -> str:
+    """Return the version of the file or folder of files with this name; empty if there is none."""
+    if not name or is_url(name) or name.startswith((session_objects.PREFIX, "builtin:")):
+        return ""
+    # Whatever is wrong with the data is reported when it is opened.
+    with suppress(RequestError, OSError, ValueError):
+        path = data_path(base, name)
+        if files := [path] if path.is_file() else parts_of(path):
+            return _sampled(files)
+    return ""
+
+
+def _sampled(files: list[Path]) -> str:
+    """Return a digest of the names, the sizes and the samples of files."""
+    found = hashlib.sha256()
+    blocks = max(_SAMPLES // len(files), 2)
+    for file in files:
+        size = file.stat().st_size
+        if len(files) > 1:
+            found.update(f"{file.name}\0".encode(errors="surrogateescape"))
+        found.update(f"{size}\0".encode())
+        with file.open("rb") as opened:
+            for offset in _offsets(size, blocks):
+                opened.seek(offset)
+                found.update(opened.read(_BLOCK_BYTES))
+    return found.hexdigest()
+
+
+def _offsets(size: int, blocks: int) -> Iterable[int]:
+    """Return where the blocks of a file start: all of a small file, and samples of a larger one."""
+    if size <= blocks * _BLOCK_BYTES:
+        return range(0, size, _BLOCK_BYTES)
+    return ((size - _BLOCK_BYTES) * block // (blocks - 1) for block in range(blocks))

@@ -1,0 +1,185 @@
+"""Linear models in numpy, with analytic gradients; x may be dense or csr."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.wire.errors import ModelError
+from paramserver.worker.models.builtin.losses import (
+    Layer,
+    Loss,
+    Penalty,
+    cross_entropy,
+    linear_curvature,
+    log_loss,
+    penalise,
+    softmax,
+    two_classes,
+)
+from paramserver.worker.models.builtin.option_checks import check_count, describe_classes
+from paramserver.worker.models.builtin.value_loss import LossOptions
+from paramserver.worker.models.model import Axes, Params
+from paramserver.worker.shards.batches import Batch
+
+#: Values of dense x that are processed together. They stay in the cache between the score and the gradient.
+BLOCK_VALUES = 1 << 18
+
+
+def _mean_loss(loss: Loss, params: Params, batch: Batch, labels: NDArray[Any]) -> tuple[float, Params]:
+    """Return the mean loss of the scores x · w + b, and its gradient."""
+    x, weights, w, b = batch.flat, batch.weights, params["w"], params["b"]
+    total, grad = 0.0, {"w": np.zeros_like(w), "b": np.zeros_like(b)}
+    # The gradient of sparse x may have many more values than a block.
+    rows = max(1, BLOCK_VALUES // x.shape[1]) if isinstance(x, np.ndarray) else batch.n
+    for start in range(0, batch.n, rows):
+        block = slice(start, start + rows)
+        part = x if rows >= batch.n else x[block]
+        mean, delta = loss(np.asarray(part @ w + b), labels[block], None if weights is None else weights[block])
+        share = len(delta) / batch.n
+        delta *= share
+        total += share * mean
+        grad["w"] += part.T @ delta
+        grad["b"] += delta.sum(axis=0)
+    return total, grad
+
+
+def _scores(params: Params, batch: Batch) -> NDArray[Any]:
+    return np.asarray(batch.flat @ params["w"] + params["b"])
+
+
+@dataclass(frozen=True)
+class LinearRegression(LossOptions):
+    """A loss of x · w + b, by default the mean squared error, plus (l2 + alpha / rows) · ‖w‖².
+
+    w (features,) starts at zero, and b (1,) where it suits the labels of the first batch, so that labels far from zero
+    do not move weights that only the penalty holds. Some losses have a parameter `scale`.
+    """
+
+    def init(self, rng: np.random.Generator, batch: Batch) -> Params:  # noqa: ARG002
+        """Return weights of zero, and an intercept that suits the labels."""
+        intercept, own = self.value_loss.start(batch)
+        return {"w": np.zeros(batch.flat.shape[1], batch.y.dtype), "b": np.full(1, intercept, batch.y.dtype)} | own
+
+    def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
+        """Return the loss and its gradient."""
+        of_values, grad_of_loss = self.value_loss.of(params, batch.n)
+        loss, grad = _mean_loss(of_values, params, batch, batch.y)
+        return loss + penalise(self, batch, params["w"], grad["w"]), grad | grad_of_loss
+
+    def layers(self, params: Params, batch: Batch) -> list[Layer]:
+        """Return the only layer, without penalties."""
+        loss, _ = self.value_loss.of(params, batch.n)
+        return [Layer("w", "b", batch.flat, loss(_scores(params, batch), batch.y, None)[1])]
+
+    def curvature(self, params: Params, batch: Batch) -> Params:
+        """Return the second derivative of the loss by each parameter."""
+        return linear_curvature(self, params, "w", batch, self.value_loss.curvature(params, params["b"][0]))
+
+    def axes(self, batch: Batch) -> Axes:  # noqa: ARG002
+        """Return the axes: w has a number for each feature."""
+        return {"w": ("features",)}
+
+    def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
+        """Return False: whole numbers are values too."""
+        return False
+
+    def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
+        """Return the values for x · w + b, shape (n,)."""
+        return self.value_loss.predict(_scores(params, batch))
+
+
+class _LinearClassifier(Penalty):
+    """A classifier with a score for each class if w is a matrix, and one score for two classes if w is a vector."""
+
+    def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
+        """Return the loss and its gradient."""
+        loss, grad = _mean_loss(cross_entropy if params["w"].ndim == 2 else log_loss, params, batch, batch.labels)
+        return loss + penalise(self, batch, params["w"], grad["w"], of_two=grad["b"].size == 2), grad
+
+    def layers(self, params: Params, batch: Batch) -> list[Layer]:
+        """Return the only layer, without penalties."""
+        loss = cross_entropy if params["w"].ndim == 2 else log_loss
+        return [Layer("w", "b", batch.flat, loss(_scores(params, batch), batch.labels)[1])]
+
+    def curvature(self, params: Params, batch: Batch) -> Params:
+        """Return the second derivative of the loss by each parameter, where all classes are equally likely."""
+        share = 1 / params["b"].size if params["w"].ndim == 2 else 0.5
+        return linear_curvature(self, params, "w", batch, share * (1 - share))
+
+    def axes(self, batch: Batch) -> Axes:  # noqa: ARG002
+        """Return the axes: w has a number for each feature and class, and b for each class."""
+        return {"w": ("features", "classes"), "b": ("classes",)}
+
+    def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
+        """Return True."""
+        return True
+
+    def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
+        """Return class numbers, shape (n,)."""
+        scores = _scores(params, batch)
+        return np.asarray(np.argmax(scores, axis=1) if scores.ndim == 2 else scores > 0, dtype=np.int64)
+
+    def predict_proba(self, params: Params, batch: Batch) -> NDArray[Any]:
+        """Return the probability of each class, shape (n, classes)."""
+        scores = _scores(params, batch)
+        return softmax(scores) if scores.ndim == 2 else two_classes(scores)
+
+
+@dataclass(frozen=True)
+class SoftmaxRegression(_LinearClassifier):
+    """Mean cross-entropy of softmax(x · w + b), plus (l2 + alpha / rows) · ‖w‖².
+
+    w (features, classes) and b (classes,) start at zero.
+    """
+
+    #: Number of classes; 0 takes it from the data.
+    classes: int = 0
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_count("classes", self.classes, least=0)
+
+    def init(self, rng: np.random.Generator, batch: Batch) -> Params:  # noqa: ARG002
+        """Return zeros: the loss is convex.
+
+        Raises:
+            ModelError: if the labels are not classes, or there are more classes than the option allows.
+        """
+        classes = self.classes or batch.classes
+        if not 0 < batch.classes <= classes:
+            allowed = f"up to {self.classes} classes" if self.classes else "whole numbers as labels"
+            raise ModelError(f"softmax_regression needs {allowed}; found {describe_classes(batch)}")
+        dtype = batch.y.dtype
+        return {"w": np.zeros((batch.flat.shape[1], classes), dtype), "b": np.zeros(classes, dtype)}
+
+
+@dataclass(frozen=True)
+class LogisticRegression(_LinearClassifier):
+    """Mean log loss of the classes, plus (l2 + alpha / rows) · ‖w‖². Parameters start at zero.
+
+    With two classes, w (features,) and b (1,) score the second: x · w + b above 0 predicts it. More classes have the
+    parameters of `SoftmaxRegression`.
+    """
+
+    def init(self, rng: np.random.Generator, batch: Batch) -> Params:
+        """Return zeros: the loss is convex.
+
+        Raises:
+            ModelError: if the labels are not classes.
+        """
+        if not batch.classes:
+            raise ModelError(
+                f"logistic_regression needs classes as labels; found {describe_classes(batch)}: use linear_regression "
+                "to predict values"
+            )
+        if batch.classes > 2:
+            return SoftmaxRegression().init(rng, batch)
+        return {"w": np.zeros(batch.flat.shape[1], batch.y.dtype), "b": np.zeros(1, batch.y.dtype)}
+
+    def axes(self, batch: Batch) -> Axes:
+        """Return the axes: w has a number for each feature, and for each class if there are more than two."""
+        return super().axes(batch) if batch.classes > 2 else {"w": ("features",)}
