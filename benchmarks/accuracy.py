@@ -3,7 +3,7 @@
 The perceptron has 784, 256 and 10 units. Rounds are synchronous and have two shards; the plain loop takes the examples
 of both in each step. Every process has one BLAS thread.
 
-Needs Debian's package dataset-fashion-mnist.
+Needs the idx files of Fashion-MNIST, such as those of Debian's package dataset-fashion-mnist.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 import paramserver as ps
-from experiments import fashion
+from paramserver.data import open_source
 from paramserver.worker.blas_threads import single_threaded_blas
 
+FOLDER = Path("/usr/share/datasets/fashion-mnist")
 SHARDS, HIDDEN, RATE, MOMENTUM = 2, 256, 0.1, 0.9
 
 Array = NDArray[Any]
@@ -37,9 +38,9 @@ class Ran(NamedTuple):
     accuracy: float
 
 
-def plain(batch: int, epochs: int) -> Ran:
+def plain(folder: Path, batch: int, epochs: int) -> Ran:
     """Train in this process without a server."""
-    (x, y), (test_x, test_y) = fashion.train(), fashion.test()
+    (x, y), (test_x, test_y) = _read(folder, "train"), _read(folder, "t10k")
     rng = np.random.default_rng(0)
     sizes = [(x.shape[1], HIDDEN), (HIDDEN, 10)]
     weights = [(rng.standard_normal(size) * (2 / size[0]) ** 0.5).astype(np.float32) for size in sizes]
@@ -61,14 +62,14 @@ def plain(batch: int, epochs: int) -> Ran:
     return Ran(examples / median_step(ends), float(hits.mean()))
 
 
-def served(batch: int, epochs: int, workers: int) -> Ran:
+def served(folder: Path, batch: int, epochs: int, workers: int) -> Ran:
     """Train with a server process and worker processes."""
     job = ps.Job.from_dict(
         {
             "task": {"use": "mlp", "options": {"hidden": [HIDDEN]}},
             "data": {
-                "source": "experiments.fashion:train",
-                "test": "experiments.fashion:test",
+                "source": str(folder / "train-images-idx3-ubyte.gz"),
+                "test": str(folder / "t10k-images-idx3-ubyte.gz"),
                 "shards": SHARDS,
                 "batch_size": SHARDS * batch,
                 "standardize": False,
@@ -110,7 +111,12 @@ def _scores(theta: list[Array], x: Array) -> tuple[Array, Array]:
     return hidden, hidden @ w1 + b1
 
 
-WAYS: dict[str, Callable[[int, int], Ran]] = {
+def _read(folder: Path, part: str) -> tuple[Array, Array]:
+    source = open_source(str(folder / f"{part}-images-idx3-ubyte.gz"))
+    return source.read(0, source.rows)
+
+
+WAYS: dict[str, Callable[[Path, int, int], Ran]] = {
     "plain numpy": plain,
     "one worker": partial(served, workers=1),
     "two workers": partial(served, workers=2),
@@ -125,10 +131,11 @@ def main() -> None:
     parser.add_argument("--batch", type=int, default=256, help="examples of a shard in a round (default: %(default)s)")
     parser.add_argument("--epochs", type=int, default=2)
     parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--data", type=Path, default=FOLDER, help="folder of the idx files (default: %(default)s)")
     chosen = parser.parse_args()
-    if not fashion.AVAILABLE:
-        parser.exit(2, f"{fashion.FOLDER} does not exist; Debian's package dataset-fashion-mnist has the files\n")
-    runs = [[way(chosen.batch, chosen.epochs) for way in WAYS.values()] for _ in range(chosen.repeats)]
+    if not chosen.data.is_dir():
+        parser.exit(2, f"{chosen.data} does not exist; Debian's package dataset-fashion-mnist has the files\n")
+    runs = [[way(chosen.data, chosen.batch, chosen.epochs) for way in WAYS.values()] for _ in range(chosen.repeats)]
     for name, found in zip(WAYS, zip(*runs, strict=True), strict=True):
         rate, accuracy = (statistics.median(values) for values in zip(*found, strict=True))
         print(f"{name}: {rate:,.0f} examples/s, accuracy {accuracy:.3f}")

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import gzip
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 from numpy.typing import NDArray
+
+from paramserver.data import open_source
 
 FOLDER = Path("/usr/share/datasets/fashion-mnist")
 AVAILABLE = FOLDER.is_dir()
@@ -27,10 +27,5 @@ def test() -> tuple[NDArray[Any], NDArray[Any]]:
 
 
 def _read(part: str) -> tuple[NDArray[Any], NDArray[Any]]:
-    images = _values(f"{part}-images-idx3-ubyte.gz", axes=3).reshape(-1, 28 * 28)
-    return images.astype(np.float32) / np.float32(255), _values(f"{part}-labels-idx1-ubyte.gz", axes=1)
-
-
-def _values(name: str, axes: int) -> NDArray[np.uint8]:
-    """Return the bytes of an idx file. Its header has four bytes for the type, and four for the size of each axis."""
-    return np.frombuffer(gzip.decompress((FOLDER / name).read_bytes()), np.uint8, offset=4 + 4 * axes)
+    source = open_source(str(FOLDER / f"{part}-images-idx3-ubyte.gz"))
+    return source.read(0, source.rows)

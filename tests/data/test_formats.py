@@ -23,9 +23,14 @@ def test_text_of_any_name_is_told_apart_by_its_content(tmp_path, content, is_spa
 def test_binary_files_of_any_name_are_told_apart_by_their_content(tmp_path):
     np.save(tmp_path / "table.npy", np.ones((3, 2)))
     np.savez(tmp_path / "arrays.npz", x=np.ones((4, 2)), y=np.ones(4))
+    images = b"\0\0\x08\x03" + np.array([5, 1, 1], ">u4").tobytes() + bytes(5)
+    (tmp_path / "images.idx3").write_bytes(gzip.compress(images, mtime=0))
+    (tmp_path / "labels.idx1").write_bytes(b"\0\0\x08\x01\0\0\0\x05" + bytes(5))
     for name, rows in (("table.npy", 3), ("arrays.npz", 4)):
         (tmp_path / name).rename(tmp_path / name.replace(".", "-"))
         assert open_source(name.replace(".", "-"), base=tmp_path).rows == rows
+    images = open_source("images.idx3", base=tmp_path)
+    assert (images.rows, images.label_type) == (5, "integer")
 
 
 @pytest.mark.parametrize("wrong", [0, 0.5])

@@ -35,7 +35,7 @@ part.rows = len(X)
 
 @pytest.mark.parametrize("wrong", ["x", "y"])
 @pytest.mark.parametrize(
-    "source", ["table.npy", "x.npy", "data.npz", "own.py:whole", "own.py:part", "a.parquet", "a.csv"]
+    "source", ["table.npy", "x.npy", "data.npz", "own.py:whole", "own.py:part", "x.idx", "a.parquet", "a.csv"]
 )
 def test_every_source_refuses_gaps_where_the_row_is_read(tmp_path, source, wrong):
     x, y = np.ones((9, 3)), np.ones(9)
@@ -48,7 +48,10 @@ def test_every_source_refuses_gaps_where_the_row_is_read(tmp_path, source, wrong
     table.to_parquet(tmp_path / "a.parquet")
     table.to_csv(tmp_path / "a.csv", index=False)
     (tmp_path / "own.py").write_text(OWN.replace("PATH", str(tmp_path)))
-    label = "y.npy" if source == "x.npy" else ""
+    for name, array in (("x.idx", x), ("y.idx", y)):
+        shape = np.array(array.shape, ">u4").tobytes()
+        (tmp_path / name).write_bytes(bytes([0, 0, 0x0E, array.ndim]) + shape + array.astype(">f8").tobytes())
+    label = {"x.npy": "y.npy", "x.idx": "y.idx"}.get(source, "")
     opened = open_source(source, label, tmp_path)
     assert opened.read(0, 6)[0].shape == (6, 3)
     place = r"a\.csv:8: .* is empty" if source == "a.csv" else r"row 6, counted from 0: .* is empty"
@@ -56,12 +59,16 @@ def test_every_source_refuses_gaps_where_the_row_is_read(tmp_path, source, wrong
         opened.read(4, 9)
 
 
-def test_gaps_may_be_allowed_but_infinity_may_not(tmp_path):
+@pytest.mark.parametrize("name", ["x.npy", "x.idx"])
+def test_gaps_may_be_allowed_but_infinity_may_not(tmp_path, name):
     for value, allowed in ((np.nan, True), (np.inf, False)):
         x, y = np.array([[1.0, value]]), np.zeros(1)
         np.save(tmp_path / "x.npy", x)
         np.save(tmp_path / "y.npy", y)
-        source = open_source("x.npy", "y.npy", tmp_path, allow_missing=True)
+        for file, array in (("x.idx", x), ("y.idx", y)):
+            shape = np.array(array.shape, ">u4").tobytes()
+            (tmp_path / file).write_bytes(bytes([0, 0, 0x0E, array.ndim]) + shape + array.astype(">f8").tobytes())
+        source = open_source(name, f"y{name[1:]}", tmp_path, allow_missing=True)
         if allowed:
             assert np.isnan(source.read(0, 1)[0][0, 1])
         else:

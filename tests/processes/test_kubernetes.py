@@ -17,7 +17,7 @@ from processes.forked import Process
 EXAMPLE = Path(__file__).parents[2] / "examples/kubernetes"
 
 MODEL = """
-from paramserver.worker.models.linear import SoftmaxRegression
+from paramserver.worker.models.builtin.linear import SoftmaxRegression
 
 class Mine(SoftmaxRegression):
     pass

@@ -9,6 +9,7 @@ from typing import Any
 
 from paramserver.data.builtin import open_builtin
 from paramserver.data.files.compressed import decompressor, open_decompressed, read_from
+from paramserver.data.files.idx_file import IdxSource
 from paramserver.data.files.npy_file import open_npy, open_npz
 from paramserver.data.files.npy_folder import DESCRIPTION, open_saved
 from paramserver.data.files.parts import parts_of
@@ -29,6 +30,7 @@ FORMATS = {
     "npy": (".npy", rb"\x93NUMPY"),
     "npz": (".npz", rb"PK\x03\x04"),
     "arrow": (".parquet .pq .feather .arrow", rb"PAR1|ARROW1"),
+    "idx": ("", rb"(?s:\0\0[\x08-\x0e][\x01-\x08])"),
     "svmlight": (".svm .svmlight .libsvm", rb"(?:\s*#[^\n]*\n)*\s*[-+.\deE]+[ \t]+(?:qid:\d+[ \t]+)?\d+:"),
     "csv": (".csv .tsv", rb""),
 }
@@ -84,8 +86,8 @@ def _open_files(path: Path, parts: Sequence[Path], base: Path | None, choice: Ch
             f"{path}: only csv files, or only Parquet and Feather files, can be parts of one table; found "
             f"{' and '.join(sorted(kinds))}"
         )
-    if kind == "svmlight" and (choice.hash or choice.features or choice.ignore or choice.weight):
-        raise DataError(f"{path}: hash, features, ignore and weight name columns, but svmlight files have none")
+    if kind in ("idx", "svmlight") and (choice.hash or choice.features or choice.ignore or choice.weight):
+        raise DataError(f"{path}: hash, features, ignore and weight name columns, but {kind} files have none")
     match kind:
         case "npy":
             return open_npy(parts[0], base, choice)
@@ -93,6 +95,8 @@ def _open_files(path: Path, parts: Sequence[Path], base: Path | None, choice: Ch
             return open_npz(parts[0], choice)
         case "arrow":
             return ArrowSource(path, parts, choice)
+        case "idx":
+            return IdxSource(parts[0], choice, base)
         case "svmlight":
             return open_svmlight(parts[0], choice)
         case _:

@@ -24,7 +24,7 @@ DECOMPRESSORS: dict[bytes, Callable[..., Any]] = {
 
 
 def read_from(file: IO[bytes], count: int, path: Path) -> bytes:
-    """Read up to `count` bytes of a file that `open_decompressed` has opened, fewer only at its end.
+    """Read up to `count` bytes of a file that `open_decompressed` has opened, fewer only at its end; -1: all.
 
     Raises:
         DataError: if the file is damaged.
