@@ -61,7 +61,9 @@ class Adam:
 
     def update(self, theta: Any, gradient: Any, state: Any, step: Any, _rng: Any) -> Any:
         kept, scratch = SimpleNamespace(**state), np.empty((2, theta.size), theta.dtype)
-        adam().update(theta, gradient, kept, StepInfo(step.number, step.learning_rate), scratch)
+        adam(0.9, 0.999, 1e-8, 0.0, False).update(
+            theta, gradient, kept, StepInfo(step.number, step.learning_rate), scratch
+        )
         return theta
 
 

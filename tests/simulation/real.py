@@ -20,7 +20,7 @@ from paramserver.server.job import checkpointer as checkpointer
 from paramserver.server.job import first_parameters
 from paramserver.server.job import job_manager as jobs
 from paramserver.server.parameters import store
-from paramserver.server.parameters.optimizers import factory
+from paramserver.server.parameters.optimizers import make_optimizer
 from paramserver.server.rpc import control_service as control
 from paramserver.server.rpc import training_service as training
 from paramserver.server.storage import snapshot as snapshot_format
@@ -174,7 +174,7 @@ def surroundings(
         for module in (store, training):
             put(module, "CHUNK_BYTES", chunk_bytes)
         # Compiled forms give the same bits, and take seconds to compile.
-        put(factory.make_optimizer, "__defaults__", (False,))
+        put(make_optimizer, "__defaults__", (False,))
         logging.disable(logging.CRITICAL)
         yield
     finally:

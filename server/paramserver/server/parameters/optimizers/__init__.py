@@ -1,6 +1,41 @@
-"""Server-side optimizers: pure `(init, update)` pairs over blocks of one flat vector."""
+"""Server-side optimizers: pure `(init, update)` pairs over blocks of one flat vector.
 
-from paramserver.server.parameters.optimizers.factory import make_optimizer
+A new optimizer needs a case in `make_optimizer`, and its name, options and defaults in `wire.optimizer_section`.
+"""
+
+from __future__ import annotations
+
+from paramserver.server.parameters.optimizers import adagrad, adam, ftrl, fused, lbfgs, rmsprop, sgd
 from paramserver.server.parameters.optimizers.optimizer import Optimizer, StepInfo, slice_state
+from paramserver.server.parameters.optimizers.own import own_optimizer
+from paramserver.wire import kernels
+from paramserver.wire.methods import is_own
+from paramserver.wire.optimizer_section import OptimizerSection
 
-__all__ = ["Optimizer", "StepInfo", "make_optimizer", "slice_state"]
+__all__ = ["Optimizer", "StepInfo", "fused", "lbfgs", "make_optimizer", "slice_state"]
+
+
+def make_optimizer(section: OptimizerSection, fuse: bool = kernels.AVAILABLE) -> Optimizer:
+    """Return the optimizer that a job asks for; schedule and clipping are separate.
+
+    With `fuse`, a compiled form is used if there is one. It is faster and has the same bits.
+    """
+    s = section
+    if is_own(s.name):
+        return own_optimizer(s.name)
+    match s.name:
+        case "sgd" if fuse and s.momentum:
+            return fused.fused_momentum(s.momentum, s.nesterov, s.weight_decay)
+        case "sgd":
+            return sgd.sgd(s.momentum, s.nesterov, s.weight_decay)
+        case "adam" | "adamw":
+            make = fused.fused_adam if fuse else adam.adam
+            return make(s.beta1, s.beta2, s.epsilon, s.weight_decay, decoupled=s.name == "adamw")
+        case "adagrad":
+            return adagrad.adagrad(s.epsilon, s.initial_accumulator, s.weight_decay)
+        case "rmsprop":
+            return rmsprop.rmsprop(s.rho, s.epsilon, s.momentum, s.weight_decay)
+        case "ftrl":
+            return ftrl.ftrl(s.l1, s.l2, s.beta)
+        case "lbfgs":
+            return lbfgs.lbfgs(s.curvature)

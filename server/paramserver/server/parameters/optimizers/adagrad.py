@@ -7,7 +7,7 @@ import numpy as np
 from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, State, StepInfo, add_decay, state_with
 
 
-def adagrad(epsilon: float = 1e-10, initial_accumulator: float = 0.0, weight_decay: float = 0.0) -> Optimizer:
+def adagrad(epsilon: float, initial_accumulator: float, weight_decay: float) -> Optimizer:
     """Return Adagrad, which lowers the learning rate of each coordinate as its gradients add up.
 
         g ← g + weight_decay·θ

@@ -22,13 +22,7 @@ def bias_correction(step: StepInfo, beta1: float, beta2: float, epsilon: float) 
     return step.learning_rate * root / (1.0 - beta1**step.number), epsilon * root
 
 
-def adam(
-    beta1: float = 0.9,
-    beta2: float = 0.999,
-    epsilon: float = 1e-8,
-    weight_decay: float = 0.0,
-    decoupled: bool = False,
-) -> Optimizer:
+def adam(beta1: float, beta2: float, epsilon: float, weight_decay: float, decoupled: bool) -> Optimizer:
     """Return Adam, or AdamW if the weight decay is `decoupled` from the gradient.
 
         g ← g + weight_decay·θ                      Adam

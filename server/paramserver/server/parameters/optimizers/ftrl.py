@@ -7,7 +7,7 @@ import numpy as np
 from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, State, StepInfo, state_with
 
 
-def ftrl(l1: float = 0.0, l2: float = 0.0, beta: float = 1.0) -> Optimizer:
+def ftrl(l1: float, l2: float, beta: float) -> Optimizer:
     """Return FTRL-proximal, whose L1 term gives real zeros: for sparse linear models.
 
         σ ← (√(n + g²) − √n)/η

@@ -24,13 +24,14 @@ from paramserver.wire.kernels import compiled
 from paramserver.wire.layout import is_finite
 
 
-def fused_momentum(momentum: float, nesterov: bool = False, weight_decay: float = 0.0) -> Optimizer:
+def fused_momentum(momentum: float, nesterov: bool, weight_decay: float) -> Optimizer:
     """Return `sgd` with momentum above 0, in one pass; `init` compiles the kernel."""
-    plain = sgd(momentum)
-    kernels = partial(_momentum_kernels, nesterov, weight_decay != 0)
+    plain = sgd(momentum, nesterov, weight_decay)
+    kernel = partial(_momentum_kernel, nesterov, weight_decay != 0)
 
     def init(size: int, dtype: npt.DTypeLike) -> State:
-        kernels(np.dtype(dtype))
+        for adds in (False, True):
+            kernel(adds, np.dtype(dtype))
         return plain.init(size, dtype)
 
     def update(theta: Array, gradient: Array, state: State, step: StepInfo, _scratch: Array) -> None:
@@ -38,7 +39,7 @@ def fused_momentum(momentum: float, nesterov: bool = False, weight_decay: float 
 
     def update_by_terms(theta: Array, terms: Sequence[Array], scale: float, state: State, step: StepInfo) -> None:
         scalar = theta.dtype.type
-        kernels(theta.dtype)[len(terms)](
+        kernel(len(terms) == 2, theta.dtype)(
             theta,
             terms[0],
             terms[-1],
@@ -52,11 +53,9 @@ def fused_momentum(momentum: float, nesterov: bool = False, weight_decay: float 
     return Optimizer(init, update, scratch_rows=0, update_by_terms=update_by_terms, is_compiled=True)
 
 
-def fused_adam(
-    beta1: float, beta2: float, epsilon: float, weight_decay: float = 0.0, decoupled: bool = False
-) -> Optimizer:
+def fused_adam(beta1: float, beta2: float, epsilon: float, weight_decay: float, decoupled: bool) -> Optimizer:
     """Return `adam`, in one pass; `init` compiles the kernel."""
-    plain = adam()
+    plain = adam(beta1, beta2, epsilon, weight_decay, decoupled)
     kernel = partial(_adam_kernel, weight_decay != 0 and not decoupled, weight_decay != 0 and decoupled)
 
     def init(size: int, dtype: npt.DTypeLike) -> State:
@@ -122,11 +121,6 @@ def _given(scalar: Any) -> Any:
 
 
 @lru_cache
-def _momentum_kernels(nesterov: bool, decay: bool, dtype: np.dtype[Any]) -> dict[int, Callable[..., None]]:
-    """Compile the kernels for one and for two terms."""
-    return {terms: _momentum_kernel(nesterov, decay, terms == 2, dtype) for terms in (1, 2)}
-
-
 def _momentum_kernel(nesterov: bool, decay: bool, adds: bool, dtype: np.dtype[Any]) -> Callable[..., None]:
     import numba  # an extra, and slow to import
 

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from itertools import groupby
 from typing import NamedTuple
 
-from paramserver.server.parameters.optimizers.factory import make_optimizer
+from paramserver.server.parameters.optimizers import make_optimizer
 from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, State, StepInfo, slice_state
 from paramserver.wire import kernels
 from paramserver.wire.layout import Layout

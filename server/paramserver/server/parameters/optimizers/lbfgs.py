@@ -81,7 +81,7 @@ class LbfgsState(NamedTuple):
     progress: Array
 
 
-def lbfgs(has_curvature: bool = False) -> Optimizer:
+def lbfgs(has_curvature: bool) -> Optimizer:
     """Return L-BFGS with a line search by the loss, for smooth losses over all rows.
 
         d = −H·g                            H: the inverse curvature, from the last `MEMORY` changes
@@ -96,8 +96,7 @@ def lbfgs(has_curvature: bool = False) -> Optimizer:
     Warning: it needs the exact loss and gradient of all rows, and a loss without kinks. In float32 it stops before the
     minimum if features are nearly dependent.
     """
-    update = partial(_update, has_curvature=has_curvature)
-    return Optimizer(_init, update, scratch_rows=0, takes_whole=True)
+    return Optimizer(_init, partial(_update, has_curvature), scratch_rows=0, takes_whole=True)
 
 
 def _init(size: int, _dtype: npt.DTypeLike) -> LbfgsState:
@@ -122,13 +121,7 @@ def outcome(state: LbfgsState) -> str:
 
 
 def _update(
-    theta: Array,
-    gradient: Array,
-    state: LbfgsState,
-    step: StepInfo,
-    _scratch: Array,
-    *,
-    has_curvature: bool = False,
+    has_curvature: bool, theta: Array, gradient: Array, state: LbfgsState, step: StepInfo, _scratch: Array
 ) -> None:
     now = Progress(*state.progress.tolist())
     now = now._replace(rounds=now.rounds + 1)

@@ -8,7 +8,7 @@ from paramserver.server.parameters.optimizers.adam import moving_average
 from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, State, StepInfo, add_decay, state_with
 
 
-def rmsprop(rho: float = 0.99, epsilon: float = 1e-8, momentum: float = 0.0, weight_decay: float = 0.0) -> Optimizer:
+def rmsprop(rho: float, epsilon: float, momentum: float, weight_decay: float) -> Optimizer:
     """Return RMSprop, which divides the gradient by a moving root mean square of itself.
 
         g ← g + weight_decay·θ

@@ -7,7 +7,7 @@ import numpy as np
 from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, State, StepInfo, add_decay, state_with
 
 
-def sgd(momentum: float = 0.0, nesterov: bool = False, weight_decay: float = 0.0) -> Optimizer:
+def sgd(momentum: float, nesterov: bool, weight_decay: float) -> Optimizer:
     """Return stochastic gradient descent, with momentum, Nesterov's look-ahead and L2 weight decay.
 
         g ← g + weight_decay·θ
