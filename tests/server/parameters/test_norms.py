@@ -11,8 +11,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paramserver.server.parameters.norms import block_squares, clip_factor, norm
-from paramserver.wire.layout import GRID
+from paramserver.server.parameters.norms import block_squares, clip_factor, squared_norm
+from paramserver.wire.layout import GRID, Array, Layout
+
+
+def norm(values: Array) -> float:
+    whole = Layout([("other", (1,))], values.dtype)
+    return math.sqrt(squared_norm(Layout([("t", values.shape)], values.dtype, whole), values))
 
 
 @settings(max_examples=20, deadline=None)
@@ -42,21 +47,21 @@ def test_an_unaligned_start_in_memory_does_not_change_a_bit() -> None:
 def test_the_norm_agrees_with_exact_arithmetic(dtype: str) -> None:
     values = np.random.default_rng(5).normal(size=1000).astype(dtype)
     exact = sum((Fraction(float(value)) ** 2 for value in values), Fraction(0))
-    assert norm(block_squares(values)) == pytest.approx(math.sqrt(exact), rel=1e-14)
+    assert norm(values) == pytest.approx(math.sqrt(exact), rel=1e-14)
 
 
 def test_large_float32_values_do_not_overflow() -> None:
-    assert norm(block_squares(np.full(4, 1e38, np.float32))) == pytest.approx(2e38, rel=1e-6)
+    assert norm(np.full(4, 1e38, np.float32)) == pytest.approx(2e38, rel=1e-6)
 
 
 def test_a_float64_overflow_is_infinite_and_clips_to_zero() -> None:
-    found = norm(block_squares(np.full(4, 1e200)))
+    found = norm(np.full(4, 1e200))
     assert found == math.inf
     assert clip_factor(found, 1.0) == 0.0
 
 
 def test_an_empty_tensor_has_norm_zero() -> None:
-    assert norm(block_squares(np.empty(0, np.float32))) == 0.0
+    assert norm(np.empty(0, np.float32)) == 0.0
 
 
 @given(gradient_norm=st.floats(0, 1e30), clip_norm=st.floats(1e-6, 1e6))

@@ -39,6 +39,11 @@ class Tensor(NamedTuple):
         """Number of elements."""
         return math.prod(self.shape)
 
+    @property
+    def place(self) -> slice:
+        """Its range in the flat vector."""
+        return slice(self.offset, self.offset + self.size)
+
 
 class Layout:
     """The tensors of θ back to back, in a fixed order, all of one dtype.
@@ -108,7 +113,7 @@ class Layout:
 
     def views(self, flat: Array) -> dict[str, Array]:
         """Return the tensors as views of a flat vector of `size` elements."""
-        return {t.name: flat[t.offset : t.offset + t.size].reshape(t.shape) for t in self.tensors}
+        return {t.name: flat[t.place].reshape(t.shape) for t in self.tensors}
 
     def locate(self, index: int) -> tuple[str, int]:
         """Return the name of the tensor at an index of the flat vector, and the index within the tensor."""
@@ -117,7 +122,7 @@ class Layout:
 
     def describe_not_finite(self, offset: int, values: Array) -> str:
         """Name the first value that is not finite; `values` begin at `offset`, counted from the start of this part."""
-        index = int(np.flatnonzero(~np.isfinite(values))[0])
+        index = int(np.argmin(np.isfinite(values)))
         name, element = self.whole.locate(self.start + offset + index)
         return f"tensor {name!r} holds {values[index]} at element {element}"
 

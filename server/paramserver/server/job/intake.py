@@ -14,7 +14,7 @@ import numpy as np
 from paramserver.server.engine import events as ev
 from paramserver.server.job.worker_session import PushInProgress, Session
 from paramserver.server.parameters.embeddings.arriving import Parts
-from paramserver.server.parameters.norms import partial_squares, sum_of_squares
+from paramserver.server.parameters.norms import squared_norm
 from paramserver.server.parameters.store import Store
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError, TensorError
@@ -186,8 +186,7 @@ def _read_shared(session: Session, shard: int, store: Store, copies: bool) -> li
 
 def _check_norm(layout: Layout, push: PushInProgress, refuse_norm: float) -> None:
     whole = np.concatenate([np.empty(0, layout.dtype), *push.chunks])
-    squares = sum_of_squares(layout, [partial_squares(layout, whole)])
-    norm = math.sqrt(squares) / max(1, push.header.samples)
+    norm = math.sqrt(squared_norm(layout, whole)) / max(1, push.header.samples)
     if norm > refuse_norm:
         raise TensorError(f"the mean gradient has norm {norm:.6g}, refuse_norm is {refuse_norm:g}", "norm")
 

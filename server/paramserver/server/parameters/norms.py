@@ -23,6 +23,11 @@ def needs_norm(job: Job) -> bool:
     return job.optimizer.clip_norm > 0 or job.stop.tolerance > 0
 
 
+def squared_norm(layout: Layout, vector: Array, rows: Sequence[float] = (), averaged: Collection[str] = ()) -> float:
+    """Return the sum of squares of a vector that one server holds completely; for `rows` see `sum_of_squares`."""
+    return sum_of_squares(layout, [partial_squares(layout, vector, averaged)], rows, averaged)
+
+
 def partial_squares(layout: Layout, vector: Array, averaged: Collection[str] = ()) -> Array:
     """Return one server's share of a sum of squares: a float64 sum per block, or the values if θ is cut in a block."""
     return _tensor_squares(layout, vector, averaged) if layout.is_on_grid else vector
@@ -46,7 +51,7 @@ def sum_of_squares(
 
 def _tensor_squares(layout: Layout, vector: Array, averaged: Collection[str]) -> Array:
     counted = (tensor for tensor in layout.tensors if tensor.name not in averaged)
-    sums = [block_squares(vector[t.offset : t.offset + t.size]) for t in counted]
+    sums = [block_squares(vector[tensor.place]) for tensor in counted]
     return np.concatenate(sums) if sums else np.empty(0)
 
 
@@ -66,12 +71,6 @@ def block_squares(values: Array) -> Array:
             squares *= squares
             sums[index] = np.add.reduce(squares)
     return sums
-
-
-def norm(squares: Array) -> float:
-    """Return the norm of all blocks; `squares` are their sums in tensor order."""
-    with np.errstate(over="ignore"):
-        return math.sqrt(np.add.reduce(squares))
 
 
 def clip_factor(gradient_norm: float, clip_norm: float) -> float:

@@ -14,9 +14,9 @@ import numpy as np
 
 from paramserver.server.engine.events import GradientHeader
 from paramserver.server.parameters.aggregation import aggregate
-from paramserver.server.parameters.norms import clip_factor, needs_norm, partial_squares, sum_of_squares
+from paramserver.server.parameters.norms import clip_factor, needs_norm, squared_norm
 from paramserver.server.parameters.optimizers import StepInfo, fused, lbfgs, make_optimizer, slice_state
-from paramserver.server.parameters.optimizers.groups import parts_of, ranges_without
+from paramserver.server.parameters.optimizers.groups import parts_of
 from paramserver.server.parameters.optimizers.optimizer import drop_subnormal
 from paramserver.server.parameters.optimizers.schedule import learning_rate
 from paramserver.server.parameters.round_sum import Terms, sum_up
@@ -66,7 +66,7 @@ class Updater:
         #: Names of the averaged tensors on all servers.
         self.averaged = job.optimizer.averaged(tensor.name for tensor in layout.whole.tensors)
         #: The ranges of the other tensors, which `clip_norm` scales.
-        self._clipped = ranges_without(self.averaged, layout)
+        self._clipped = [tensor.place for tensor in layout.tensors if tensor.name not in self.averaged]
         threads = max(1, min(MAX_THREADS, len(self._places) // BLOCKS_PER_THREAD))
         #: The calling thread takes the first share.
         self._pool = ThreadPoolExecutor(threads - 1, "update") if threads > 1 else None
@@ -125,14 +125,13 @@ class Updater:
         if gradient is not None:
             if self._needs_norm:
                 if squares is None:
-                    own = partial_squares(self._layout, gradient, self.averaged)
-                    squares = sum_of_squares(self._layout, [own], rows, self.averaged)
+                    squares = squared_norm(self._layout, gradient, rows, self.averaged)
                 gradient_norm = math.sqrt(squares)
                 factor = clip_factor(gradient_norm, self._job.optimizer.clip_norm)
                 for place in self._clipped if factor != 1.0 else ():
                     gradient[place] *= factor
             if takes_whole:
-                info = info._replace(tensors=tuple(slice(t.offset, t.offset + t.size) for t in self._layout.tensors))
+                info = info._replace(tensors=tuple(tensor.place for tensor in self._layout.tensors))
                 self._optimizer.update(theta, gradient, self.state, info, self._work[0][1])
                 return gradient_norm
             blocks, scale = [[gradient[place]] for place in self._places], 1.0

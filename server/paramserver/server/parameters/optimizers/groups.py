@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from itertools import groupby
 from typing import NamedTuple
 
@@ -51,34 +51,18 @@ def optimizer_of(
     return make_optimizer(section, fuse), rate
 
 
-def ranges_without(names: Collection[str], layout: Layout) -> list[slice]:
-    """Return the ranges of the flat vector that hold all tensors except the named ones."""
-    ranges = []
-    for is_named, tensors in groupby(layout.tensors, lambda tensor: tensor.name in names):
-        if not is_named:
-            same = [*tensors]
-            ranges.append(slice(same[0].offset, same[-1].offset + same[-1].size))
-    return ranges
-
-
 def parts_of(section: OptimizerSection, layout: Layout, blocks: Sequence[slice], fuse: bool) -> list[list[Part]]:
     """Return the parts of each block, or [] if all tensors have the same settings."""
     if not section.groups:
         return []
-    settings = [optimizer_of(section, group, fuse) for group in (None, *section.groups)]
-
-    def number_of(name: str) -> int:
-        group = group_of(section.groups, name)
-        return 0 if group is None else 1 + section.groups.index(group)
-
     ranges = []
-    for number, tensors in groupby(layout.tensors, lambda tensor: number_of(tensor.name)):
+    for group, tensors in groupby(layout.tensors, lambda tensor: group_of(section.groups, tensor.name)):
         same = [*tensors]
-        ranges.append((same[0].offset, same[-1].offset + same[-1].size, number))
+        ranges.append((same[0].place.start, same[-1].place.stop, optimizer_of(section, group, fuse)))
     return [
         [
-            Part(slice(max(start, block.start) - block.start, min(stop, block.stop) - block.start), *settings[number])
-            for start, stop, number in ranges
+            Part(slice(max(start, block.start) - block.start, min(stop, block.stop) - block.start), *settings)
+            for start, stop, settings in ranges
             if max(start, block.start) < min(stop, block.stop)
         ]
         for block in blocks
