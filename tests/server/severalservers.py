@@ -20,7 +20,7 @@ from paramserver.server.cluster.follower_client import FollowerClient
 from paramserver.server.cluster.follower_service import PartitionService
 from paramserver.server.job.job_manager import JobManager
 from paramserver.server.job.worker_session import Session
-from paramserver.server.parameters.store import CHUNK_BYTES
+from paramserver.server.parameters.update import CHUNK_BYTES
 from paramserver.server.storage.state_directory import Saved, StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.embeddings import tensor_names

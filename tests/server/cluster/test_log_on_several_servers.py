@@ -127,7 +127,7 @@ def test_an_update_is_replayed_with_the_norm_of_the_time() -> None:
     # The other server's part of the gradient has the square 144: the norm is 13.
     before = store()
     before.measure([header])
-    assert before.gradient(0)[0].tolist() == [3.0, 4.0]
+    assert before.incoming.held[0][0].tolist() == [3.0, 4.0]
     before.apply(1, 1, [header], squares=169.0)
     run = Run("job", clipped, {}, lambda: 0.0, 0)
     run.engine.phase, run.engine.total_steps = "train", 8

@@ -8,7 +8,8 @@ import pytest
 from paramserver.server.engine import events as ev
 from paramserver.server.job.run import Run
 from paramserver.server.job.worker_session import Session
-from paramserver.server.parameters.store import CHUNK_BYTES, Store
+from paramserver.server.parameters.store import Store
+from paramserver.server.parameters.update import CHUNK_BYTES
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Layout

@@ -24,14 +24,16 @@ JOB = Job.from_dict({"task": {"use": "m"}, "data": {"source": "d"}})
     bad=st.sampled_from([np.nan, np.inf, -np.inf]),
     large=st.booleans(),
 )
-def test_the_first_chunk_that_is_not_finite_is_found(size: int, places: list[float], bad: float, large: bool) -> None:
-    update = Updater(JOB, Layout([("t", (size,))], "float32"), CHUNK, 1)
+def test_the_first_value_that_is_not_finite_is_found(size: int, places: list[float], bad: float, large: bool) -> None:
+    layout = Layout([("t", (size,))], "float32")
+    update = Updater(JOB, layout, CHUNK, 1)
     # Large values are finite, though the sum of their squares is not.
     vector = np.full(size, 3e38 if large else 1.0, np.float32)
     indexes = [int(place * size) for place in places]
     vector[indexes] = bad
-    expected = min(indexes) // CHUNK * CHUNK if indexes else None
-    assert update.first_not_finite(vector) == expected
+    assert update.is_finite(vector) == (not indexes)
+    if indexes:
+        assert layout.describe_not_finite(0, vector) == f"tensor 't' holds {bad} at element {min(indexes)}"
 
 
 SMALLEST = np.finfo(np.float32).smallest_normal

@@ -22,7 +22,7 @@ from paramserver.server.engine import events as ev
 from paramserver.server.job.run import Run
 from paramserver.server.job.timeline import Span
 from paramserver.server.job.worker_session import Session
-from paramserver.server.parameters.store import CHUNK_BYTES
+from paramserver.server.parameters.update import CHUNK_BYTES
 from paramserver.server.storage.snapshot import named
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, failure

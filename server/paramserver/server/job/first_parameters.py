@@ -8,7 +8,6 @@ import numpy as np
 
 from paramserver.server.engine import events as ev
 from paramserver.server.job.worker_session import InitialInProgress, Session
-from paramserver.server.parameters.embeddings.arriving import read_rows
 from paramserver.server.parameters.embeddings.tablestore import TableStore
 from paramserver.server.parameters.store import Store
 from paramserver.v1 import paramserver_pb2 as pb
@@ -100,8 +99,6 @@ def _receive_rows(draft: InitialInProgress, initial: pb.Initial, payload: memory
     """Add rows that a table begins with."""
     if draft.tables is None:
         raise TensorError("the initial parameters hold rows of tables, but the job has no tables")
-    tables, held = draft.tables, draft.arrived[initial.table]
-    rows = read_rows(initial, payload, list(tables.tables.values()), held, tables.dtype, tables.place)
-    if rows is not None:
-        tables.insert(initial.table, *rows)
+    if rows := draft.tables.parse_rows(initial, payload, draft.arrived[initial.table]):
+        draft.tables.insert(initial.table, *rows)
         draft.arrived[initial.table] += initial.count

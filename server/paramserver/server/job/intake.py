@@ -13,7 +13,7 @@ import numpy as np
 
 from paramserver.server.engine import events as ev
 from paramserver.server.job.worker_session import PushInProgress, Session
-from paramserver.server.parameters.embeddings.arriving import Parts
+from paramserver.server.parameters.embeddings.tablestore import Parts
 from paramserver.server.parameters.norms import squared_norm
 from paramserver.server.parameters.store import Store
 from paramserver.v1 import paramserver_pb2 as pb
@@ -202,8 +202,7 @@ def receive_rows(
     if store is None or store.tables is None:
         reason = f"rows of worker {session.name}, shard {push.shard}, step {push.step}: the job has no tables"
         return ev.Misbehaved(session.name, push.shard, push.step, reason)
-    tables = store.tables
-    session.rows.take(push, payload, list(tables.tables.values()), tables.dtype, tables.place)
+    session.rows.add(push, payload, store.tables)
     return ev.Heartbeat(session.name)
 
 

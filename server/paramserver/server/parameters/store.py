@@ -5,17 +5,19 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from weakref import ref
 
 import numpy as np
 
 from paramserver.server.engine.events import GradientHeader
 from paramserver.server.parameters.decoder import Decoder
+from paramserver.server.parameters.embeddings.rows import Contents
+from paramserver.server.parameters.embeddings.tablestore import Parts, TableStore
 from paramserver.server.parameters.noise import Noise
 from paramserver.server.parameters.norms import partial_squares
 from paramserver.server.parameters.round_sum import PendingGradients
-from paramserver.server.parameters.update import BLOCK_BYTES, Updater
+from paramserver.server.parameters.update import BLOCK_BYTES, CHUNK_BYTES, Updater
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.codecs import Origin, chunk_elements, pull_codec
 from paramserver.wire.embeddings import tables_to_proto
@@ -24,14 +26,6 @@ from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout
 from paramserver.wire.transport.framing import Message, SplitMessage, frame
 from paramserver.wire.transport.shared_memory import SharedVectorWriter
-
-if TYPE_CHECKING:
-    from paramserver.server.parameters.embeddings.arriving import Parts
-    from paramserver.server.parameters.embeddings.rows import Contents
-    from paramserver.server.parameters.embeddings.tablestore import TableStore
-
-#: Tensor bytes of a message: enough to spread its overhead, and below the usual limit of peers (4 MiB).
-CHUNK_BYTES = 1 << 21
 
 
 class Frozen(NamedTuple):
@@ -159,12 +153,6 @@ class Store:
         if self.tables is not None:
             self.tables.hold(shard, rows or {})
 
-    def gradient(self, shard: int) -> list[Array]:
-        """Return the shard's gradient as the write-ahead log keeps it, in pieces."""
-        pieces = self.incoming.held[shard]
-        # The next gradient may be decoded into the same memory.
-        return pieces if self.decoder is None else [piece.copy() for piece in pieces]
-
     def replay(self, shard: int, gradient: Array) -> None:
         """Hold an earlier gradient again, given as one vector."""
         self.incoming.hold(shard, self.cut(gradient))
@@ -242,8 +230,7 @@ class Store:
 
     def find_not_finite(self, vector: Array) -> str:
         """Name the first value that is not finite in this server's part of a vector; empty if there is none."""
-        offset = self.update.first_not_finite(vector)
-        return "" if offset is None else self.layout.describe_not_finite(offset, vector[offset:])
+        return "" if self.update.is_finite(vector) else self.layout.describe_not_finite(0, vector)
 
     def why_unusable(self) -> str:
         """Return why this part of θ cannot be the result of a job; empty if it can. Reads all of it once.
@@ -317,7 +304,7 @@ class Store:
             for index in self.update.shares[number]:
                 codec.encode(blocks[index], coded_blocks[index], Origin(0, 0, 0, index * self.block))
 
-        self.update.spread(encode_share)
+        self.update.run_on_threads(encode_share)
         return np.split(coded, [codec.nbytes(start) for start in starts[1:]])
 
 

@@ -9,6 +9,7 @@ import math
 import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
+from typing import TypeVar
 
 import numpy as np
 
@@ -23,6 +24,11 @@ from paramserver.server.parameters.round_sum import Terms, sum_up
 from paramserver.wire import kernels
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout, is_finite
+
+T = TypeVar("T")
+
+#: Tensor bytes of a message: enough to spread its overhead, and below the usual limit of peers (4 MiB).
+CHUNK_BYTES = 1 << 21
 
 #: Bytes that are summed and applied while they are in cache. A power of two, so that it divides a chunk.
 BLOCK_BYTES = 1 << 20
@@ -158,7 +164,7 @@ class Updater:
                 if version % SWEEPS_EVERY == 0:
                     drop_subnormal(state, summed)
 
-        self.spread(update_share)
+        self.run_on_threads(update_share)
         return gradient_norm
 
     @property
@@ -166,37 +172,24 @@ class Updater:
         """Why the optimizer has nothing left to do; empty if it continues, as most do until they are stopped."""
         return lbfgs.outcome(self.state) if self._searches else ""
 
-    def first_not_finite(self, vector: Array) -> int | None:
-        """Return the offset of the first block of a vector that holds NaN or infinity, or None."""
-        count = -(-vector.size // self._block)
-        if count <= CHECKED_ALONE and self._is_finite(vector):
-            return None
-        share = -(-count // len(self.shares)) * self._block
-        bad: list[int] = []
+    def is_finite(self, vector: Array) -> bool:
+        """Return whether a vector holds neither NaN nor infinity. A long one is checked by all threads."""
+        if vector.size <= CHECKED_ALONE * self._block:
+            return self._is_finite(vector)
+        parts = np.array_split(vector, len(self.shares))
+        return all(self.run_on_threads(lambda number: self._is_finite(parts[number])))
 
-        def look(number: int) -> None:
-            begin, end = number * share, min((number + 1) * share, vector.size)
-            # One call for the whole range: a call costs as much as some thousands of values. Blocks only if it fails.
-            if not self._is_finite(vector[begin:end]):
-                starts = range(begin, end, self._block)
-                bad.extend(start for start in starts if not is_finite(vector[start : min(start + self._block, end)]))
-
-        self.spread(look)
-        return min(bad, default=None)
-
-    def spread(self, work: Callable[[int], None]) -> None:
-        """Run `work` for every share, on all threads."""
+    def run_on_threads(self, work: Callable[[int], T]) -> list[T]:
+        """Call `work` with the number of every share, each on its own thread, and return the results."""
         if self._pool is None:
-            work(0)
-            return
+            return [work(0)]
         others = [self._pool.submit(work, n) for n in range(1, len(self.shares))]
         try:
-            work(0)
+            first = work(0)
         finally:
             # No thread may still write when the caller continues.
             wait(others)
-        for other in others:
-            other.result()
+        return [first, *(other.result() for other in others)]
 
 
 def update_scalars(

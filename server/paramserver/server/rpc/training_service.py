@@ -12,7 +12,7 @@ import grpc
 
 from paramserver.server.job.worker_host import WorkerHost
 from paramserver.server.job.worker_session import Session
-from paramserver.server.parameters.store import CHUNK_BYTES
+from paramserver.server.parameters.update import CHUNK_BYTES
 from paramserver.server.rpc.caller import Context, caller
 from paramserver.server.rpc.data_port import DataPort
 from paramserver.v1 import paramserver_pb2 as pb

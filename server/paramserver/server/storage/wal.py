@@ -168,7 +168,7 @@ class WriteAheadLog:
         if not self._active:
             return
         (header,) = update.gradients
-        pieces = [piece.data.cast("B") for piece in store.gradient(header.shard) if piece.size]
+        pieces = [piece.data.cast("B") for piece in store.incoming.held[header.shard] if piece.size]
         record = Record(update.version, update.step, elapsed_s, header, pieces, update.squares)
         size = record.nbytes
         # The log is useless without the snapshot from which the segment starts.

@@ -8,13 +8,15 @@ import numpy as np
 import pytest
 
 from paramserver.server.parameters.embeddings import arriving
-from paramserver.server.parameters.embeddings.arriving import ArrivingRows, Parts
+from paramserver.server.parameters.embeddings.arriving import ArrivingRows
+from paramserver.server.parameters.embeddings.tablestore import Parts, TableStore
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.embeddings import Table
 from paramserver.wire.errors import TensorError
+from paramserver.wire.job import Job
 
-TABLES = [Table(2), Table(1)]
-DTYPE = np.dtype(np.float32)
+JOB = Job.from_dict({"task": {"use": "m"}, "data": {"source": "d"}})
+TABLES = TableStore(JOB, {"wide": Table(2), "narrow": Table(1)}, total_steps=1)
 
 
 def send(
@@ -30,7 +32,7 @@ def send(
     size = own.size if count is None else count
     message = pb.PushRows(shard=1, term=2, step=step, table=table, count=size, offset=offset)
     payload = own.tobytes() + np.array(values, "<f4").tobytes()
-    rows.take(message, memoryview(payload), TABLES, DTYPE)
+    rows.add(message, memoryview(payload), TABLES)
 
 
 def claim(rows: ArrivingRows, count: int, step: int = 3) -> Parts:

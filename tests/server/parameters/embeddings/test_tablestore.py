@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from paramserver.server.engine.events import GradientHeader
 from paramserver.server.parameters.embeddings.tablestore import TableStore, sum_by_key
 from paramserver.server.parameters.optimizers.optimizer import Array
-from paramserver.server.parameters.store import CHUNK_BYTES, Store
+from paramserver.server.parameters.store import Store
+from paramserver.server.parameters.update import CHUNK_BYTES
 from paramserver.wire.embeddings import Table, initial_rows
 from paramserver.wire.errors import JobError, TensorError
 from paramserver.wire.job import Job

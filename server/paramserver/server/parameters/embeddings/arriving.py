@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
 
+from paramserver.server.parameters.embeddings.tablestore import Parts, TableStore
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.embeddings import Keys, Table, read_keys
+from paramserver.wire.embeddings import Keys
 from paramserver.wire.errors import TensorError
-from paramserver.wire.layout import Array, is_finite
-from paramserver.wire.partitioning import ALONE, Place, partition_of
+from paramserver.wire.layout import Array
 
 #: Most bytes for the rows of one gradient.
 MAX_BYTES = 1 << 30
-
-#: The rows of one gradient by table number: strictly increasing keys (n,), and values (n, dim).
-Parts = dict[int, tuple[Keys, Array]]
 
 
 @dataclass(slots=True)
@@ -62,15 +58,8 @@ class ArrivingRows:
     def __init__(self) -> None:
         self._arriving: dict[int, Arriving] = {}
 
-    def take(
-        self,
-        push: pb.PushRows,
-        payload: memoryview,
-        tables: Sequence[Table],
-        dtype: np.dtype[np.generic],
-        place: Place = ALONE,
-    ) -> None:
-        """Add the rows of one message for a shard that is assigned to the worker; `place` is this server's."""
+    def add(self, push: pb.PushRows, payload: memoryview, tables: TableStore) -> None:
+        """Add the rows of one message for a shard that is assigned to the worker."""
         arriving = self._arriving.get(push.shard)
         if arriving is None or (arriving.term, arriving.step) != (push.term, push.step):
             arriving = self._arriving[push.shard] = Arriving(push.term, push.step)
@@ -78,7 +67,7 @@ class ArrivingRows:
             return
         try:
             held = sum(keys.size for keys, _ in arriving.chunks.get(push.table, ()))
-            if rows := read_rows(push, payload, tables, held, dtype, place):
+            if rows := tables.parse_rows(push, payload, held):
                 arriving.add(push.table, *rows)
         except TensorError as error:
             arriving.fault = error
@@ -94,66 +83,6 @@ class ArrivingRows:
     def clear(self) -> None:
         """Discard all rows, since the worker has given up their steps."""
         self._arriving.clear()
-
-
-def read_rows(
-    message: pb.PushRows | pb.Initial,
-    payload: memoryview,
-    tables: Sequence[Table],
-    held: int,
-    dtype: np.dtype[np.generic],
-    place: Place,
-) -> tuple[Keys, Array] | None:
-    """Return the keys (n,) and the rows (n, dim) in a message; None if it is a duplicate.
-
-    Args:
-        message: names the table, and the place of the rows among those that belong together.
-        payload: the keys, and then the rows.
-        tables: those of the job.
-        held: number of rows of this table that came before.
-        dtype: that of the rows.
-        place: the place of this server, which must hold the rows.
-
-    Raises:
-        TensorError: if they are not the rows that come next, or invalid.
-    """
-    if message.table >= len(tables):
-        raise TensorError(f"table {message.table} does not exist; the job has {len(tables)}")
-    table = tables[message.table]
-    if message.offset < held:
-        return None
-    if message.offset > held:
-        raise TensorError(f"rows of table {message.table} came with offset {message.offset}, {held} is expected")
-    expected = message.count * (8 + table.dim * dtype.itemsize)
-    if payload.nbytes != expected:
-        raise TensorError(
-            f"{payload.nbytes} bytes came for {message.count} rows of table {message.table}, not {expected}"
-        )
-    keys = read_keys(payload, message.count)
-    check_keys(keys, place)
-    values = np.frombuffer(payload, dtype, offset=8 * message.count).reshape(message.count, table.dim)
-    if not is_finite(values):
-        row, column = np.argwhere(~np.isfinite(values))[0]
-        raise TensorError(
-            f"table {message.table} holds {values[row, column]} in column {column} of the row of key {keys[row]}",
-            "not_finite",
-        )
-    return keys, values
-
-
-def check_keys(keys: Keys, place: Place) -> None:
-    """Check that the rows of these keys are on this server.
-
-    Raises:
-        TensorError: if one is not.
-    """
-    if place.partitions == 1:
-        return
-    owners = partition_of(keys, place.partitions)
-    strange = np.flatnonzero(owners != place.partition)
-    if strange.size:
-        key, owner = keys[strange[0]], owners[strange[0]]
-        raise TensorError(f"the row of key {key} is on partition {owner} of {place.partitions}; this is {place}")
 
 
 def _joined(chunks: list[tuple[Keys, Array]]) -> tuple[Keys, Array]:

@@ -8,18 +8,20 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from paramserver.server.engine.events import GradientHeader
-from paramserver.server.parameters.embeddings.arriving import Parts, check_keys
 from paramserver.server.parameters.embeddings.rows import Bounds, Contents, Rows
 from paramserver.server.parameters.norms import clip_factor, needs_norm
 from paramserver.server.parameters.optimizers.groups import optimizer_of
-from paramserver.server.parameters.store import CHUNK_BYTES
-from paramserver.server.parameters.update import mean_scale, update_scalars
+from paramserver.server.parameters.update import CHUNK_BYTES, mean_scale, update_scalars
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.embeddings import Keys, Table, check_job, read_keys
 from paramserver.wire.errors import TensorError
 from paramserver.wire.job import Job
-from paramserver.wire.layout import Array
+from paramserver.wire.layout import Array, is_finite
 from paramserver.wire.optimizer_section import group_of
-from paramserver.wire.partitioning import Place
+from paramserver.wire.partitioning import Place, partition_of
+
+#: The rows of one gradient by table number: strictly increasing keys (n,), and values (n, dim).
+Parts = dict[int, tuple[Keys, Array]]
 
 
 class TableStore:
@@ -64,16 +66,55 @@ class TableStore:
         Raises:
             TensorError: if there is no such table, or the keys are invalid.
         """
-        if number >= len(self._rows):
-            raise TensorError(f"table {number} does not exist; the job has {len(self._rows)}")
-        rows = self._rows[number]
+        rows = self._table(number)
         count, rest = divmod(payload.nbytes, 8)
         allowed = CHUNK_BYTES // max(8, rows.table.dim * self.dtype.itemsize)
         if rest or count > allowed:
             raise TensorError(f"{payload.nbytes} bytes of keys came; 8 for each of up to {allowed} keys are expected")
-        keys = read_keys(payload, count)
-        check_keys(keys, self.place)
-        return rows.read(keys)
+        return rows.read(self._parse_keys(payload, count))
+
+    def parse_rows(
+        self, message: pb.PushRows | pb.Initial, payload: memoryview, held: int
+    ) -> tuple[Keys, Array] | None:
+        """Return the keys (n,) and the rows (n, dim) in a message that follows `held` rows; None if it is a duplicate.
+
+        Raises:
+            TensorError: if they are not the rows that come next, or invalid.
+        """
+        number, count = message.table, message.count
+        dim = self._table(number).table.dim
+        if message.offset < held:
+            return None
+        if message.offset > held:
+            raise TensorError(f"rows of table {number} came with offset {message.offset}, {held} is expected")
+        expected = count * (8 + dim * self.dtype.itemsize)
+        if payload.nbytes != expected:
+            raise TensorError(f"{payload.nbytes} bytes came for {count} rows of table {number}, not {expected}")
+        keys = self._parse_keys(payload, count)
+        values = np.frombuffer(payload, self.dtype, offset=8 * count).reshape(count, dim)
+        if not is_finite(values):
+            row, column = np.argwhere(~np.isfinite(values))[0]
+            reason = f"table {number} holds {values[row, column]} in column {column} of the row of key {keys[row]}"
+            raise TensorError(reason, "not_finite")
+        return keys, values
+
+    def _table(self, number: int) -> Rows:
+        if number >= len(self._rows):
+            raise TensorError(f"table {number} does not exist; the job has {len(self._rows)}")
+        return self._rows[number]
+
+    def _parse_keys(self, payload: memoryview, count: int) -> Keys:
+        """Return the keys of a payload, after checking that their rows are on this server."""
+        keys, place = read_keys(payload, count), self.place
+        if place.partitions > 1:
+            owners = partition_of(keys, place.partitions)
+            strange = np.flatnonzero(owners != place.partition)
+            if strange.size:
+                key, owner = keys[strange[0]], owners[strange[0]]
+                raise TensorError(
+                    f"the row of key {key} is on partition {owner} of {place.partitions}; this is {place}"
+                )
+        return keys
 
     def rows_of(self, number: int, keys: Keys) -> Array:
         """Return the current rows of keys, shape (n, dim); `number` is that of the table in the layout."""
