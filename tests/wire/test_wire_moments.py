@@ -53,10 +53,3 @@ def test_the_flat_form_is_read_back_bit_for_bit():
 def test_a_flat_form_that_no_moments_have_is_refused(count, flat):
     with pytest.raises(DataError):
         Moments.from_flat(count, flat)
-
-
-def test_parts_of_different_widths_are_refused_with_their_numbers():
-    with pytest.raises(DataError, match=r"has 3 features.*have 2"):
-        combine([of(np.ones((2, 2))), of(np.ones((2, 3)))])
-    with pytest.raises(DataError, match="at least one part"):
-        combine([])

@@ -6,6 +6,8 @@ the wrong gradients, or leave θ without a validation.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from paramserver.wire.job import Job
 from paramserver.wire.methods import is_own
 
@@ -15,21 +17,22 @@ PROTOCOL = 1
 #: Needed if the model declares embedding tables. There is no job key for it.
 TABLES = "tables"
 
-#: Each feature has the name of the job key that needs it, with a value if values need different abilities. Else every
-#: value except the default needs it. `own` stands for a class of the user. docs/wire-format.md explains them.
-FEATURES = (
-    "data.validation",
-    "train.local_steps",
-    "train.local_update=difference",
-    "wire.push=bf16",
-    "wire.push=fp16",
-    "wire.push=int8",
-    "wire.push=own",
-    "wire.pull=bf16",
-    "wire.pull=fp16",
-    "privacy",
-    TABLES,
-)
+#: Whether a job needs a feature. Features are named after the job key that needs them, and `own` stands for a class of
+#: the user. docs/wire-format-optional.md explains them.
+_IS_NEEDED: dict[str, Callable[[Job], bool]] = {
+    "data.validation": lambda job: bool(job.data.validation),
+    "train.local_steps": lambda job: job.train.local_steps > 1,
+    "train.local_update=difference": lambda job: job.train.local_update == "difference",
+    "wire.push=bf16": lambda job: job.wire.push == "bf16",
+    "wire.push=fp16": lambda job: job.wire.push == "fp16",
+    "wire.push=int8": lambda job: job.wire.push == "int8",
+    "wire.push=own": lambda job: is_own(job.wire.push),
+    "wire.pull=bf16": lambda job: job.wire.pull == "bf16",
+    "wire.pull=fp16": lambda job: job.wire.pull == "fp16",
+    "privacy": lambda job: job.privacy is not None,
+}
+
+FEATURES = (*_IS_NEEDED, TABLES)
 
 #: The features of `Worker`, whose user would have to take the local steps, or clip each example.
 OF_OWN_LOOP = tuple(feature for feature in FEATURES if not feature.startswith(("train.local_", "privacy")))
@@ -37,16 +40,5 @@ OF_OWN_LOOP = tuple(feature for feature in FEATURES if not feature.startswith(("
 
 def needed(job: Job, has_tables: bool = False) -> list[str]:
     """Return the features that a worker needs for a job."""
-    return [feature for feature in FEATURES if (has_tables if feature == TABLES else _needs(job, feature))]
-
-
-def _needs(job: Job, feature: str) -> bool:
-    key, _, value = feature.partition("=")
-    section_name, _, name = key.partition(".")
-    section = getattr(job, section_name)
-    if not name:
-        return section is not None
-    found = getattr(section, name)
-    if value == "own":
-        return is_own(found)
-    return bool(found == value if value else found != type(section).model_fields[name].default)
+    features = [feature for feature, is_needed in _IS_NEEDED.items() if is_needed(job)]
+    return [*features, TABLES] if has_tables else features

@@ -64,21 +64,12 @@ class Moments:
 def combine(parts: Sequence[Moments]) -> Moments:
     """Return the moments of all rows from those of disjoint parts; `overflown` tells which exceed float64.
 
-    The last bits depend on the order of the parts, so pass them in the order of shards.
+    The parts, one or more, have the same features. The last bits depend on their order, so pass them in shard order.
     Source: Chan, Golub, LeVeque, "Updating formulae and a pairwise algorithm for computing sample
     variances" (1979), equation 2.1.
-
-    Raises:
-        DataError: if there are no parts, or their numbers of features differ.
     """
-    if not parts:
-        raise DataError("moments: at least one part is expected, found none")
     total = parts[0]
     for part in parts[1:]:
-        if part.mean.shape != total.mean.shape:
-            raise DataError(
-                f"moments: one part has {part.mean.size} features, the parts before it have {total.mean.size}"
-            )
         count = total.count + part.count
         delta = part.mean - total.mean
         # Only a column without any value has the count 0.

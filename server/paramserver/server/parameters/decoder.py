@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from paramserver.wire.codecs import Origin, covering, decode_chunk, push_codec, vector_codec
+from paramserver.wire.codecs import Origin, codec_named, covering, vector_codec
 from paramserver.wire.errors import ModelError, TensorError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout, is_finite, read_values
@@ -19,7 +19,7 @@ class Decoder:
     def __init__(self, job: Job, layout: Layout) -> None:
         self._wire = job.wire
         self._layout = layout
-        self._codec = push_codec(job.wire)
+        self._codec = codec_named(job.wire.push)
         self._seed = job.train.seed
         self._vector_codec = vector_codec(job, layout)
         place = covering(layout, self._codec)
@@ -53,7 +53,11 @@ class Decoder:
                 # Compressed numbers belong to no tensor that could be named.
                 raise TensorError("a compressed number is not finite")
             return values, finite
-        return decode_chunk(self._codec, payload, min(chunk, size - offset))
+        count = min(chunk, size - offset)
+        if count < 1 or payload.nbytes != self._codec.nbytes(count):
+            raise TensorError(f"received a chunk of {payload.nbytes} bytes, which is not the length of {count} values")
+        values = np.empty(count, np.float32)
+        return values, self._codec.decode(payload, values)
 
     def whole(self, chunks: list[Array], shard: int, step: int) -> list[Array]:
         """Return the gradient from all its decoded chunks, in one or more pieces.

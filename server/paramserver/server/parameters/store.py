@@ -19,7 +19,7 @@ from paramserver.server.parameters.norms import partial_squares
 from paramserver.server.parameters.round_sum import PendingGradients
 from paramserver.server.parameters.update import BLOCK_BYTES, CHUNK_BYTES, Updater
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.codecs import Origin, chunk_elements, pull_codec
+from paramserver.wire.codecs import Origin, chunk_elements, codec_named
 from paramserver.wire.embeddings import tables_to_proto
 from paramserver.wire.errors import StateError
 from paramserver.wire.job import Job
@@ -94,7 +94,7 @@ class Store:
         #: The θ with the best validation score; None before the first validation.
         self.best: Frozen | None = None
         #: Codecs of θ and of gradients; None: full precision.
-        self._pull_codec = pull_codec(job.wire)
+        self._pull_codec = codec_named(job.wire.pull)
         self.decoder = None if job.wire.push == "full" else Decoder(job, layout)
         #: The gradient of the next update, if `measure` has computed it.
         self._gradient: Array | None = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
+from collections.abc import Callable
 
 import numpy as np
 
@@ -11,40 +11,18 @@ from paramserver.wire.codecs.codec import Codec, Origin
 from paramserver.wire.codecs.float16 import Float16
 from paramserver.wire.codecs.int8 import Int8
 from paramserver.wire.codecs.own import OwnCompressor
-from paramserver.wire.errors import TensorError
-from paramserver.wire.job import Job, WireSection
-from paramserver.wire.layout import Array, Layout
+from paramserver.wire.job import Job
+from paramserver.wire.layout import Layout
 from paramserver.wire.methods import is_own
 
-__all__ = [
-    "Codec",
-    "Origin",
-    "chunk_elements",
-    "covering",
-    "decode_chunk",
-    "halves",
-    "pull_codec",
-    "push_codec",
-    "vector_codec",
-]
+__all__ = ["Codec", "Origin", "chunk_elements", "codec_named", "covering", "vector_codec"]
+
+_CODECS: dict[str, Callable[[], Codec]] = {"bf16": BFloat16, "fp16": Float16, "int8": Int8}
 
 
-def pull_codec(wire: WireSection) -> Codec | None:
-    """Return the codec of parameters in messages to a worker; None if they are not encoded."""
-    return halves(wire.pull)
-
-
-def push_codec(wire: WireSection) -> Codec | None:
-    """Return the codec of gradients; None if they are not encoded, or by a `vector_codec`."""
-    return Int8() if wire.push == "int8" else halves(wire.push)
-
-
-@lru_cache
-def halves(name: str) -> Codec | None:
-    """Return the codec `bf16` or `fp16`; None for every other name."""
-    if name == "bf16":
-        return BFloat16()
-    return Float16() if name == "fp16" else None
+def codec_named(name: str) -> Codec | None:
+    """Return the codec for a value of `wire.push` or `wire.pull`; None for "full", and for a `vector_codec`."""
+    return _CODECS[name]() if name in _CODECS else None
 
 
 def vector_codec(job: Job, layout: Layout) -> OwnCompressor | None:
@@ -67,15 +45,3 @@ def chunk_elements(job: Job, chunk_bytes: int) -> int:
     """Return the number of values in a chunk: twice as many if pushes and pulls both have two bytes per value."""
     elements = chunk_bytes // np.dtype(job.train.dtype).itemsize
     return 2 * elements if {job.wire.push, job.wire.pull} <= {"bf16", "fp16"} else elements
-
-
-def decode_chunk(codec: Codec, payload: memoryview, count: int) -> tuple[Array, bool]:
-    """Decode a chunk of `count` values from a peer; return them, and whether all are finite.
-
-    Raises:
-        TensorError: if the payload has another length.
-    """
-    if count < 1 or payload.nbytes != codec.nbytes(count):
-        raise TensorError(f"received a chunk of {payload.nbytes} bytes, which is not the length of {count} values")
-    out = np.empty(count, np.float32)
-    return out, codec.decode(payload, out)

@@ -65,7 +65,6 @@ def _aligned(payload: memoryview) -> Array:
 
 
 def _round_in_blocks(bits: Array, out: Array) -> int:
-    """Write the rounded upper halves; return the largest without its sign."""
     scratch = np.empty(min(BLOCK, bits.size), np.uint32)
     for start in range(0, bits.size, BLOCK):
         block = bits[start : start + BLOCK]
@@ -83,7 +82,6 @@ def _round_in_blocks(bits: Array, out: Array) -> int:
 
 
 def _widen(bits: Array, out: Array) -> int:
-    """Write the values; return the largest without its sign."""
     np.left_shift(bits, np.uint32(16), out=out)
     return _largest(bits)
 

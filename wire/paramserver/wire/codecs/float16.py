@@ -31,13 +31,9 @@ class Float16:
         """Write the rounded values; return whether all are finite."""
         with np.errstate(over="ignore", under="ignore"):
             np.copyto(out.view("<f2"), values, casting="unsafe")
-        return _is_finite(out.view("<u2"))
+        return bool((out.view("<u2") & np.uint16(0x7FFF)).max(initial=0) < INFINITY)
 
     def decode(self, payload: memoryview, out: Array) -> bool:
         """Decode the values; return whether all are finite."""
         np.copyto(out, np.frombuffer(payload, "<f2"))
         return is_finite(out)
-
-
-def _is_finite(bits: Array) -> bool:
-    return bool((bits & np.uint16(0x7FFF)).max(initial=0) < INFINITY)

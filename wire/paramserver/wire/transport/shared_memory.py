@@ -57,13 +57,13 @@ class SharedVector:
         self.sequence = np.frombuffer(memory, dtype=np.uint64, count=1)
 
     @classmethod
-    def create(cls, size: int, dtype: np.dtype[Any], owner_writes_only: bool = False) -> SharedVector:
+    def create(cls, size: int, dtype: np.dtype[Any]) -> SharedVector:
         """Create a vector filled with zeros. Its pages are allocated now, not at the first access.
 
         Raises:
             OSError: if there is not enough memory.
         """
-        return SharedVectorWriter(size, dtype).finish(owner_writes_only)
+        return SharedVectorWriter(size, dtype).finish()
 
     @classmethod
     def open(cls, pid: int, descriptor: int, size: int, dtype: np.dtype[Any]) -> SharedVector:

@@ -8,7 +8,7 @@ from itertools import chain
 
 import numpy as np
 
-from paramserver.wire.codecs import Origin, covering, push_codec, vector_codec
+from paramserver.wire.codecs import Origin, codec_named, covering, vector_codec
 from paramserver.wire.errors import ModelError, NotFinite
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout, is_finite
@@ -53,7 +53,7 @@ class Encoder:
         self._in_rounds = job.train.mode == "sync"
         self._layout = layout
         self._sizes = sizes
-        self._codec = push_codec(job.wire)
+        self._codec = codec_named(job.wire.push)
         self._vector_codec = vector_codec(job, layout)
         parts = parts_of(layout, job)
         #: For each server: its range of the vector, and the range that it needs to decode it.

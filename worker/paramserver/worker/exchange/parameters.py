@@ -7,7 +7,7 @@ import asyncio
 import numpy as np
 
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.codecs import Codec, Origin, pull_codec
+from paramserver.wire.codecs import Codec, Origin, codec_named
 from paramserver.wire.errors import ProtocolError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import GRID, Array, Layout
@@ -27,7 +27,7 @@ class LocalParameters:
         self.layout = layout = Layout.from_proto(described.tensors, job.train.dtype)
         #: The part of θ that each server holds, the coordinator first.
         self.parts = parts_of(layout, job)
-        self._codec = pull_codec(job.wire)
+        self._codec = codec_named(job.wire.pull)
         #: Which parameter exceeds the range of the codec; empty if none does.
         self.fault = ""
         #: The server's memory, if θ has to be copied from there.
