@@ -85,7 +85,7 @@ class Server:
         self._directory = StateDirectory(self._state)
         self.jobs: JobManager | Follower = make_job_manager(self.place, peers, self._directory)
         self._server = grpc.aio.server(options=OPTIONS)
-        self._data_port = DataPort.open("127.0.0.1", 0)
+        self._data_port = DataPort("127.0.0.1", 0)
         add_services(self._server, self.jobs, self._data_port)
         self._port = add_port(self._server, self.address)
         await self._server.start()

@@ -236,7 +236,7 @@ def _open_data_port(listen: str, port: int) -> DataPort | None:
     if listen.startswith("unix:"):
         return None
     try:
-        return DataPort.open(split_address(listen)[0], port)
+        return DataPort(split_address(listen)[0], port)
     except RequestError as error:
         if port:
             raise

@@ -158,7 +158,7 @@ def test_a_connection_is_closed_if_the_server_does_not_wait_for_the_last_word(mo
     async def talk() -> None:
         follower: Any = Led()
         stream: Any = Stream()
-        data_port = DataPort.open("127.0.0.1", 0)
+        data_port = DataPort("127.0.0.1", 0)
         stream.orders.put_nowait(LEAD)
         service = PartitionService(follower, data_port)
         following = asyncio.create_task(service.Follow(None, stream))

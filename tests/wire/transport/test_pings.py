@@ -26,7 +26,8 @@ class Channel:
     def read(self) -> None:
         self.received, self.held = self.received + self.held, 0
 
-    def flush(self) -> None:
+    def send(self, message: Message) -> None:
+        self.outbox.append((message,))
         assert self.outbox[-1] == (b"",)
 
     def fail(self, error: ParamserverError) -> None:

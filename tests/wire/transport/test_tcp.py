@@ -37,7 +37,7 @@ def has_ipv6() -> bool:
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
 def test_both_ends_within_a_machine_are_not_paced(host: str) -> None:
     async def meet() -> list[str]:
-        data_port = DataPort.open(host, 0)
+        data_port = DataPort(host, 0)
         token = data_port.issue()
         outgoing = await connect(host, data_port.port, token)
         incoming = await data_port.admit(token)
@@ -83,7 +83,7 @@ def test_only_the_two_ends_of_one_connection_have_the_same_identity(listens_on: 
 
 def test_idle_connections_keep_no_worker_from_the_data_port() -> None:
     async def meet() -> None:
-        data_port = DataPort.open("127.0.0.1", 0)
+        data_port = DataPort("127.0.0.1", 0)
         with contextlib.ExitStack() as idle:
             for _ in range(2 * MAX_UNAUTHENTICATED):
                 idle.enter_context(socket.create_connection(("127.0.0.1", data_port.port)))

@@ -112,8 +112,7 @@ class FollowerClient:
             ParamserverError: if the connection is broken.
         """
         if self._data_channel is not None:
-            self._data_channel.outbox.append((command.SerializeToString(),))
-            self._data_channel.flush()
+            self._data_channel.send(command.SerializeToString())
             return
         async with self._writing:
             try:

@@ -40,7 +40,7 @@ class Reports:
         if self._channel is None or not self._queue.empty():
             self._queue.put_nowait(report)
         else:
-            self._send(self._channel, report)
+            self._channel.send(report.SerializeToString())
 
     def use(self, channel: DataChannel) -> None:
         """Send the following messages on a data channel."""
@@ -59,12 +59,7 @@ class Reports:
                 elif self._channel is None:
                     await self._context.write(report)
                 else:
-                    self._send(self._channel, report)
-
-    @staticmethod
-    def _send(channel: DataChannel, report: pb.FollowResponse) -> None:
-        channel.outbox.append((report.SerializeToString(),))
-        channel.flush()
+                    self._channel.send(report.SerializeToString())
 
 
 class PartitionService(rpc.PartitionServiceServicer):

@@ -10,7 +10,7 @@ import contextlib
 import os
 import socket
 from collections.abc import Coroutine
-from typing import Any, Self
+from typing import Any
 
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security import own_key
@@ -28,40 +28,31 @@ _SECRET_BYTES = 32
 
 
 class DataPort:
-    """Issues tokens and hands over the connections that show them. Belongs to the event loop."""
+    """Issues tokens and hands over the connections that show them. Belongs to the event loop.
 
-    def __init__(self, listener: socket.socket) -> None:
-        self._listener = listener
-        self._expected: dict[bytes, asyncio.Future[socket.socket]] = {}
-        #: Connections without a token, the oldest first.
-        self._unauthenticated: dict[socket.socket, None] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+    It listens on a port of the host, or on any free one if `port` is 0.
 
-    @classmethod
-    def open(cls, host: str, port: int) -> Self:
-        """Listen on a port of the host, or on any free one if it is 0. Needs a running event loop.
+    Raises:
+        RequestError: if the port cannot be opened.
+    """
 
-        Raises:
-            RequestError: if the port cannot be opened.
-        """
+    def __init__(self, host: str, port: int) -> None:
         try:
             infos = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
             family, _, _, _, address = infos[0]
             both = family is socket.AF_INET6 and address[0] == "::" and socket.has_dualstack_ipv6()
-            listener = socket.create_server(
+            self._listener = socket.create_server(
                 address[:2], family=family, backlog=MAX_UNAUTHENTICATED, dualstack_ipv6=both
             )
         except OSError as error:
             raise RequestError(f"cannot listen for tensors on {host}:{port}: {error.strerror or error}") from None
-        listener.setblocking(False)
-        data_port = cls(listener)
-        data_port._start(data_port._receive())
-        return data_port
-
-    @property
-    def port(self) -> int:
-        """The port number."""
-        return int(self._listener.getsockname()[1])
+        self._listener.setblocking(False)
+        self.port: int = self._listener.getsockname()[1]
+        self._expected: dict[bytes, asyncio.Future[socket.socket]] = {}
+        #: Connections without a token, the oldest first.
+        self._unauthenticated: dict[socket.socket, None] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._start(self._accept())
 
     def issue(self) -> bytes:
         """Return a new token, which also encrypts the connection unless this server runs without a key."""
@@ -97,7 +88,7 @@ class DataPort:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _receive(self) -> None:
+    async def _accept(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
             try:

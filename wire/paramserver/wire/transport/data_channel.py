@@ -131,6 +131,11 @@ class DataChannel:
         self._stop_reading()
         self._on_failure(error)
 
+    def send(self, message: Message) -> None:
+        """Send a message after those in `outbox`; never waits."""
+        self.outbox.append((message,))
+        self.flush()
+
     def flush(self) -> None:
         """Send as much as the socket takes now; the rest follows by itself."""
         if self._waits_for_room or self._thread_sends or self.closed:

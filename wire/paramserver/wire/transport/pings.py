@@ -56,6 +56,5 @@ class Pings:
             channel.fail(Unreachable(f"nothing has arrived on the data channel for {silence_s:g} s"))
             return
         if channel.is_drained and (hears or self._expects_answers):
-            channel.outbox.append((b"",))
-            channel.flush()
+            channel.send(b"")
         self._timer = asyncio.get_running_loop().call_later(PING_S, self._ping)
