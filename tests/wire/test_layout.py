@@ -33,15 +33,8 @@ def test_packing_lays_tensors_back_to_back_and_views_find_them_again(
     views = layout.views(flat)
     assert list(views) == list(shapes)
     assert all(np.shares_memory(view, flat) for view in views.values() if view.size)
-    assert Layout.from_proto(layout.to_proto(), np.dtype(dtype).name) == layout
-
-
-def test_layouts_differ_in_order_shape_and_dtype() -> None:
-    one = Layout([("a", (2,)), ("b", (3,))], "float32")
-    assert one == Layout([("a", [2]), ("b", [3])], "<f4")
-    assert one != Layout([("b", (3,)), ("a", (2,))], "float32")
-    assert one != Layout([("a", (2, 1)), ("b", (3,))], "float32")
-    assert one != Layout([("a", (2,)), ("b", (3,))], "float64")
+    received = Layout.from_proto(layout.to_proto(), np.dtype(dtype).name)
+    assert (received.tensors, received.dtype) == (layout.tensors, layout.dtype)
 
 
 BIG = 2**64 - 1

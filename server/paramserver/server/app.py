@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import resource
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -18,7 +19,6 @@ from paramserver.server.cluster import follower_service as partition
 from paramserver.server.cluster.coordinator import Coordinator
 from paramserver.server.cluster.follower import Follower
 from paramserver.server.cluster.follower_service import FollowerControl, PartitionService
-from paramserver.server.descriptors import raise_descriptor_limit
 from paramserver.server.job.job_manager import JobManager
 from paramserver.server.rpc import control_service as control
 from paramserver.server.rpc import training_service as training
@@ -186,6 +186,17 @@ def make_job_manager(place: Place, peers: Sequence[str], directory: StateDirecto
     if place.partition:
         return Follower(place, directory)
     return Coordinator(peers, directory) if peers else JobManager(directory)
+
+
+def raise_descriptor_limit() -> int:
+    """Raise this process's limit of open files and connections as far as the system allows, and return it.
+
+    The usual limit of 1024 is meant for programs that call `select`.
+    """
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(OSError, ValueError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
 async def _request_workers(jobs: JobManager, address: str, advertised: str) -> None:

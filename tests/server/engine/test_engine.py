@@ -462,9 +462,9 @@ def test_training_stops_when_the_loss_has_been_calm_for_patience_rounds_in_a_row
 
 def test_training_stops_when_the_gradient_norm_has_been_small_for_patience_rounds() -> None:
     cluster = training("a", shards=1, tolerance=1e-3, patience=2)
-    for version, norm in enumerate([1e-4, 1e-2, 1e-4], start=1):
-        assert cluster.feed(ev.Measured(version, norm)) == []
-    assert cluster.feed(ev.Measured(4, 1e-4)) == [
+    for norm in (1e-4, 1e-2, 1e-4):
+        assert cluster.feed(ev.Measured(norm)) == []
+    assert cluster.feed(ev.Measured(1e-4)) == [
         ev.End("done", "converged: gradient norm 0.0001 below 0.001 2 times"),
     ]
 

@@ -126,9 +126,6 @@ class Layout:
         name, element = self.whole.locate(self.start + offset + index)
         return f"tensor {name!r} holds {values[index]} at element {element}"
 
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, Layout) and (self.dtype, self.tensors) == (other.dtype, other.tensors)
-
 
 def pack(arrays: Mapping[str, Array], views: Mapping[str, Array], scale: float = 1.0) -> None:
     """Write `scale` times the arrays to views of a flat vector. Arrays that are already there are not copied."""

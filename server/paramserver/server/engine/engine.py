@@ -186,7 +186,7 @@ class Engine:
                 self._refuse(refusal, effects, now)
             case ev.Failed(worker, reason, kind):
                 self._fail(worker, reason, kind, effects, now)
-            case ev.Measured(_version, norm):
+            case ev.Measured(norm):
                 if reason := self._stop_rule.after_update(norm):
                     self._finish(reason, effects, now)
             case ev.SearchEnded(reason):

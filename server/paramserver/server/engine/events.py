@@ -149,9 +149,8 @@ class Failed(NamedTuple):
 
 
 class Measured(NamedTuple):
-    """The norm of the gradient that made a version."""
+    """The norm of the gradient that made the newest version."""
 
-    version: int
     gradient_norm: float
 
 

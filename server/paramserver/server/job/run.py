@@ -428,7 +428,7 @@ class Run:
                 delivery.send_acknowledgement(session, c)
         if outcome := self.store.update.outcome:
             return ev.SearchEnded(outcome)
-        return ev.Measured(update.version, norm) if norm is not None and self.job.stop.tolerance else None
+        return ev.Measured(norm) if norm is not None and self.job.stop.tolerance else None
 
     def _noise(self) -> Noise | None:
         if (privacy := self.job.privacy) is None:
