@@ -112,10 +112,6 @@ class _Thread:
     def __init__(self, **_: object) -> None:
         pass
 
-    def submit(self, function: Callable[..., object], *arguments: object) -> None:
-        assert Process.current is not None
-        Process.current.in_thread(self, function, arguments)
-
     def shutdown(self) -> None:
         process = Process.current
         assert process is not None

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from paramserver.server.cluster.follower_engine import Measure
 from paramserver.server.cluster.follower_run import FollowerRun, Send, answer_over
 from paramserver.server.engine import events as ev
+from paramserver.server.job.checkpointer import why_no_snapshot
 from paramserver.server.job.worker_host import WorkerHost
 from paramserver.server.job.worker_session import Session
 from paramserver.server.storage.snapshot import Snapshot
@@ -159,27 +160,23 @@ class Follower(WorkerHost):
         await wal.until_written()
 
     def _save(self, snapshot: Snapshot, common: int | None) -> None:
-        send, directory, wal = self._send, self._directory, self._wal
-        loop = asyncio.get_running_loop()
+        send, wal = self._send, self._wal
 
         def write() -> None:
-            error = ""
-            try:
-                if directory is None:
-                    raise StateError("it has no state directory (--state)")
-                directory.save(snapshot, common)
-            except StateError as failure:
-                error = str(failure)
-            loop.call_soon_threadsafe(note, error)
+            if self._directory is None:
+                raise StateError("it has no state directory (--state)")
+            self._directory.save(snapshot, common)
 
-        def note(error: str) -> None:
+        def report(done: asyncio.Future[None]) -> None:
+            # The coordinator waits for the report, so any error must lead to one.
+            error = "" if (failure := done.exception()) is None else why_no_snapshot(failure)
             if wal is not None and error:
                 wal.snapshot_failed(error)
             elif wal is not None:
                 wal.snapshot_saved(snapshot.version)
             send(pb.FollowResponse(saved=pb.Saved(version=snapshot.version, error=error)))
 
-        self._thread.submit(write)
+        asyncio.get_running_loop().run_in_executor(self._thread, write).add_done_callback(report)
 
     def beat(self) -> None:
         """Report progress to the coordinator, for the status."""

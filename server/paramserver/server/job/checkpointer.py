@@ -83,7 +83,7 @@ class Checkpointer:
             try:
                 return await asyncio.shield(self._take())
             except Exception as error:
-                raise StateError(_reason(error)) from error
+                raise StateError(why_no_snapshot(error)) from error
 
     async def flush_provenance(self) -> None:
         """Wait until the provenance of all versions so far is written."""
@@ -234,7 +234,7 @@ class Checkpointer:
             self._pending = None
         error = done.exception()
         if error is not None:
-            reason = _reason(error)
+            reason = why_no_snapshot(error)
             is_news = reason != self.error
             self._failing_since = self._failing_since if self.error else time.monotonic()
             self.error = reason
@@ -259,6 +259,6 @@ class Checkpointer:
             self._want()
 
 
-def _reason(error: BaseException) -> str:
-    """Explain why there is no snapshot."""
+def why_no_snapshot(error: BaseException) -> str:
+    """Return the message for an error that has prevented a snapshot."""
     return str(error) if isinstance(error, StateError) else f"no snapshot: {type(error).__name__}: {error}"
