@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.wire.transport.tcp import send_unpaced
+from paramserver.wire.transport.tcp import disable_pacing
 
 Array = NDArray[Any]
 
@@ -72,5 +72,5 @@ def _receive(stream: socket.socket, into: Array) -> None:
 def _without_delay(stream: socket.socket) -> socket.socket:
     """Configure a socket as the server does."""
     stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    send_unpaced(stream)
+    disable_pacing(stream)
     return stream

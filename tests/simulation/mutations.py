@@ -373,7 +373,7 @@ MUTATIONS = (
     ),
     Mutation(
         "accept a job without keeping it",
-        "server.job.job_manager:JobManager._keep",
+        "server.job.job_manager:JobManager._save_submission",
         "self._directory.begin(first)",
         "pass",
         CRASHES,
@@ -457,7 +457,7 @@ MUTATIONS = (
     Mutation(
         "leave the optimizer's state behind",
         "server.parameters.store:Store.restore",
-        "self.update.state = type(state)(**{name: optimizer_state[name].copy() for name in state._fields})",
+        "self.updater.state = type(state)(**{name: optimizer_state[name].copy() for name in state._fields})",
         "pass",
         RETURNS,
     ),
@@ -530,7 +530,7 @@ MUTATIONS = (
     Mutation(
         "take a snapshot in the middle of an update",
         "server.cluster.coordinator:CoordinatorCheckpointer._save_everywhere",
-        "await self._run.between(begin)",
+        "await self._run.between_events(begin)",
         "await begin()",
         SERVERS,
     ),
@@ -560,7 +560,7 @@ MUTATIONS = (
     Mutation(
         "tell of the end while the last update is under way",
         "server.cluster.coordinator_run:CoordinatorRun.until_handled",
-        "await self.between(nothing)",
+        "await self.between_events(nothing)",
         "pass",
         CUT_SHORT,
         seed=3,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.server.cluster.arrivals import Arrivals, Name
+from paramserver.server.cluster.arrivals import Arrivals, GradientId
 from paramserver.server.engine.events import GradientHeader
 
 
@@ -26,7 +26,7 @@ def test_a_gradient_is_given_out_once_when_the_last_server_has_it(
     where: dict[int, set[int]] = {shard: set() for shard in range(shards)}
     for shard, partition in data.draw(st.permutations(order)):
         c = header(f"w{shard}", shard)
-        found = arrivals.reported(Name.of(c), partition) if partition else arrive(arrivals, c)
+        found = arrivals.reported(GradientId.of(c), partition) if partition else arrive(arrivals, c)
         where[shard].add(partition)
         assert found == (c if len(where[shard]) == partitions else None)
         assert arrivals.is_waited_for(c.worker) == (0 in where[shard] and len(where[shard]) < partitions)
@@ -36,9 +36,9 @@ def test_a_gradient_is_given_out_once_when_the_last_server_has_it(
 def test_reports_of_another_lease_step_or_version_do_not_count() -> None:
     arrivals = Arrivals[GradientHeader](2)
     for other in (header(term=2), header(step=1), header(version=1), header(shard=1)):
-        assert arrivals.reported(Name.of(other), 1) is None
+        assert arrivals.reported(GradientId.of(other), 1) is None
     assert arrive(arrivals, header()) is None
-    assert arrivals.reported(Name.of(header()), 1) == header()
+    assert arrivals.reported(GradientId.of(header()), 1) == header()
 
 
 def test_what_is_forgotten_has_to_come_again_everywhere() -> None:
@@ -47,14 +47,14 @@ def test_what_is_forgotten_has_to_come_again_everywhere() -> None:
     arrive(arrivals, c)
     arrivals.forget(shard=0, term=1)
     assert not arrivals.is_waited_for("w")
-    assert arrivals.reported(Name.of(c), 1) is None
+    assert arrivals.reported(GradientId.of(c), 1) is None
     assert arrive(arrivals, c) == c
     # One step only, and leases up to a term only.
     for term, step in ((1, 1), (2, 2)):
         arrive(arrivals, header(term=term, step=step))
     arrivals.forget(shard=0, term=1, step=2)
-    assert arrivals.reported(Name(0, 1, 1, 0), 1) is not None
-    assert arrivals.reported(Name(0, 2, 2, 0), 1) is not None
+    assert arrivals.reported(GradientId(0, 1, 1, 0), 1) is not None
+    assert arrivals.reported(GradientId(0, 2, 2, 0), 1) is not None
 
 
 def test_a_worker_is_released_when_another_has_computed_its_shard_further() -> None:
@@ -63,7 +63,7 @@ def test_a_worker_is_released_when_another_has_computed_its_shard_further() -> N
     assert arrivals.take_released() == set()
     later = header("b", term=2, step=1)
     arrive(arrivals, later)
-    assert arrivals.reported(Name.of(later), 1) == later
+    assert arrivals.reported(GradientId.of(later), 1) == later
     assert arrivals.take_released() == {"a", "b"}
     assert not arrivals.is_waited_for("a")
 
@@ -71,11 +71,11 @@ def test_a_worker_is_released_when_another_has_computed_its_shard_further() -> N
 def test_a_copy_that_comes_before_the_decision_is_not_waited_for() -> None:
     arrivals = Arrivals[GradientHeader](2)
     c = header()
-    arrivals.reported(Name.of(c), 1)
+    arrivals.reported(GradientId.of(c), 1)
     assert arrive(arrivals, c) == c
     assert arrive(arrivals, c) is None
     assert not arrivals.is_waited_for("w")
     arrivals.decided(c)
     # Refused since the policy changed, and computed again.
-    assert arrivals.reported(Name.of(c), 1) is None
+    assert arrivals.reported(GradientId.of(c), 1) is None
     assert arrive(arrivals, c) == c

@@ -54,7 +54,7 @@ def test_a_job_that_makes_room_for_the_next_orders_nothing_more() -> None:
         room = asyncio.create_task(job.make_room())
         await asyncio.sleep(0)
         # It comes before the room is made, and would be ordered after it.
-        asked = asyncio.create_task(job.between(ordered))
+        asked = asyncio.create_task(job.between_events(ordered))
         await asyncio.sleep(0)
         working = asyncio.create_task(job.work())
         await room

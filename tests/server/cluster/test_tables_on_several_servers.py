@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from paramserver.client.local.in_process import Training, at_once
 from paramserver.server.engine.stopping import StopRule
 from paramserver.server.job.export import Piece, merged
-from paramserver.server.parameters.embeddings.tablestore import exactly
+from paramserver.server.parameters.embeddings.tablestore import exact_sum_terms
 from paramserver.wire.job import Job
 from server.job.test_tables_in_training import make_job
 from server.severalservers import Servers, train
@@ -148,7 +148,7 @@ def test_the_pieces_of_several_servers_become_one_table(keys: set[int], servers:
 )
 def test_a_sum_that_is_handed_on_exactly_does_not_show_how_it_was_dealt(values: list[float], cuts: list[int]) -> None:
     places = sorted({0, len(values), *(cut % (len(values) + 1) for cut in cuts)})
-    parts = [exactly(values[a:b]) for a, b in itertools.pairwise(places)]
+    parts = [exact_sum_terms(values[a:b]) for a, b in itertools.pairwise(places)]
     assert math.fsum(part for own in parts for part in own) == math.fsum(values)
 
 

@@ -320,7 +320,7 @@ def test_a_job_that_fails_while_the_disk_is_full_keeps_its_parameters(
             jobs.run.feed(ev.Broken("a bug"))
             disk.is_full = False
             assert jobs._checkpointer is not None
-            await until(lambda: jobs._checkpointer._wanted is None)  # type: ignore[union-attr]
+            await until(lambda: jobs._checkpointer._requested is None)  # type: ignore[union-attr]
         directory = StateDirectory(tmp_path / "state")
         found = directory.take_newest()
         directory.close()

@@ -9,7 +9,7 @@ import socket
 import pytest
 
 from paramserver.server.rpc.data_port import MAX_UNAUTHENTICATED, DataPort
-from paramserver.wire.transport.tcp import connect, identity_of, send_unpaced
+from paramserver.wire.transport.tcp import connect, disable_pacing, identity_of
 
 paced = pytest.mark.skipif(not hasattr(socket, "TCP_CONGESTION"), reason="not on this system")
 
@@ -60,7 +60,7 @@ def test_where_the_ends_have_different_addresses_the_system_chooses() -> None:
         connection.bind(("127.0.0.1", 0))
         connection.connect(listener.getsockname())
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, others()[0].encode())
-        send_unpaced(connection)
+        disable_pacing(connection)
         assert algorithm(connection) == others()[0]
 
 

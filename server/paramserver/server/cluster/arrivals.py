@@ -13,7 +13,7 @@ from paramserver.server.engine.events import GradientHeader
 T = TypeVar("T")
 
 
-class Name(NamedTuple):
+class GradientId(NamedTuple):
     """The name of one computation of a step. Two with the same name have the same values."""
 
     shard: int
@@ -22,7 +22,7 @@ class Name(NamedTuple):
     version: int
 
     @classmethod
-    def of(cls, c: GradientHeader) -> Name:
+    def of(cls, c: GradientHeader) -> GradientId:
         """Return the name of a gradient."""
         return cls(c.shard, c.term, c.step, c.version)
 
@@ -33,40 +33,40 @@ class Arrivals(Generic[T]):
     def __init__(self, partitions: int) -> None:
         self._all = frozenset(range(partitions))
         #: The servers that have each gradient, by shard.
-        self._where: dict[int, dict[Name, set[int]]] = {}
+        self._where: dict[int, dict[GradientId, set[int]]] = {}
         #: Worker and values of the gradients that are here and not yet everywhere. Disjoint from `_complete`.
-        self._here: dict[Name, tuple[str, T]] = {}
+        self._here: dict[GradientId, tuple[str, T]] = {}
         #: Number of gradients in `_here` by worker, without zeros.
         self._missing: Counter[str] = Counter()
         #: Workers whose last gradient was removed from `_here`, see `take_released`.
         self._released: set[str] = set()
         #: Gradients that have arrived everywhere and are not decided on. Late duplicates of them are ignored.
-        self._complete: set[Name] = set()
+        self._complete: set[GradientId] = set()
 
     def arrived(self, header: GradientHeader, values: T) -> T | None:
         """Note that a gradient has arrived here; return its values if all servers have it now."""
-        name = Name.of(header)
+        name = GradientId.of(header)
         if name not in self._complete:
             if name not in self._here:
                 self._missing[header.worker] += 1
             self._here[name] = header.worker, values
         return self._note(name, 0)
 
-    def reported(self, name: Name, partition: int) -> T | None:
+    def reported(self, name: GradientId, partition: int) -> T | None:
         """Note that a gradient has arrived on a follower; return its values if all servers have it now."""
         return self._note(name, partition)
 
-    def is_here(self, name: Name) -> bool:
+    def is_here(self, name: GradientId) -> bool:
         """Return whether a gradient has arrived here and not yet everywhere."""
         return name in self._here
 
-    def is_complete(self, name: Name) -> bool:
+    def is_complete(self, name: GradientId) -> bool:
         """Return whether a gradient has arrived everywhere and is not decided on."""
         return name in self._complete
 
     def decided(self, header: GradientHeader) -> None:
         """Note that the engine has decided. If it has refused the gradient, the same name may arrive again."""
-        self._complete.discard(Name.of(header))
+        self._complete.discard(GradientId.of(header))
 
     def is_waited_for(self, worker: str) -> bool:
         """Return whether a gradient of the worker has arrived here and not yet everywhere."""
@@ -82,7 +82,7 @@ class Arrivals(Generic[T]):
         for name in [n for n in self._where.get(shard, ()) if n.term <= term and step in (None, n.step)]:
             self._drop(name)
 
-    def _note(self, name: Name, partition: int) -> T | None:
+    def _note(self, name: GradientId, partition: int) -> T | None:
         if name in self._complete:
             return None
         where = self._where.setdefault(name.shard, {}).setdefault(name, set())
@@ -96,7 +96,7 @@ class Arrivals(Generic[T]):
             self._drop(older)
         return found
 
-    def _drop(self, name: Name) -> None:
+    def _drop(self, name: GradientId) -> None:
         del self._where[name.shard][name]
         if name in self._here:
             worker, _ = self._here.pop(name)

@@ -57,7 +57,7 @@ class CoordinatorCheckpointer(Checkpointer):
         self._note(done, taken_at)
         if self._again and done.exception() is None:
             self._again = False
-            if self._due() or self._run.job is not self._taken_job:
+            if self._is_due() or self._run.job is not self._taken_job:
                 self._take()
 
     async def _save_everywhere(self) -> Saved:
@@ -74,7 +74,7 @@ class CoordinatorCheckpointer(Checkpointer):
             return snapshot, there
 
         try:
-            begun = await self._run.between(begin)
+            begun = await self._run.between_events(begin)
             if begun is None:
                 raise StateError("the job has failed; its earlier snapshots stay")
             snapshot, there = begun
@@ -136,7 +136,7 @@ class Coordinator(JobManager):
             if self._why_not != said:
                 said = self._why_not
                 log.warning("%s; trying to reach all servers again", said)
-            self._announce()
+            self._publish_change()
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
 
     async def _lead_once(self) -> None:
@@ -153,7 +153,7 @@ class Coordinator(JobManager):
             await self._resume_everywhere(followings)
             self._is_open = True
             log.info("leads %s", ", ".join(client.name for client in clients))
-            self._moved()
+            self._after_event()
             troubles = [*(client.broken for client in clients), self._trouble]
             await asyncio.wait(troubles, return_when=asyncio.FIRST_COMPLETED)
             for ended in troubles:
@@ -277,7 +277,9 @@ class Coordinator(JobManager):
             self.run.take_report(client, report)
 
     def _new_run(self, job_id: str, job: Job) -> CoordinatorRun:
-        return CoordinatorRun(job_id, job, self.sessions, time.monotonic, self._last_term(), self._clients, self._moved)
+        return CoordinatorRun(
+            job_id, job, self.sessions, time.monotonic, self._last_term(), self._clients, self._after_event
+        )
 
     def _begin(self, run: Run, recovered: Sequence[ev.Apply] = ()) -> None:
         super()._begin(run, recovered)
@@ -372,21 +374,20 @@ class Coordinator(JobManager):
             status.start, status.elements = part.start, part.size
         return found
 
-    def arm(self) -> None:
+    def set_timer(self) -> None:
         """Set the timer to the next deadline, which is unknown while a tick is in the queue."""
         if self.run is None or not self.run.has_queued_tick:
-            super().arm()
+            super().set_timer()
         elif self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _moved(self) -> None:
-        """React to what an event has changed."""
+    def _after_event(self) -> None:
         phase = "" if self.run is None else self.run.engine.phase
         if phase != self._phase or self._timer is None:
-            self.arm()
+            self.set_timer()
         if phase != self._phase:
             self._phase = phase
-            self._announce()
+            self._publish_change()
         elif self._checkpointer is not None:
             self._checkpointer.save_if_due()

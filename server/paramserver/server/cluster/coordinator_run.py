@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from paramserver.server.cluster.arrivals import Arrivals, Name
+from paramserver.server.cluster.arrivals import Arrivals, GradientId
 from paramserver.server.cluster.follower_client import FollowerClient, fail
 from paramserver.server.engine import events as ev
 from paramserver.server.job.export import Captured, in_chunks, merged, received, stream
@@ -37,7 +37,7 @@ _captures = itertools.count(1)
 
 
 class CoordinatorRun(Run):
-    """A job whose θ is spread over this server and the followers of `clients`; `moved` is called after every event."""
+    """A job whose θ is spread over this server and the followers of `clients`."""
 
     def __init__(
         self,
@@ -47,14 +47,14 @@ class CoordinatorRun(Run):
         clock: Callable[[], float],
         term: int,
         clients: Sequence[FollowerClient],
-        moved: Callable[[], None],
+        after_event: Callable[[], None],
     ) -> None:
         super().__init__(job_id, job, sessions, clock, term)
         self._clients = clients
-        self._moved = moved
+        self._after_event = after_event
         #: Actions in order. Each begins when the one before it is complete.
         self._actions: asyncio.Queue[Callable[[], Awaitable[None]]] = asyncio.Queue()
-        #: Callers of `between` that wait for their turn.
+        #: Callers of `between_events` that wait for their turn.
         self._waiting: set[asyncio.Future[Any]] = set()
         #: Set once the connection to a follower is lost. A new run then replaces this one.
         self._lost: ParamserverError | None = None
@@ -80,7 +80,7 @@ class CoordinatorRun(Run):
         while True:
             action = await self._actions.get()
             await action()
-            self._moved()
+            self._after_event()
 
     def abandon(self, error: ParamserverError) -> None:
         """Do nothing more, and fail every caller that waits."""
@@ -93,7 +93,7 @@ class CoordinatorRun(Run):
         """Whether the job cannot continue even when all servers are back."""
         return isinstance(self._lost, NotReady)
 
-    async def between(self, action: Callable[[], Awaitable[T]]) -> T:
+    async def between_events(self, action: Callable[[], Awaitable[T]]) -> T:
         """Run an action between two events and return its result.
 
         Raises:
@@ -124,7 +124,7 @@ class CoordinatorRun(Run):
         async def nothing() -> None:
             pass
 
-        await self.between(nothing)
+        await self.between_events(nothing)
 
     async def make_room(self) -> None:
         """Send no more commands, because the next job needs the followers.
@@ -137,7 +137,7 @@ class CoordinatorRun(Run):
             self.abandon(NotReady(f"job {self.job_id} has made room for the next one"))
 
         with suppress(NotReady):
-            await self.between(give_up)
+            await self.between_events(give_up)
 
     def check(self) -> None:
         """Check the connections to the followers.
@@ -171,7 +171,7 @@ class CoordinatorRun(Run):
             await self._command(pb.FollowRequest(capture=pb.Capture(number=number, best=is_best)))
             return number, self.store.frozen(is_best)
 
-        number, own = await self.between(copy)
+        number, own = await self.between_events(copy)
         # All parts are requested at once, since followers keep copies only for a while.
         theta = [client.read(number) for client in self._clients]
         tables = []
@@ -255,7 +255,7 @@ class CoordinatorRun(Run):
     def count(self, received: Sequence[Received], pull: bool) -> None:
         """Let the engine decide on complete gradients once the followers have them too."""
         for each in received:
-            header, name = each.header, Name.of(each.header)
+            header, name = each.header, GradientId.of(each.header)
             if self._arrivals.is_complete(name):
                 # A duplicate of one that the engine is about to decide on.
                 continue
@@ -308,7 +308,7 @@ class CoordinatorRun(Run):
             case "held":
                 held = report.held
                 shards = self.engine.shards
-                name = Name(held.shard, held.term, held.step, held.version)
+                name = GradientId(held.shard, held.term, held.step, held.version)
                 if held.shard >= len(shards) or held.term != shards[held.shard].term:
                     return
                 # A gradient that was refused here, for example by a round that closed without it, does not count.
@@ -395,7 +395,7 @@ class CoordinatorRun(Run):
             sums = (await answer).sums
             parts.append(np.frombuffer(sums.values, own.dtype))
             rows += sums.rows
-        return sum_of_squares(self.store.layout, parts, rows, self.store.update.averaged)
+        return sum_of_squares(self.store.layout, parts, rows, self.store.updater.averaged)
 
     async def begin_on_followers(self, version: int | None = None) -> None:
         """Begin the job on the followers, or return to a version of it.

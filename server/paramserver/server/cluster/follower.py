@@ -156,7 +156,7 @@ class Follower(WorkerHost):
         """Log gradients from now on, without delay: only the coordinator knows whether a worker waits for them."""
         send, wal = self._send, WriteAheadLog(run, directory, linger_s=0.0)
         self._wal = run.wal = wal
-        wal.moved = lambda: send(pb.FollowResponse(logged=pb.Logged(safe=wal.durable, error=wal.error)))
+        wal.on_progress = lambda: send(pb.FollowResponse(logged=pb.Logged(safe=wal.durable, error=wal.error)))
         await wal.until_written()
 
     def _save(self, snapshot: Snapshot, common: int | None) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
-from paramserver.server.cluster.arrivals import Name
+from paramserver.server.cluster.arrivals import GradientId
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Code, GradientHeader
 from paramserver.server.engine.leases import ShardState
@@ -180,4 +180,6 @@ class FollowerEngine:
             command = command.update
         if not isinstance(command, ev.Apply):
             return True
-        return all(c.shard in self._held and Name.of(c) == Name.of(self._held[c.shard]) for c in command.gradients)
+        return all(
+            c.shard in self._held and GradientId.of(c) == GradientId.of(self._held[c.shard]) for c in command.gradients
+        )

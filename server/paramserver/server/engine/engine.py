@@ -392,13 +392,13 @@ class Engine:
         if is_late or not self.validation.expects(scored, self.version, self.is_finishing):
             return
         self.shards[scored.shard].deaths = 0
-        if fault := self.validation.lacks(scored):
+        if fault := self.validation.why_incomplete(scored):
             self._end("failed", fault, effects, now, JobError.__name__)
             return
         if self.validation.record(scored):
             effects.append(ev.Keep(scored.version))
         effects.append(ev.Validated(scored, self.validation.epochs(scored.step), now - self.train_started))
-        if self.is_finishing and self.validation.misses(self.version):
+        if self.is_finishing and self.validation.is_unscored(self.version):
             # These were the scores of an earlier θ.
             return
         if reason := self.reason or self.validation.why_stop():
@@ -488,7 +488,7 @@ class Engine:
     def _finish(self, reason: str, effects: list[Effect], now: float) -> None:
         """End training. The job ends too, or, if it has validation data, once the last θ is scored."""
         self._settle(effects)
-        if not self.validation.misses(self.version):
+        if not self.validation.is_unscored(self.version):
             self._end("done", reason, effects, now)
         elif not self.reason:
             self.reason = reason

@@ -57,7 +57,7 @@ class Validation:
         is_expected = is_finishing or self.is_due(scored.step)
         return scored.shard == VALIDATING_SHARD and is_expected and self.state.version < scored.version <= version
 
-    def misses(self, version: int) -> bool:
+    def is_unscored(self, version: int) -> bool:
         """Return whether this version of θ, the last one, is still to be scored."""
         return self._is_wanted and version != self.state.version
 
@@ -65,7 +65,7 @@ class Validation:
         """Return the number of epochs before a step."""
         return step / self._steps_per_epoch
 
-    def lacks(self, scored: Scored) -> str:
+    def why_incomplete(self, scored: Scored) -> str:
         """Return an error if the scores lack the one that the job watches, which lists them; else an empty text."""
         if self._watched.value(scored.loss, dict(scored.metrics)) is not None:
             return ""

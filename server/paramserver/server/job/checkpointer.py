@@ -34,10 +34,10 @@ class Checkpointer:
         self._run = run
         self._wal = run.wal
         if self._wal is not None:
-            self._wal.request_snapshot = self._want
-        self._wanted: asyncio.TimerHandle | None = None
+            self._wal.request_snapshot = self._request
+        self._requested: asyncio.TimerHandle | None = None
         #: The log has requested a snapshot while another, which may be too old, was being written.
-        self._wants_another = False
+        self._needs_another = False
         self._directory = directory
         # One thread, so that snapshots reach the disk in order.
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="snapshot")
@@ -54,7 +54,7 @@ class Checkpointer:
         #: Why the last snapshot failed, and since when they fail; empty if it did not.
         self.error = ""
         self._failing_since = 0.0
-        self._timer = self._arm()
+        self._timer = self._start_timer()
         if run.provenance is not None:
             run.provenance.full = self._write_provenance
             self._write_provenance()
@@ -107,7 +107,7 @@ class Checkpointer:
             StateError: if it cannot be saved: the result of the job would be lost.
         """
         await self._pause()
-        if self._due():
+        if self._is_due():
             raise StateError(
                 f"the end of job {self._run.job_id} is not on disk, so the server takes no other job: {self.error}"
             )
@@ -115,7 +115,7 @@ class Checkpointer:
     async def _pause(self) -> None:
         """Save what is new, and take no more snapshots until `resume`."""
         await self.until_idle()
-        if self._due():
+        if self._is_due():
             self._take()
             await self.until_idle()
         if self.error:
@@ -124,15 +124,15 @@ class Checkpointer:
 
     def resume(self) -> None:
         """Continue after `make_room`."""
-        self._timer = self._arm()
+        self._timer = self._start_timer()
         if self._wal is not None and self._wal.error:
-            self._want()
+            self._request()
 
     def _cancel_timers(self) -> None:
         self._timer.cancel()
-        if self._wanted is not None:
-            self._wanted.cancel()
-            self._wanted = None
+        if self._requested is not None:
+            self._requested.cancel()
+            self._requested = None
 
     async def drop(self) -> None:
         """End without saving what is new, after the snapshot that is being written."""
@@ -164,32 +164,32 @@ class Checkpointer:
         saved, at = self._last
         return f"{logged}snapshot of version {saved.version}, taken {time.monotonic() - at:.0f} s ago"
 
-    def _arm(self) -> asyncio.TimerHandle:
+    def _start_timer(self) -> asyncio.TimerHandle:
         return asyncio.get_running_loop().call_later(self._run.job.server.snapshot_every_s, self._on_time)
 
     def _on_time(self) -> None:
         # If the disk takes longer than the interval, snapshots become rarer instead of piling up.
-        if self._due() and self._pending is None:
+        if self._is_due() and self._pending is None:
             self._take()
         if not self._run.engine.ended:
-            self._timer = self._arm()
+            self._timer = self._start_timer()
 
-    def _want(self) -> None:
-        if self._wanted is None:
+    def _request(self) -> None:
+        if self._requested is None:
             delay_s = RETRY_S if self._wal is not None and self._wal.error else 0.0
-            self._wanted = asyncio.get_running_loop().call_later(delay_s, self._take_wanted)
+            self._requested = asyncio.get_running_loop().call_later(delay_s, self._take_requested)
 
-    def _take_wanted(self) -> None:
-        self._wanted = None
+    def _take_requested(self) -> None:
+        self._requested = None
         if self._run.engine.phase not in _MILESTONES:
             # A snapshot of a failed job has no parameters. It would replace snapshots that have some.
             return
         if self._pending is None:
             self._take()
         else:
-            self._wants_another = True
+            self._needs_another = True
 
-    def _due(self) -> bool:
+    def _is_due(self) -> bool:
         engine = self._run.engine
         return engine.phase in _MILESTONES and self._taken != (engine.version, engine.phase)
 
@@ -241,7 +241,7 @@ class Checkpointer:
             # The version is still due, even if the job has ended.
             self._taken = (-1, "")
             self._timer.cancel()
-            self._timer = self._arm()
+            self._timer = self._start_timer()
             if self._wal is not None:
                 self._wal.snapshot_failed(self.error)
             # The status shows for how long snapshots have failed. A line for every attempt would fill the log.
@@ -254,9 +254,9 @@ class Checkpointer:
             self.error, self._last = "", (done.result(), taken_at)
             if self._wal is not None:
                 self._wal.snapshot_saved(done.result().version)
-        if self._wants_another:
-            self._wants_another = False
-            self._want()
+        if self._needs_another:
+            self._needs_another = False
+            self._request()
 
 
 def why_no_snapshot(error: BaseException) -> str:

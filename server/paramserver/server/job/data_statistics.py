@@ -117,7 +117,7 @@ def moments_of(stats: pb.ShardStats, payload: memoryview) -> Moments | None:
         not stats.rows
         or stats.rows > MAX_ROWS
         or stats.features > MAX_FEATURES
-        or payload.nbytes not in (0, 16 * _scaled(stats))
+        or payload.nbytes not in (0, 16 * _moment_columns(stats))
     ):
         raise TensorError(
             f"{stats.rows} rows, {stats.features} features and {payload.nbytes} bytes of moments; "
@@ -129,7 +129,7 @@ def moments_of(stats: pb.ShardStats, payload: memoryview) -> Moments | None:
             "with no labels or one for each"
         )
     counts = np.array(stats.counts)
-    if len(counts) not in (0, _scaled(stats)) or not 0 <= stats.weight < math.inf or not (counts >= 0).all():
+    if len(counts) not in (0, _moment_columns(stats)) or not 0 <= stats.weight < math.inf or not (counts >= 0).all():
         raise TensorError(
             f"{len(counts)} counts for {stats.features} features, and the weight {stats.weight:g}; numbers of 0 or "
             "more are expected, and no counts or one for each feature"
@@ -140,7 +140,7 @@ def moments_of(stats: pb.ShardStats, payload: memoryview) -> Moments | None:
     return replace(moments, count=counts) if len(counts) else moments
 
 
-def _scaled(stats: pb.ShardStats | pb.DatasetStats) -> int:
+def _moment_columns(stats: pb.ShardStats | pb.DatasetStats) -> int:
     """Return how many columns have a mean and a deviation: the features, or with `hash` all columns."""
     return stats.features or len(stats.columns)
 
@@ -262,12 +262,12 @@ def _categories(column: int, shards: list[pb.ShardStats], max_categories: int) -
 
 def _moments(held: list[_Held], stats: pb.DatasetStats) -> Moments:
     """Return the moments of all rows. A row without a value has the mean."""
-    parts, features = [], _scaled(stats)
+    parts, features = [], _moment_columns(stats)
     for each in held:
         if each.moments is None:
             raise DataError(f"the job needs the means of {each}, which sent none")
         # Features beyond the last of a sparse shard are zero in all its rows.
-        missing = np.zeros(features - _scaled(each.stats))
+        missing = np.zeros(features - _moment_columns(each.stats))
         mean, m2 = (np.concatenate([part, missing]) for part in (each.moments.mean, each.moments.m2))
         count = each.moments.count
         if not isinstance(count, int):

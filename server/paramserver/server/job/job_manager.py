@@ -102,7 +102,7 @@ class JobManager(WorkerHost):
                 if previous is not None:
                     await previous.make_room()
                 await self._prepare(job_id, job)
-                self._keep(first)
+                self._save_submission(first)
             except BaseException:
                 # The previous job stays the current one. With several servers, the others may have left it already.
                 if previous is not None and self.place.partitions == 1:
@@ -123,7 +123,7 @@ class JobManager(WorkerHost):
                 release_free_memory()
 
     async def find(self, job_id: str) -> Run:
-        """Return a job as `about` does, or an earlier one with its last parameters.
+        """Return a job as `current_job` does, or an earlier one with its last parameters.
 
         Raises:
             JobFailed: if the server does not have that job, or no longer has its parameters.
@@ -131,11 +131,11 @@ class JobManager(WorkerHost):
         """
         if job_id in self.earlier.ends and (self.run is None or self.run.job_id != job_id):
             return await self.earlier.result(job_id)
-        if (run := self.about(job_id)) is None:
+        if (run := self.current_job(job_id)) is None:
             raise NotReady("no job was submitted")
         return run
 
-    def about(self, job_id: str) -> Run | None:
+    def current_job(self, job_id: str) -> Run | None:
         """Return the job with this id, or the current one for an empty id; None if there is none.
 
         Raises:
@@ -155,7 +155,7 @@ class JobManager(WorkerHost):
     async def _prepare(self, job_id: str, job: Job) -> None:
         """Prepare for a new job. `Coordinator` overrides this."""
 
-    def _keep(self, first: Snapshot) -> None:
+    def _save_submission(self, first: Snapshot) -> None:
         """Write a new job to the state directory. It replaces the previous job there.
 
         Raises:
@@ -182,8 +182,8 @@ class JobManager(WorkerHost):
         run.feed(ev.Tick())
         for session in list(self.sessions.values()):
             run.welcome(session)
-        self.arm()
-        self._announce()
+        self.set_timer()
+        self._publish_change()
 
     async def set_policy(self, changes: Mapping[str, str | int]) -> Run:
         """Switch the policy of the running job, and return the job.
@@ -197,7 +197,7 @@ class JobManager(WorkerHost):
         run = self.run
         run.set_policy(changes)
         await run.until_handled()
-        self._announce()
+        self._publish_change()
         return run
 
     @property
@@ -313,7 +313,7 @@ class JobManager(WorkerHost):
         run.restore(snapshot)
         self._begin(run, updates)
         run.confirm_end()
-        self.arm()
+        self.set_timer()
         log.info("job %s is in its %s phase at version %d", run.job_id, run.engine.phase, run.engine.version)
 
     async def stop(self, reason: str, user: str = "") -> int:
@@ -331,7 +331,7 @@ class JobManager(WorkerHost):
             reason = f"{reason} ({user})"
         run.feed(ev.StopRequested(reason))
         await run.until_handled()
-        self._announce()
+        self._publish_change()
         return run.engine.version
 
     @property
@@ -369,7 +369,7 @@ class JobManager(WorkerHost):
             return
         if not run.engine.ended:
             run.welcome(session)
-            self.arm()
+            self.set_timer()
         elif run.job_id == before:
             run.announce_end(session)
 
@@ -385,7 +385,7 @@ class JobManager(WorkerHost):
         del self.sessions[session.name]
         if self.run is not None:
             self.run.feed(ev.Left(session.name, reason, died=not session.has_left))
-            self._announce()
+            self._publish_change()
 
     def _pass_to_run(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
         run = self.run
@@ -395,18 +395,18 @@ class JobManager(WorkerHost):
         run.take(session, message, payload)
         # With only silent workers there was no deadline. The first that wakes up brings one.
         if run.engine.phase != phase or self._timer is None:
-            self.arm()
+            self.set_timer()
         if run.engine.phase != phase:
-            self._announce()
+            self._publish_change()
 
     def heartbeat(self, session: Session) -> None:
         """Note that a message of a worker has begun to arrive."""
         if self.run is not None and self.sessions.get(session.name) is session:
             self.run.feed(ev.Heartbeat(session.name))
             if self._timer is None:
-                self.arm()
+                self.set_timer()
 
-    def arm(self) -> None:
+    def set_timer(self) -> None:
         """Set the timer to the engine's next deadline. If the deadline moves back meanwhile, the tick does nothing."""
         if self._timer is not None:
             self._timer.cancel()
@@ -427,10 +427,10 @@ class JobManager(WorkerHost):
         if self.run is not None:
             self.run.feed(ev.Tick())
             if self.run.engine.ended:
-                self._announce()
-        self.arm()
+                self._publish_change()
+        self.set_timer()
 
-    def _announce(self) -> None:
+    def _publish_change(self) -> None:
         run = self.run
         if run is not None and run.engine.ended and not self._is_end_logged:
             self._is_end_logged = True

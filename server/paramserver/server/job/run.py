@@ -426,7 +426,7 @@ class Run:
             session = self._sessions.get(c.worker)
             if session is not None and session.join.acknowledge:
                 delivery.send_acknowledgement(session, c)
-        if outcome := self.store.update.outcome:
+        if outcome := self.store.updater.outcome:
             return ev.SearchEnded(outcome)
         return ev.Measured(norm) if norm is not None and self.job.stop.tolerance else None
 

@@ -81,7 +81,7 @@ class Store:
         self.chunk = chunk_elements(job, CHUNK_BYTES)
         self._times = _chunks_at_once(layout.whole.size * job.data.shards // self.chunk)
         self.block = min(self.chunk, BLOCK_BYTES // layout.dtype.itemsize)
-        self.update = Updater(job, layout, self.block, total_steps)
+        self.updater = Updater(job, layout, self.block, total_steps)
         #: Whether θ can change while a worker reads it in shared memory.
         self.is_volatile = _is_volatile(job)
         self.incoming = _pending_gradients(job)
@@ -106,7 +106,7 @@ class Store:
     @property
     def optimizer_state(self) -> dict[str, Array]:
         """The optimizer's state by name: flat vectors, which the next update changes."""
-        return dict(self.update.state._asdict())
+        return dict(self.updater.state._asdict())
 
     def restore(self, version: int, optimizer_state: Mapping[str, Array]) -> None:
         """Set the version of the given θ and a copy of its optimizer state.
@@ -114,13 +114,13 @@ class Store:
         Raises:
             StateError: if the state does not fit. Compiled updates do not check the sizes of arrays.
         """
-        state = self.update.state
+        state = self.updater.state
         for name, own in state._asdict().items():
             found = optimizer_state.get(name)
             if found is None or (found.shape, found.dtype) != (own.shape, own.dtype):
                 raise StateError(f"the optimizer's state {name!r} does not fit the parameters: the snapshot is damaged")
         self.version = version
-        self.update.state = type(state)(**{name: optimizer_state[name].copy() for name in state._fields})
+        self.updater.state = type(state)(**{name: optimizer_state[name].copy() for name in state._fields})
         self._shared.sequence[0] = 2 * version
 
     def copy_theta(self) -> Array:
@@ -182,9 +182,9 @@ class Store:
         The first part is that of `partial_squares`, the second are numbers that add up to the share of table rows.
         """
         blocks = self.incoming.terms([c.shard for c in headers])
-        self._gradient = self.update.gradient(blocks, headers)
+        self._gradient = self.updater.gradient(blocks, headers)
         rows = [] if self.tables is None else self.tables.sum_up(headers)
-        return partial_squares(self.layout, self._gradient, self.update.averaged), rows
+        return partial_squares(self.layout, self._gradient, self.updater.averaged), rows
 
     def apply(
         self,
@@ -204,13 +204,13 @@ class Store:
         blocks = self.incoming.take([c.shard for c in headers])
         gradient, self._gradient = self._gradient, None
         if noise is not None:
-            gradient = noise.noisy_mean(self.update.total(blocks), version)
+            gradient = noise.noisy_mean(self.updater.total(blocks), version)
         rows = self.tables.sum_up(headers) if self.tables is not None and gradient is None else ()
         self._copy_lent()
         self.is_whole = False
         self._shared.sequence[0] += 1
         try:
-            norm = self.update.apply(self.theta, blocks, version, step, headers, rows, gradient, squares)
+            norm = self.updater.apply(self.theta, blocks, version, step, headers, rows, gradient, squares)
         finally:
             # Readers would wait forever for an odd number to change.
             self._shared.sequence[0] += 1
@@ -224,13 +224,13 @@ class Store:
         """Return to the best θ that L-BFGS has found, as a new version."""
         self._copy_lent()
         self._shared.sequence[0] += 1
-        self.theta[:] = self.update.state.point
+        self.theta[:] = self.updater.state.point
         self._shared.sequence[0] += 1
         self.version = version
 
     def find_not_finite(self, vector: Array) -> str:
         """Name the first value that is not finite in this server's part of a vector; empty if there is none."""
-        return "" if self.update.is_finite(vector) else self.layout.describe_not_finite(0, vector)
+        return "" if self.updater.is_finite(vector) else self.layout.describe_not_finite(0, vector)
 
     def why_unusable(self) -> str:
         """Return why this part of θ cannot be the result of a job; empty if it can. Reads all of it once.
@@ -301,10 +301,10 @@ class Store:
         coded_blocks = np.split(coded, [codec.nbytes(n * self.block) for n in range(1, len(blocks))])
 
         def encode_share(number: int) -> None:
-            for index in self.update.shares[number]:
+            for index in self.updater.shares[number]:
                 codec.encode(blocks[index], coded_blocks[index], Origin(0, 0, 0, index * self.block))
 
-        self.update.run_on_threads(encode_share)
+        self.updater.run_on_threads(encode_share)
         return np.split(coded, [codec.nbytes(start) for start in starts[1:]])
 
 

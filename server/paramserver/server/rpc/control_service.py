@@ -69,8 +69,8 @@ class ControlService(rpc.ControlServiceServicer):
                     changed = self._jobs.changed
                     points, validations = run.history.after(step), run.history.validations_after(validated)
                     if run.wal is not None and not run.engine.ended:
-                        points = [point for point in points if point.version <= run.wal.shown]
-                        validations = [each for each in validations if each.version <= run.wal.shown]
+                        points = [point for point in points if point.version <= run.wal.visible_version]
+                        validations = [each for each in validations if each.version <= run.wal.visible_version]
                     step = points[-1].step if points else step
                     validated = validations[-1].version if validations else validated
                     status = describe(self._jobs, run, with_data=False)
@@ -127,7 +127,7 @@ class ControlService(rpc.ControlServiceServicer):
         """Change the policy of the running job."""
         changes = {field.name: value for field, value in request.ListFields() if field.name not in ("job_id", "user")}
         async with AbortOnError(context):
-            self._jobs.about(request.job_id)
+            self._jobs.current_job(request.job_id)
             run = await self._jobs.set_policy(changes)
             values = ", ".join(f"{name} = {value}" for name, value in changes.items())
             log.info("job %s: %s was set by %s", run.job_id, values, caller(context, request.user))
@@ -138,7 +138,7 @@ class ControlService(rpc.ControlServiceServicer):
     async def Stop(self, request: pb.StopRequest, context: Context) -> pb.StopResponse:
         """End the running job."""
         async with AbortOnError(context):
-            run = self._jobs.about(request.job_id)
+            run = self._jobs.current_job(request.job_id)
             version = await self._jobs.stop(request.reason, request.user[:LONGEST_USER])
             if run is not None:
                 log.info("job %s was stopped by %s", run.job_id, caller(context, request.user))
@@ -149,14 +149,14 @@ class ControlService(rpc.ControlServiceServicer):
     async def Snapshot(self, request: pb.SnapshotRequest, context: Context) -> pb.SnapshotResponse:
         """Take a snapshot now."""
         async with AbortOnError(context):
-            self._jobs.about(request.job_id)
+            self._jobs.current_job(request.job_id)
             saved = await self._jobs.save()
         return pb.SnapshotResponse(version=saved.version, theta_sha256=saved.theta_sha256, file=str(saved.file))
 
     async def Provenance(self, request: pb.ProvenanceRequest, context: Context) -> pb.ProvenanceResponse:
         """Return the gradients that made a version."""
         async with AbortOnError(context):
-            self._jobs.about(request.job_id)
+            self._jobs.current_job(request.job_id)
             update, theta_hash = await self._jobs.origin(request.version)
         return pb.ProvenanceResponse(
             gradients=[

@@ -14,7 +14,7 @@ from typing import Any
 
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security import own_key
-from paramserver.wire.transport.tcp import TOKEN_BYTES, Connection, open_connection, prepare, send_unpaced
+from paramserver.wire.transport.tcp import TOKEN_BYTES, Connection, disable_pacing, open_connection, prepare
 
 #: Seconds for a new connection to show its token, and for the connection of a worker to be found.
 WAIT_S = 2.0
@@ -110,7 +110,7 @@ class DataPort:
         """Hand a connection over if it shows a valid token in time."""
         try:
             prepare(connection)
-            send_unpaced(connection)
+            disable_pacing(connection)
             token = b""
             async with asyncio.timeout(WAIT_S):
                 while len(token) < TOKEN_BYTES:

@@ -106,12 +106,12 @@ class TrainingService:
                 message, payload = decode_worker_message(data)
                 kind = message.WhichOneof("kind")
                 if kind == "leave":
-                    reason = _why(session, message.leave)
+                    reason = _note_leave(session, message.leave)
                     break
                 if kind == "move":
                     left = await self._move(session, token, message.move.connection)
                     if left is not None:
-                        reason = await _first(left, context) or reason
+                        reason = await _until_gone(left, context) or reason
                         break
                     continue
                 self._jobs.take(session, message, payload)
@@ -151,7 +151,7 @@ class TrainingService:
             try:
                 message, payload = decode_worker_message(data)
                 if message.HasField("leave"):
-                    left.set_result(_why(session, message.leave))
+                    left.set_result(_note_leave(session, message.leave))
                 else:
                     self._jobs.take(session, message, payload)
             except Exception as error:
@@ -165,13 +165,13 @@ class TrainingService:
         return left
 
 
-def _why(session: Session, leave: pb.Leave) -> str:
+def _note_leave(session: Session, leave: pb.Leave) -> str:
     """Note that a worker has sent `Leave`, and return its reason."""
     session.has_left = True
     return f"{LEFT}{leave.reason or 'no reason given'}"
 
 
-async def _first(left: asyncio.Future[str], context: Context) -> str | None:
+async def _until_gone(left: asyncio.Future[str], context: Context) -> str | None:
     """Wait until the worker leaves, and return why; None if its stream ends first."""
     reading = asyncio.ensure_future(context.read())
     try:

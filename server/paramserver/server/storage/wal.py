@@ -88,7 +88,7 @@ class WriteAheadLog:
         #: Called when a snapshot should be taken as soon as possible.
         self.request_snapshot: Callable[[], None] = lambda: None
         #: Called when the durable version advances or a write fails.
-        self.moved: Callable[[], None] = lambda: None
+        self.on_progress: Callable[[], None] = lambda: None
         self._writer = WalWriter(directory, run.engine.version)
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="log")
         #: Deferred messages in order, each with the version that it waits for. Work may overtake promises.
@@ -131,7 +131,7 @@ class WriteAheadLog:
         return min(self._on_disk)
 
     @property
-    def shown(self) -> float:
+    def visible_version(self) -> float:
         """Clients may see the history up to this version."""
         # Rounds are never logged: after a crash they are computed again.
         return math.inf if self.durable >= self._promised else self.durable
@@ -331,7 +331,7 @@ class WriteAheadLog:
             while held and held[0][0] <= durable:
                 _, deliver, messages = held.popleft()
                 deliver(messages)
-        self.moved()
+        self.on_progress()
         self._wake()
 
     def _wake(self) -> None:

@@ -91,9 +91,9 @@ def open_connection(connected: socket.socket, token: bytes, is_server: bool) -> 
     if len(token) == TOKEN_BYTES:
         return Connection(connected)
     # Needs cryptography, which takes a while to import.
-    from paramserver.wire.transport.sealed import SealedConnection
+    from paramserver.wire.transport.encrypted import EncryptedConnection
 
-    return SealedConnection(connected, token[TOKEN_BYTES:], is_server)
+    return EncryptedConnection(connected, token[TOKEN_BYTES:], is_server)
 
 
 async def connect(host: str, port: int, token: bytes) -> Connection:
@@ -110,7 +110,7 @@ async def connect(host: str, port: int, token: bytes) -> Connection:
             try:
                 prepare(connection)
                 await loop.sock_connect(connection, address)
-                send_unpaced(connection)
+                disable_pacing(connection)
                 await loop.sock_sendall(connection, token[:TOKEN_BYTES])
                 return open_connection(connection, token, is_server=False)
             except OSError as error:
@@ -133,7 +133,7 @@ def prepare(connection: socket.socket) -> None:
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
-def send_unpaced(connection: socket.socket) -> None:
+def disable_pacing(connection: socket.socket) -> None:
     """Set a connection within one machine to send without pacing.
 
     The system may use BBR (Cardwell et al., "BBR: Congestion-Based Congestion Control", 2016), which spreads packets

@@ -149,7 +149,7 @@ class TableStore:
             if needs_norm(self._job):
                 with np.errstate(over="ignore"):
                     squares += np.square(np.multiply(summed[1], scale, dtype=np.float64)).sum(axis=1).tolist()
-        return exactly(squares)
+        return exact_sum_terms(squares)
 
     def apply(self, version: int, step: int, headers: Sequence[GradientHeader], norm: float | None = None) -> None:
         """Update the rows that have gradients. `norm` is the norm of the whole gradient, if the job needs it.
@@ -183,7 +183,7 @@ class TableStore:
             rows.restore(contents[rows.name])
 
 
-def exactly(values: Sequence[float]) -> list[float]:
+def exact_sum_terms(values: Sequence[float]) -> list[float]:
     """Return the fewest numbers with the same exact sum as the values, the rounded sum first.
 
     So the rounded sum of several such lists does not depend on how the values were spread over them.

@@ -32,15 +32,15 @@ RECORD_BYTES = 1 << 20
 _RECORDS_A_KEY = 1 << 16
 
 
-class SealedConnection(Connection):
+class EncryptedConnection(Connection):
     """A connection whose ends have the same `secret`; one of them is the server."""
 
     reads_in_parts = True
 
     def __init__(self, connected: socket.socket, secret: bytes, is_server: bool) -> None:
         super().__init__(connected)
-        self._seals = _Keys(secret, b"from the server" if is_server else b"from the worker")
-        self._opens = _Keys(secret, b"from the worker" if is_server else b"from the server")
+        self._send_keys = _Keys(secret, b"from the server" if is_server else b"from the worker")
+        self._receive_keys = _Keys(secret, b"from the worker" if is_server else b"from the server")
         #: The record that is being sent, and what is left of it.
         self._out = memoryview(bytearray(_LENGTH.size + RECORD_BYTES + _TAG_BYTES))
         self._left = self._out[:0]
@@ -48,7 +48,7 @@ class SealedConnection(Connection):
         self._in = memoryview(bytearray(_LENGTH.size + RECORD_BYTES + _TAG_BYTES))
         self._count = 0
         #: Decrypted data that did not fit in the room of its reader.
-        self._opened = memoryview(b"")
+        self._decrypted = memoryview(b"")
 
     @property
     def unsent(self) -> int:  # type: ignore[override]
@@ -68,7 +68,7 @@ class SealedConnection(Connection):
         if data:
             _LENGTH.pack_into(self._out, 0, len(data))
             end = _LENGTH.size + len(data) + _TAG_BYTES
-            cipher, nonce = self._seals.next()
+            cipher, nonce = self._send_keys.next()
             cipher.encrypt_into(nonce, data, bytes(self._out[: _LENGTH.size]), self._out[_LENGTH.size : end])
             self._left = self._out[:end]
             with contextlib.suppress(BlockingIOError):
@@ -82,22 +82,22 @@ class SealedConnection(Connection):
             BlockingIOError: if no whole record has arrived.
             Unreachable: if a record was changed in transit. The peer is not to blame, and a new connection helps.
         """
-        if not self._opened:
+        if not self._decrypted:
             size = self._receive()
             if size == 0:
                 return 0
-            sealed = self._in[_LENGTH.size : size]
-            length = len(sealed) - _TAG_BYTES
+            ciphertext = self._in[_LENGTH.size : size]
+            length = len(ciphertext) - _TAG_BYTES
             # Large tensors are decrypted directly into their destination.
             out = room[:length] if length <= len(room) else memoryview(bytearray(length))
-            self._open(sealed, out)
+            self._decrypt(ciphertext, out)
             self._count = 0
             if length <= len(room):
                 return length
-            self._opened = out
-        count = min(len(room), len(self._opened))
-        room[:count] = self._opened[:count]
-        self._opened = self._opened[count:]
+            self._decrypted = out
+        count = min(len(room), len(self._decrypted))
+        room[:count] = self._decrypted[:count]
+        self._decrypted = self._decrypted[count:]
         return count
 
     def _receive(self) -> int:
@@ -116,10 +116,10 @@ class SealedConnection(Connection):
                 return 0
             self._count += count
 
-    def _open(self, sealed: memoryview, out: memoryview) -> None:
-        cipher, nonce = self._opens.next()
+    def _decrypt(self, ciphertext: memoryview, out: memoryview) -> None:
+        cipher, nonce = self._receive_keys.next()
         try:
-            cipher.decrypt_into(nonce, sealed, bytes(self._in[: _LENGTH.size]), out)
+            cipher.decrypt_into(nonce, ciphertext, bytes(self._in[: _LENGTH.size]), out)
         except InvalidTag:
             raise Unreachable("an encrypted record was changed in transit or belongs to another connection") from None
 

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paramserver.wire.errors import Unreachable
-from paramserver.wire.transport import sealed
-from paramserver.wire.transport.sealed import SealedConnection
+from paramserver.wire.transport import encrypted
+from paramserver.wire.transport.encrypted import EncryptedConnection
 
 SECRET = bytes(range(32))
 
@@ -26,11 +26,11 @@ def ends() -> Iterator[tuple[socket.socket, socket.socket]]:
         yield worker, server
 
 
-def sealing(end: socket.socket, is_server: bool, secret: bytes = SECRET) -> SealedConnection:
-    return SealedConnection(end, secret, is_server)
+def sealing(end: socket.socket, is_server: bool, secret: bytes = SECRET) -> EncryptedConnection:
+    return EncryptedConnection(end, secret, is_server)
 
 
-def carried(sender: SealedConnection, receiver: SealedConnection, parts: list[bytes], room: int) -> bytes:
+def carried(sender: EncryptedConnection, receiver: EncryptedConnection, parts: list[bytes], room: int) -> bytes:
     """Send all of it while the other end reads pieces of `room` bytes."""
     data, sent, got = b"".join(parts), 0, b""
     while len(got) < len(data):
@@ -59,8 +59,8 @@ def carried(sender: SealedConnection, receiver: SealedConnection, parts: list[by
 def test_what_is_sent_arrives_whatever_the_pieces(parts: list[bytes], room: int, record: int) -> None:
     worker, server = socket.socketpair()
     with worker, server, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sealed, "RECORD_BYTES", record)
-        patch.setattr(sealed, "_RECORDS_A_KEY", 3)
+        patch.setattr(encrypted, "RECORD_BYTES", record)
+        patch.setattr(encrypted, "_RECORDS_A_KEY", 3)
         worker.setblocking(False)
         server.setblocking(False)
         up, down = sealing(worker, False), sealing(server, True)
