@@ -53,7 +53,7 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Calla
     )
     parser.add_argument(
         "--partition",
-        type=_place,
+        type=_parse_partition,
         default=Place(),
         metavar="I/K",
         help="store part I of the parameters, counted from 0, if K servers share them",
@@ -67,7 +67,7 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Calla
     )
     parser.add_argument(
         "--data-port",
-        type=_port,
+        type=_parse_port,
         default=0,
         metavar="PORT",
         help="port for the faster connection that workers use for tensors (default: any free port)",
@@ -124,14 +124,13 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Calla
     return 0
 
 
-def _port(text: str) -> int:
+def _parse_port(text: str) -> int:
     if not (text.isdecimal() and int(text) <= 65_535):
         raise argparse.ArgumentTypeError(f"{text!r} is not a port: give a number from 0 to 65535, without a host")
     return int(text)
 
 
-def _place(text: str) -> Place:
-    """Read `I/K`."""
+def _parse_partition(text: str) -> Place:
     try:
         partition, partitions = map(int, text.split("/"))
     except ValueError:

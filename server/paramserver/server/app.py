@@ -144,7 +144,9 @@ async def serve(
     stopped = asyncio.Event()
     on_end(stopped.set)
     leading = asyncio.create_task(jobs.lead()) if isinstance(jobs, Coordinator) else None
-    calling = asyncio.create_task(_request_workers(jobs, address, advertised)) if isinstance(jobs, JobManager) else None
+    calling = (
+        asyncio.create_task(_log_missing_workers(jobs, address, advertised)) if isinstance(jobs, JobManager) else None
+    )
     if leading is not None:
         # It ends only if the coordinator fails unexpectedly.
         leading.add_done_callback(lambda _: stopped.set())
@@ -199,8 +201,7 @@ def raise_descriptor_limit() -> int:
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
-async def _request_workers(jobs: JobManager, address: str, advertised: str) -> None:
-    """Log how to start a worker if a job has none."""
+async def _log_missing_workers(jobs: JobManager, address: str, advertised: str) -> None:
     called = ""
     while True:
         await asyncio.sleep(WITHOUT_WORKER_S / 10)

@@ -554,6 +554,5 @@ class Engine:
         return has_shard and self.validation.is_due(self.clocks[VALIDATING_SHARD])
 
     def _may_start(self, shard: int) -> bool:
-        """Return whether a shard may compute its next step now."""
         is_left = not self.is_finishing and self.clocks[shard] < self.total_steps
         return is_left and self.policy.may_start(shard, self.clocks, self._slowest)

@@ -51,7 +51,7 @@ def make_policy(train: TrainSection, shards: int) -> Policy:
     if is_own(train.mode):
         bound = f"mode = {train.mode!r} does not let it start"
         return Policy(
-            train.mode, _by_own(train), rounds=False, max_delay=train.max_delay, bound=bound, compares_all=True
+            train.mode, _rule_of_user(train), rounds=False, max_delay=train.max_delay, bound=bound, compares_all=True
         )
     match train.mode:
         case "sync":
@@ -90,8 +90,7 @@ def _within(lead: int) -> Callable[[int, Sequence[int], int], bool]:
     return lambda shard, clocks, slowest: clocks[shard] - slowest <= lead
 
 
-def _by_own(train: TrainSection) -> Callable[[int, Sequence[int], int], bool]:
-    """Return the rule of a class of the user."""
+def _rule_of_user(train: TrainSection) -> Callable[[int, Sequence[int], int], bool]:
     policy = new(train.mode)
 
     def may_start(shard: int, clocks: Sequence[int], slowest: int) -> bool:

@@ -217,7 +217,6 @@ class Checkpointer:
         return "; training waits for the disk" if self._wal is not None and self._wal.error else "; training continues"
 
     def _write_provenance(self) -> None:
-        """Let the thread write the provenance of the versions so far."""
         if self._run.provenance is not None:
             self._thread.submit(self._run.provenance.write)
 

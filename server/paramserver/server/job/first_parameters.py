@@ -77,7 +77,6 @@ def _begin(initial: pb.Initial, job: Job, partition: int, total_steps: int) -> I
 
 
 def _receive_values(draft: InitialInProgress, offset: int, payload: memoryview) -> None:
-    """Add a part of the vector."""
     layout = draft.layout
     values = np.empty(0, layout.dtype)
     if layout.size:

@@ -39,7 +39,7 @@ def aggregate(
     if train.clip_shard_norm:
         clip_rows(stack, train.clip_shard_norm, layout)
     if is_own(train.aggregate):
-        return _by_own(train, stack, samples, step)
+        return _aggregate_by_user(train, stack, samples, step)
     match train.aggregate:
         case "median":
             return median(stack)
@@ -52,7 +52,7 @@ def aggregate(
             return weighted_mean(stack, samples)
 
 
-def _by_own(train: TrainSection, stack: Array, samples: Sequence[int], step: int) -> Array:
+def _aggregate_by_user(train: TrainSection, stack: Array, samples: Sequence[int], step: int) -> Array:
     what = f"{train.aggregate}.aggregate"
     with explained(what):
         found = new(train.aggregate).aggregate(stack, np.array(samples), generator(train.seed, step))

@@ -370,7 +370,6 @@ class StateDirectory:
 
     @contextmanager
     def _as_state_error(self) -> Iterator[None]:
-        """Turn an error of the disk into one that names the directory."""
         try:
             yield
         except OSError as error:
