@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections import namedtuple
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -41,38 +41,20 @@ class StepInfo(NamedTuple):
     tensors: tuple[slice, ...] = ()
 
 
-class Update(Protocol):
-    """Update a block of θ and of the state in place.
-
-    `gradient` holds the mean or sum already scaled, and is overwritten. `scratch`
-    has shape `(Optimizer.scratch_rows, at least len(theta))`; its contents before and after the call do not matter.
-    """
-
-    def __call__(self, theta: Array, gradient: Array, state: State, step: StepInfo, scratch: Array, /) -> None: ...
-
-
-class UpdateByTerms(Protocol):
-    """Update a block of θ and of the state in place by `scale` times the sum of `terms`, which are one or two.
-
-    Terms may be read-only and are not changed. The bits are those of summing, scaling and `update`.
-    """
-
-    def __call__(self, theta: Array, terms: Sequence[Array], scale: float, state: State, step: StepInfo) -> None: ...
-
-
 class Optimizer(NamedTuple):
-    """An `(init, update)` pair.
+    """An `(init, update)` pair."""
 
-    `init(size, dtype)` returns the state before the first update, with arrays of length `size`.
-    """
-
+    #: `init(size, dtype)` returns the state before the first update, with arrays of length `size`.
     init: Callable[[int, npt.DTypeLike], State]
-    update: Update
-    #: Number of rows of scratch that `update` needs.
+    #: `update(theta, gradient, state, step, scratch)` changes a block of θ and of the state in place. `gradient` is
+    #: already summed and scaled, and is overwritten.
+    update: Callable[[Array, Array, State, StepInfo, Array], None]
+    #: `scratch` has this many rows, each at least as long as the block. Its contents do not matter.
     scratch_rows: int
-    #: None: `update` gets the summed and scaled gradient.
-    update_by_terms: UpdateByTerms | None = None
-    #: Whether numba is available.
+    #: `update_by_terms(theta, terms, scale, state, step)` sums one or two read-only terms, scales them and updates in
+    #: one pass, with the same bits. None if the optimizer cannot do that.
+    update_by_terms: Callable[[Array, Sequence[Array], float, State, StepInfo], None] | None = None
+    #: Whether numba has compiled it.
     is_compiled: bool = False
     #: Whether `update` gets the whole vector, in place, and not blocks of it.
     takes_whole: bool = False
