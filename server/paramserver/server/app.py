@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import resource
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -18,7 +19,6 @@ from paramserver.server.cluster import follower_service as partition
 from paramserver.server.cluster.coordinator import Coordinator
 from paramserver.server.cluster.follower import Follower
 from paramserver.server.cluster.follower_service import FollowerControl, PartitionService
-from paramserver.server.descriptors import raise_descriptor_limit
 from paramserver.server.job.job_manager import JobManager
 from paramserver.server.rpc import control_service as control
 from paramserver.server.rpc import training_service as training
@@ -144,7 +144,9 @@ async def serve(
     stopped = asyncio.Event()
     on_end(stopped.set)
     leading = asyncio.create_task(jobs.lead()) if isinstance(jobs, Coordinator) else None
-    calling = asyncio.create_task(_request_workers(jobs, address, advertised)) if isinstance(jobs, JobManager) else None
+    calling = (
+        asyncio.create_task(_log_missing_workers(jobs, address, advertised)) if isinstance(jobs, JobManager) else None
+    )
     if leading is not None:
         # It ends only if the coordinator fails unexpectedly.
         leading.add_done_callback(lambda _: stopped.set())
@@ -188,8 +190,18 @@ def make_job_manager(place: Place, peers: Sequence[str], directory: StateDirecto
     return Coordinator(peers, directory) if peers else JobManager(directory)
 
 
-async def _request_workers(jobs: JobManager, address: str, advertised: str) -> None:
-    """Log how to start a worker if a job has none."""
+def raise_descriptor_limit() -> int:
+    """Raise this process's limit of open files and connections as far as the system allows, and return it.
+
+    The usual limit of 1024 is meant for programs that call `select`.
+    """
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(OSError, ValueError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+
+
+async def _log_missing_workers(jobs: JobManager, address: str, advertised: str) -> None:
     called = ""
     while True:
         await asyncio.sleep(WITHOUT_WORKER_S / 10)
@@ -236,7 +248,7 @@ def _open_data_port(listen: str, port: int) -> DataPort | None:
     if listen.startswith("unix:"):
         return None
     try:
-        return DataPort.open(split_address(listen)[0], port)
+        return DataPort(split_address(listen)[0], port)
     except RequestError as error:
         if port:
             raise

@@ -8,7 +8,6 @@ import numpy as np
 
 from paramserver.server.engine import events as ev
 from paramserver.server.job.worker_session import InitialInProgress, Session
-from paramserver.server.parameters.embeddings.arriving import read_rows
 from paramserver.server.parameters.embeddings.tablestore import TableStore
 from paramserver.server.parameters.store import Store
 from paramserver.v1 import paramserver_pb2 as pb
@@ -78,7 +77,6 @@ def _begin(initial: pb.Initial, job: Job, partition: int, total_steps: int) -> I
 
 
 def _receive_values(draft: InitialInProgress, offset: int, payload: memoryview) -> None:
-    """Add a part of the vector."""
     layout = draft.layout
     values = np.empty(0, layout.dtype)
     if layout.size:
@@ -100,8 +98,6 @@ def _receive_rows(draft: InitialInProgress, initial: pb.Initial, payload: memory
     """Add rows that a table begins with."""
     if draft.tables is None:
         raise TensorError("the initial parameters hold rows of tables, but the job has no tables")
-    tables, held = draft.tables, draft.arrived[initial.table]
-    rows = read_rows(initial, payload, list(tables.tables.values()), held, tables.dtype, tables.place)
-    if rows is not None:
-        tables.insert(initial.table, *rows)
+    if rows := draft.tables.parse_rows(initial, payload, draft.arrived[initial.table]):
+        draft.tables.insert(initial.table, *rows)
         draft.arrived[initial.table] += initial.count

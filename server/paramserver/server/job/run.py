@@ -426,9 +426,9 @@ class Run:
             session = self._sessions.get(c.worker)
             if session is not None and session.join.acknowledge:
                 delivery.send_acknowledgement(session, c)
-        if outcome := self.store.update.outcome:
+        if outcome := self.store.updater.outcome:
             return ev.SearchEnded(outcome)
-        return ev.Measured(update.version, norm) if norm is not None and self.job.stop.tolerance else None
+        return ev.Measured(norm) if norm is not None and self.job.stop.tolerance else None
 
     def _noise(self) -> Noise | None:
         if (privacy := self.job.privacy) is None:

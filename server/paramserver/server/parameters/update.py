@@ -9,20 +9,26 @@ import math
 import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
+from typing import TypeVar
 
 import numpy as np
 
 from paramserver.server.engine.events import GradientHeader
 from paramserver.server.parameters.aggregation import aggregate
-from paramserver.server.parameters.norms import clip_factor, needs_norm, partial_squares, sum_of_squares
+from paramserver.server.parameters.norms import clip_factor, needs_norm, squared_norm
 from paramserver.server.parameters.optimizers import StepInfo, fused, lbfgs, make_optimizer, slice_state
-from paramserver.server.parameters.optimizers.groups import parts_of, ranges_without
+from paramserver.server.parameters.optimizers.groups import parts_of
 from paramserver.server.parameters.optimizers.optimizer import drop_subnormal
 from paramserver.server.parameters.optimizers.schedule import learning_rate
 from paramserver.server.parameters.round_sum import Terms, sum_up
 from paramserver.wire import kernels
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout, is_finite
+
+T = TypeVar("T")
+
+#: Tensor bytes of a message: enough to spread its overhead, and below the usual limit of peers (4 MiB).
+CHUNK_BYTES = 1 << 21
 
 #: Bytes that are summed and applied while they are in cache. A power of two, so that it divides a chunk.
 BLOCK_BYTES = 1 << 20
@@ -66,7 +72,7 @@ class Updater:
         #: Names of the averaged tensors on all servers.
         self.averaged = job.optimizer.averaged(tensor.name for tensor in layout.whole.tensors)
         #: The ranges of the other tensors, which `clip_norm` scales.
-        self._clipped = ranges_without(self.averaged, layout)
+        self._clipped = [tensor.place for tensor in layout.tensors if tensor.name not in self.averaged]
         threads = max(1, min(MAX_THREADS, len(self._places) // BLOCKS_PER_THREAD))
         #: The calling thread takes the first share.
         self._pool = ThreadPoolExecutor(threads - 1, "update") if threads > 1 else None
@@ -125,14 +131,13 @@ class Updater:
         if gradient is not None:
             if self._needs_norm:
                 if squares is None:
-                    own = partial_squares(self._layout, gradient, self.averaged)
-                    squares = sum_of_squares(self._layout, [own], rows, self.averaged)
+                    squares = squared_norm(self._layout, gradient, rows, self.averaged)
                 gradient_norm = math.sqrt(squares)
                 factor = clip_factor(gradient_norm, self._job.optimizer.clip_norm)
                 for place in self._clipped if factor != 1.0 else ():
                     gradient[place] *= factor
             if takes_whole:
-                info = info._replace(tensors=tuple(slice(t.offset, t.offset + t.size) for t in self._layout.tensors))
+                info = info._replace(tensors=tuple(tensor.place for tensor in self._layout.tensors))
                 self._optimizer.update(theta, gradient, self.state, info, self._work[0][1])
                 return gradient_norm
             blocks, scale = [[gradient[place]] for place in self._places], 1.0
@@ -159,7 +164,7 @@ class Updater:
                 if version % SWEEPS_EVERY == 0:
                     drop_subnormal(state, summed)
 
-        self.spread(update_share)
+        self.run_on_threads(update_share)
         return gradient_norm
 
     @property
@@ -167,37 +172,24 @@ class Updater:
         """Why the optimizer has nothing left to do; empty if it continues, as most do until they are stopped."""
         return lbfgs.outcome(self.state) if self._searches else ""
 
-    def first_not_finite(self, vector: Array) -> int | None:
-        """Return the offset of the first block of a vector that holds NaN or infinity, or None."""
-        count = -(-vector.size // self._block)
-        if count <= CHECKED_ALONE and self._is_finite(vector):
-            return None
-        share = -(-count // len(self.shares)) * self._block
-        bad: list[int] = []
+    def is_finite(self, vector: Array) -> bool:
+        """Return whether a vector holds neither NaN nor infinity. A long one is checked by all threads."""
+        if vector.size <= CHECKED_ALONE * self._block:
+            return self._is_finite(vector)
+        parts = np.array_split(vector, len(self.shares))
+        return all(self.run_on_threads(lambda number: self._is_finite(parts[number])))
 
-        def look(number: int) -> None:
-            begin, end = number * share, min((number + 1) * share, vector.size)
-            # One call for the whole range: a call costs as much as some thousands of values. Blocks only if it fails.
-            if not self._is_finite(vector[begin:end]):
-                starts = range(begin, end, self._block)
-                bad.extend(start for start in starts if not is_finite(vector[start : min(start + self._block, end)]))
-
-        self.spread(look)
-        return min(bad, default=None)
-
-    def spread(self, work: Callable[[int], None]) -> None:
-        """Run `work` for every share, on all threads."""
+    def run_on_threads(self, work: Callable[[int], T]) -> list[T]:
+        """Call `work` with the number of every share, each on its own thread, and return the results."""
         if self._pool is None:
-            work(0)
-            return
+            return [work(0)]
         others = [self._pool.submit(work, n) for n in range(1, len(self.shares))]
         try:
-            work(0)
+            first = work(0)
         finally:
             # No thread may still write when the caller continues.
             wait(others)
-        for other in others:
-            other.result()
+        return [first, *(other.result() for other in others)]
 
 
 def update_scalars(
