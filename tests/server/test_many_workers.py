@@ -19,7 +19,7 @@ from paramserver.server.cluster.coordinator_run import CoordinatorRun
 from paramserver.server.engine.events import GradientHeader
 from paramserver.server.engine.waiting import MAX_WAITS
 from paramserver.server.job.intake import Received
-from paramserver.server.rpc.status import describe
+from paramserver.server.rpc.status import SharedStatus, describe
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job import Job
 
@@ -68,6 +68,22 @@ def test_four_times_as_many_workers_join_and_push_at_about_the_same_cost(
     assert join < 4, "a join looks at each worker a few times"
     assert push < 1.5
     assert status < 5, "a status describes each worker once"
+
+
+def test_all_clients_that_watch_share_one_status() -> None:
+    async def run() -> None:
+        crowd = Crowd(2)
+        await crowd.submit()
+        shared, run = SharedStatus(crowd.jobs, every_s=1000.0), crowd.jobs.run
+        assert run is not None
+        first = shared.get(run)
+        assert shared.get(run) is first
+        crowd.join()
+        crowd.join()
+        crowd.begin_training()
+        assert shared.get(run).state == "train", "a new phase is told at once"
+
+    asyncio.run(run())
 
 
 def test_a_round_on_several_servers_does_not_look_at_all_pulls_for_each_report() -> None:

@@ -10,7 +10,7 @@ from typing import Any
 from paramserver.server.job.job_manager import JobManager
 from paramserver.server.job.run import Run
 from paramserver.server.rpc.caller import LONGEST_USER, AbortOnError, Context, caller
-from paramserver.server.rpc.status import add_data, describe
+from paramserver.server.rpc.status import SharedStatus, add_data, describe
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import NotReady, RequestError
@@ -29,6 +29,7 @@ class ControlService(rpc.ControlServiceServicer):
 
     def __init__(self, jobs: JobManager) -> None:
         self._jobs = jobs
+        self._shared = SharedStatus(jobs, WATCH_EVERY_S)
 
     async def Submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
         """Start a job."""
@@ -73,7 +74,7 @@ class ControlService(rpc.ControlServiceServicer):
                         validations = [each for each in validations if each.version <= run.wal.visible_version]
                     step = points[-1].step if points else step
                     validated = validations[-1].version if validations else validated
-                    status = describe(self._jobs, run, with_data=False)
+                    status = describe(self._jobs, run, with_data=False) if ended else self._shared.get(run)
                     reply = pb.WatchResponse(status=status, points=points, validations=validations)
                     if run.stats is not stats:
                         # Warnings of the workers can make it longer.

@@ -13,6 +13,26 @@ from paramserver.server.job.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
 
 
+class SharedStatus:
+    """The status for all clients that watch a job. With many workers, building it takes milliseconds."""
+
+    def __init__(self, jobs: JobManager, every_s: float) -> None:
+        self._jobs = jobs
+        self._every_s = every_s
+        #: Identifies the last status. It does not refer to the job itself, which would keep the parameters in memory.
+        self._key: object = None
+        self._built_at = -math.inf
+        self._status = pb.StatusResponse()
+
+    def get(self, run: Run) -> pb.StatusResponse:
+        """Return the status without what is known about the data, at most `every_s` old. Not to be changed."""
+        key, now = (run.job_id, run.phase, self._jobs.changed), time.monotonic()
+        if key != self._key or now >= self._built_at + self._every_s:
+            self._key, self._built_at = key, now
+            self._status = describe(self._jobs, run, with_data=False)
+        return self._status
+
+
 def add_data(status: pb.StatusResponse, run: Run) -> None:
     """Add what is known about the data: with many features, this takes megabytes."""
     if run.stats is not None:
