@@ -559,11 +559,12 @@ MUTATIONS = (
     ),
     Mutation(
         "tell of the end while the last update is under way",
-        "server.cluster.coordinator_run:CoordinatorRun.until_handled",
-        "await self.between_events(nothing)",
-        "pass",
+        "server.cluster.coordinator:Coordinator.until_idle",
+        "await run.until_handled()",
+        # The wait and this flag each hide the end from clients, so the fault must remove both.
+        "run._is_ending = False",
         CUT_SHORT,
-        seed=3,
+        seed=15,
     ),
     Mutation(
         "tell of what a lost server has not written",
