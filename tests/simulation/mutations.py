@@ -639,7 +639,9 @@ def mutated(mutation: Mutation) -> Iterator[None]:
     found = source.count(mutation.old)
     assert found == 1, f"{mutation.name}: {mutation.old!r} is {found} times in {mutation.target}"
     namespace: dict[str, Any] = {}
-    code = compile(source.replace(mutation.old, mutation.new), f"<{mutation.name}>", "exec", dont_inherit=True)
+    # Outside its class, `super()` raises an error, which would count as finding the fault.
+    source = source.replace(mutation.old, mutation.new).replace("super()", f"super({owner.__name__}, self)")
+    code = compile(source, f"<{mutation.name}>", "exec", dont_inherit=True)
     # The mutant sees the module's names, and the module does not see the mutant's.
     exec(code, module.__dict__, namespace)
     setattr(owner, name, namespace[name])
