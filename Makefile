@@ -82,9 +82,9 @@ frameworks: .venv-frameworks/.ready ## test with PyTorch, JAX and Ray, in an env
 	.venv-frameworks/bin/python -m pip install --quiet --editable '.[all]' --group dev
 	touch .venv-frameworks/.ready
 
-EXPERIMENTS := stragglers backup_workers delays compression local_steps byzantine
+EXPERIMENTS := stragglers backup_workers delays compression local_steps byzantine rules_of_thumb
 
-experiments: $(READY) ## repeat the studies of docs/experiments.md (under a quarter of an hour on two cores)
+experiments: $(READY) ## repeat the studies of docs/experiments.md and docs/choosing.md (about twenty minutes)
 	@for name in $(EXPERIMENTS); do echo "$$name" && $(BIN)/python -m experiments.$$name --write || exit 1; done
 
 durability: $(READY) ## what snapshots and the log cost, and how soon a death is made good (some minutes)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import importlib
+import re
 import shutil
 from pathlib import Path
 
@@ -55,3 +56,15 @@ def test_the_study_of_backup_workers_writes_runs_table_and_picture(
     assert len((tmp_path / "backup_workers.csv").read_text().splitlines()) == 2
     assert (tmp_path / "backup_workers.png").read_bytes().startswith(b"\x89PNG")
     assert "| 1 of 1 " in page.read_text()
+
+
+def test_the_rules_of_thumb_get_the_pictures_that_their_page_shows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rules = importlib.import_module("experiments.rules_of_thumb")
+    for name, value in {"REPEATS": 1, "STEPS": [2], "BATCHES": [16], "WORKERS": [1], "FAR_BATCHES": [256]}.items():
+        monkeypatch.setattr(rules, name, value)
+    rules.main(["--out", str(tmp_path)])
+    shown = re.findall(r"\(\.\./experiments/results/(\w+\.svg)\)", rules.PAGE.read_text(encoding="utf-8"))
+    assert len(shown) == len(rules.RULES)
+    assert sorted(shown) == sorted(file.name for file in tmp_path.glob("*.svg"))
