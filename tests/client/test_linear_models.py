@@ -89,7 +89,7 @@ def test_rare_features_need_few_steps_if_their_curvature_is_known() -> None:
 def test_reading_a_csv_file_does_not_import_pandas(tmp_path: Any) -> None:
     (tmp_path / "table.csv").write_text("a,b,c,y\nx,1,2024-01-01,1\ny,,2024-01-02,0\nx,3,,1\n")
     program = (
-        "import sys; from paramserver.data import open_source; import paramserver.worker.process\n"
+        "import sys; from paramserver.data import open_source; import paramserver.worker.reconnect\n"
         "source = open_source('table.csv', label='y', allow_missing=True); source.read(0, 3)\n"
         "sys.exit('pandas' in sys.modules)"
     )

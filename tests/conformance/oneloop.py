@@ -29,11 +29,11 @@ from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.fingerprint import theta_sha256
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array
-from paramserver.wire.partitioning import ALONE, Place
+from paramserver.wire.parameter_partitions import ALONE, Place
 from paramserver.wire.transport.grpc_channels import add_port
 from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.identity import Identity
-from paramserver.worker.process import work
+from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
 
 #: Nothing in these tests takes this long unless it hangs.

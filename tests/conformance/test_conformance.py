@@ -34,7 +34,7 @@ from paramserver.server.storage.snapshot import named
 from paramserver.wire.errors import JobError
 from paramserver.wire.fingerprint import theta_sha256
 from paramserver.wire.layout import Array
-from paramserver.worker import process
+from paramserver.worker import reconnect
 from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.identity import Identity
 from paramserver.worker.methods import load_own_methods
@@ -51,7 +51,7 @@ SAVED_AT, KILLED_AT = (0, 2), (1, 4)
 @pytest.fixture(autouse=True)
 def _at_once(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Whoever looks for a server again does so soon; sums have one order."""
-    monkeypatch.setattr(process, "FIRST_BACKOFF_S", 0.01)
+    monkeypatch.setattr(reconnect, "FIRST_BACKOFF_S", 0.01)
     monkeypatch.setattr(coordinator, "FIRST_PAUSE_S", 0.01)
     with threadpool_limits(limits=1):
         yield

@@ -27,7 +27,7 @@ from paramserver.wire.embeddings import tensor_names
 from paramserver.wire.errors import ParamserverError, ProtocolError, StateError, status_code
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array
-from paramserver.wire.partitioning import Place
+from paramserver.wire.parameter_partitions import Place
 from paramserver.wire.transport.framing import (
     Message,
     decode_server_message,

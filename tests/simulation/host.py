@@ -18,7 +18,7 @@ from paramserver.server.rpc.control_service import ControlService
 from paramserver.server.rpc.training_service import TrainingService
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import StateError
-from paramserver.wire.partitioning import Place
+from paramserver.wire.parameter_partitions import Place
 from simulation.disk import Disk, Path
 from simulation.loop import Clock, Process
 from simulation.network import ACKNOWLEDGED_TAG, WORK_TAG, Context, Listener, Network

@@ -24,7 +24,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.embeddings import Keys, Table
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout
-from paramserver.wire.partitioning import partition_of
+from paramserver.wire.parameter_partitions import partition_of
 
 CHAIN = 4
 

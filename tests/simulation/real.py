@@ -30,7 +30,7 @@ from paramserver.server.storage import wal_reader as replay
 from paramserver.server.storage import wal_writer
 from paramserver.wire.job import Job
 from paramserver.wire.transport import shared_memory as sharing
-from paramserver.worker import process as worker_process
+from paramserver.worker import reconnect
 from paramserver.worker import session as worker_session
 from simulation.disk import Flock, Os
 from simulation.leadership import Channel, PartitionServiceStub
@@ -155,11 +155,11 @@ def surroundings(
         put(snapshots, "fcntl", Flock())
         put(snapshots, "create", lambda path, _mode: path.open("wb"))
         Stream.network = network
-        put(worker_process, "Stream", Stream)
-        put(worker_process, "random", rng)
+        put(reconnect, "Stream", Stream)
+        put(reconnect, "random", rng)
         # It would look for the server on the machine's own network.
-        put(worker_process, "likely_cause", lambda _address: "")
-        put(worker_process, "check_key", lambda _address: None)
+        put(reconnect, "likely_cause", lambda _address: "")
+        put(reconnect, "check_key", lambda _address: None)
         put(worker_session, "GradientComputation", GradientComputation)
         for module in (first_parameters, snapshot_format):
             put(module, "Store", store_class)

@@ -28,7 +28,7 @@ from paramserver.wire.transport.framing import decode_server_message
 from paramserver.wire.transport.shared_memory import SharedVectorWriter
 from paramserver.worker.compute import Gradient
 from paramserver.worker.identity import Identity
-from paramserver.worker.process import work
+from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
 from simulation.host import Host
 from simulation.ledger import GradientComputation, check_rows, header, loss, samples

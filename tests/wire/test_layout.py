@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import TensorError
 from paramserver.wire.layout import FEW, GRID, MAX_ELEMENTS, Layout, is_finite, pack, read_values
-from paramserver.wire.partitioning import divide
+from paramserver.wire.parameter_partitions import divide
 
 SHAPES = st.lists(st.integers(0, 4), max_size=4).map(tuple)
 NAMED_SHAPES = st.dictionaries(st.text(st.characters(codec="utf-8"), min_size=1, max_size=9), SHAPES, min_size=1)

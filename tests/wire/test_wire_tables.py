@@ -24,7 +24,7 @@ from paramserver.wire.embeddings import (
 )
 from paramserver.wire.errors import JobError, RequestError, TensorError
 from paramserver.wire.job import Job
-from paramserver.wire.partitioning import partition_of
+from paramserver.wire.parameter_partitions import partition_of
 
 KEYS = st.integers(-(2**63), 2**63 - 1)
 MASK = 2**64 - 1

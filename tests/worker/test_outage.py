@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.worker import process
+from paramserver.worker import reconnect
 
 
 def test_the_same_reason_is_logged_once_for_each_outage(
@@ -29,9 +29,9 @@ def test_the_same_reason_is_logged_once_for_each_outage(
     async def unknown(_addresses: Sequence[str]) -> str:
         return ""
 
-    monkeypatch.setattr(process, "_follow", follow)
-    monkeypatch.setattr(process, "_likely_cause", unknown)
-    monkeypatch.setattr(process, "check_key", lambda _address: None)
-    monkeypatch.setattr(process, "FIRST_BACKOFF_S", 0.0)
-    asyncio.run(process.work(lambda: ["127.0.0.1:1"], session, patience_s=60))
+    monkeypatch.setattr(reconnect, "_follow", follow)
+    monkeypatch.setattr(reconnect, "_likely_cause", unknown)
+    monkeypatch.setattr(reconnect, "check_key", lambda _address: None)
+    monkeypatch.setattr(reconnect, "FIRST_BACKOFF_S", 0.0)
+    asyncio.run(reconnect.work(lambda: ["127.0.0.1:1"], session, patience_s=60))
     assert [record.message for record in caplog.records] == ["no server answers: refused; trying again"] * 2

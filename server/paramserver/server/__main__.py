@@ -16,9 +16,10 @@ from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.job import Job
 from paramserver.wire.logs import log_to_stderr
 from paramserver.wire.methods import load_with
-from paramserver.wire.partitioning import Place
+from paramserver.wire.parameter_partitions import Place
 from paramserver.wire.security import ensure_key, use_no_key
 from paramserver.wire.signals import exit_now
+from paramserver.wire.transport.address import DEFAULT_SERVER
 from paramserver.wire.transport.malloc import keep_freed_memory
 
 log = logging.getLogger(__name__)
@@ -35,9 +36,9 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Calla
     parser = argparse.ArgumentParser(prog="paramserver serve", description="Store the parameters and update them.")
     parser.add_argument(
         "--listen",
-        default="127.0.0.1:50051",
+        default=DEFAULT_SERVER,
         metavar="ADDR",
-        help="address to listen on: host:port or unix:PATH (default: 127.0.0.1:50051)",
+        help="address to listen on: host:port or unix:PATH (default: %(default)s)",
     )
     parser.add_argument(
         "--advertise",

@@ -29,7 +29,7 @@ from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import RequestError
 from paramserver.wire.new_files import PRIVATE, write_text
-from paramserver.wire.partitioning import ALONE, Place
+from paramserver.wire.parameter_partitions import ALONE, Place
 from paramserver.wire.security import KEY_VARIABLE, own_key
 from paramserver.wire.signals import on_end
 from paramserver.wire.transport.address import check_address, fault_of, is_loopback, reached_at, split_address

@@ -23,7 +23,7 @@ from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.fingerprint import theta_sha256
 from paramserver.wire.transport.grpc_channels import add_port
 from paramserver.worker.identity import Identity
-from paramserver.worker.process import work
+from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
 
 DEADLINE_S = 30.0

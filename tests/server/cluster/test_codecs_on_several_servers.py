@@ -12,7 +12,7 @@ from paramserver.server.parameters.decoder import Decoder
 from paramserver.wire.codecs import chunk_elements
 from paramserver.wire.job import Job
 from paramserver.wire.layout import GRID, Layout
-from paramserver.wire.partitioning import divide
+from paramserver.wire.parameter_partitions import divide
 from paramserver.worker.exchange.compression import Encoder
 from server.severalservers import train
 

@@ -15,7 +15,7 @@ from paramserver.server.cluster.follower_service import FollowerControl, Partiti
 from paramserver.server.rpc.data_port import DataPort
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError
-from paramserver.wire.partitioning import Place
+from paramserver.wire.parameter_partitions import Place
 from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.tcp import connect
 

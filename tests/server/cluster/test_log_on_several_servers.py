@@ -30,7 +30,7 @@ from paramserver.server.storage.wal_reader import reach, records
 from paramserver.wire.errors import StateError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Layout
-from paramserver.wire.partitioning import divide
+from paramserver.wire.parameter_partitions import divide
 from server.storage.test_state_directory import JOB, snapshot
 from server.storage.test_wal import job, opened
 

@@ -20,7 +20,7 @@ from paramserver.server.storage.state_directory import FINISHED, StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.job import Job
-from paramserver.wire.partitioning import ALONE, Place
+from paramserver.wire.parameter_partitions import ALONE, Place
 from paramserver.wire.transport.framing import decode_server_message, whole
 from paramserver.worker.identity import Identity
 from paramserver.worker.session import WorkerSession

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from paramserver.server.parameters.norms import partial_squares, sum_of_squares
 from paramserver.wire.layout import GRID, Layout
-from paramserver.wire.partitioning import divide
+from paramserver.wire.parameter_partitions import divide
 
 SIZES = st.lists(st.sampled_from([0, 1, 5, GRID - 1, GRID, 2 * GRID + 7]), min_size=1, max_size=4)
 

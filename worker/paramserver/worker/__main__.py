@@ -20,10 +20,10 @@ from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.logs import log_to_stderr
 from paramserver.wire.security import FILE_VARIABLE, use_no_key
 from paramserver.wire.signals import exit_now
-from paramserver.wire.transport.address import addresses_of
+from paramserver.wire.transport.address import DEFAULT_SERVER, addresses_of
 from paramserver.wire.transport.malloc import keep_freed_memory
 from paramserver.worker.identity import Identity, new_name
-from paramserver.worker.process import work_until_signalled
+from paramserver.worker.reconnect import work_until_signalled
 from paramserver.worker.session import TRANSPORTS, WorkerSession
 
 log = logging.getLogger(__name__)
@@ -34,10 +34,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="paramserver work", description="Compute gradients for a server.")
     parser.add_argument(
         "--server",
-        default="127.0.0.1:50051",
+        default=DEFAULT_SERVER,
         metavar="ADDR[,ADDR…]",
         help="address of the server: host:port, unix:PATH, or @FILE with a file that contains the address and is read "
-        "again for each connection (default: 127.0.0.1:50051). If several servers share the parameters, list all of "
+        "again for each connection (default: %(default)s). If several servers share the parameters, list all of "
         "them, the coordinator first",
     )
     parser.add_argument(

@@ -21,7 +21,7 @@ from paramserver.wire.transport.address import Server, addresses_of, check_addre
 from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.identity import Identity, new_name
 from paramserver.worker.models.model import check_gradient
-from paramserver.worker.process import work
+from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
 from paramserver.worker.shards.batches import Batch
 

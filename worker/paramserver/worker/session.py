@@ -28,7 +28,7 @@ from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout, pack
 from paramserver.wire.message_size import MAX_REASON, check_statistics
 from paramserver.wire.moments import Moments
-from paramserver.wire.partitioning import parts_of
+from paramserver.wire.parameter_partitions import parts_of
 from paramserver.wire.transport.malloc import release_free_memory
 from paramserver.worker import user_warnings
 from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient

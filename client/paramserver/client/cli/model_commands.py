@@ -10,10 +10,11 @@ from typing import Annotated
 import typer
 
 from paramserver.client.cli.output import print_json, print_metrics
-from paramserver.client.cli.server_commands import SERVER, TIMEOUT_S, AsJson, Server, Timeout
+from paramserver.client.cli.server_commands import TIMEOUT_S, AsJson, Server, Timeout
 from paramserver.client.connection.client import Client
 from paramserver.wire.errors import RequestError
 from paramserver.wire.new_files import atomically
+from paramserver.wire.transport.address import DEFAULT_SERVER
 
 
 def predict(
@@ -58,7 +59,7 @@ def evaluate(
     data: Annotated[
         str | None, typer.Argument(metavar="DATA", help="Rows with labels, such as test.csv.", show_default=False)
     ] = None,
-    server: Server = SERVER,
+    server: Server = DEFAULT_SERVER,
     base: Annotated[
         Path | None,
         typer.Option(

@@ -14,12 +14,12 @@ from paramserver.client.progress.status import summary
 from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, RequestError
+from paramserver.wire.transport.address import DEFAULT_SERVER
 
 Server = Annotated[str, typer.Option(metavar="ADDR", help="Address of the server: host:port, unix:PATH or @FILE.")]
 Timeout = Annotated[float, typer.Option(metavar="S", help="Seconds to wait if the server does not answer.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")]
 
-SERVER = "127.0.0.1:50051"
 TIMEOUT_S = 10.0
 
 
@@ -38,7 +38,7 @@ def log_(
         Path | None,
         typer.Option(metavar="DIR", help="Read this run directory or state directory instead of asking a server."),
     ] = None,
-    server: Server = SERVER,
+    server: Server = DEFAULT_SERVER,
     recompute: Annotated[
         bool, typer.Option("--hash", help="With --run: recompute the hash of the parameters if it was not recorded.")
     ] = False,
@@ -101,7 +101,7 @@ def verify(
         raise typer.Exit(1)
 
 
-def status(server: Server = SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
+def status(server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
     """Show the job and the workers of a server."""
     with Client(server, timeout) as client:
         reply = client.status()
@@ -111,7 +111,7 @@ def status(server: Server = SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJso
         print_status(reply, server)
 
 
-def watch(server: Server = SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
+def watch(server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
     """Show the progress of the job until it ends.
 
     The exit status is 1 if the job failed or was stopped.
@@ -137,7 +137,7 @@ def export(
     out: Annotated[
         Path, typer.Option(metavar="PATH", help="The output file, with the extension .npz or .safetensors.")
     ],
-    server: Server = SERVER,
+    server: Server = DEFAULT_SERVER,
     timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
 ) -> None:
@@ -177,7 +177,7 @@ def export(
 
 
 def set_policy(
-    server: Server = SERVER,
+    server: Server = DEFAULT_SERVER,
     mode: Annotated[str | None, typer.Option(metavar="MODE", help="sync, async or ssp.")] = None,
     backup_workers: Annotated[
         int | None, typer.Option(help="sync: number of slowest shards that a round does not wait for.")
@@ -204,7 +204,7 @@ def set_policy(
         print(", ".join(f"{name} = {value}" for name, value in policy.items()))
 
 
-def checkpoint(server: Server = SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
+def checkpoint(server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
     """Make the server write a snapshot of the job now."""
     with Client(server, timeout) as client:
         found = client.checkpoint()
@@ -215,7 +215,7 @@ def checkpoint(server: Server = SERVER, timeout: Timeout = TIMEOUT_S, as_json: A
         print(f"θ sha256 {found.theta_sha256 or '–'}")
 
 
-def stop(server: Server = SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
+def stop(server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
     """Stop the running job. Its parameters can still be exported."""
     with Client(server, timeout) as client:
         version = client.stop(f"stopped by {user_and_host()} from the command line")

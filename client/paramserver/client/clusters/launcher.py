@@ -28,6 +28,7 @@ from paramserver.wire.errors import JobFailed, RequestError
 from paramserver.wire.job import Job
 from paramserver.wire.new_files import make_private, write_text
 from paramserver.wire.security import FILE_VARIABLE, KEY_VARIABLE, run_key, write_key
+from paramserver.wire.transport.address import DEFAULT_PORT
 from paramserver.worker.file_versions import with_versions
 
 #: How long a worker waits for a server that has not started or does not answer. Launchers may start rank 0 last.
@@ -100,7 +101,7 @@ def _server(environment: Mapping[str, str]) -> str:
         return ""
     # torchrun uses MASTER_PORT itself.
     is_taken = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
-    return f"{host}:{(_number(environment, 'MASTER_PORT') or 50051) + is_taken}"
+    return f"{host}:{(_number(environment, 'MASTER_PORT') or DEFAULT_PORT) + is_taken}"
 
 
 def lead(job: Job, base: Path, path: Path, launch: Launch, progress: Progress | None) -> Result:

@@ -30,7 +30,7 @@ from paramserver.wire.security import KEY_VARIABLE, ensure_key, run_key
 from paramserver.wire.transport.address import addresses_of
 from paramserver.wire.transport.malloc import keep_freed_memory
 from paramserver.worker.identity import Identity
-from paramserver.worker.process import work_until_signalled
+from paramserver.worker.reconnect import work_until_signalled
 from paramserver.worker.session import WorkerSession
 
 log = logging.getLogger(__name__)
@@ -257,7 +257,7 @@ class _Worker:
             raise _Stopped
 
         # Lost connections are not logged, because Ray itself reports lost nodes.
-        logging.getLogger("paramserver.worker.process").setLevel(logging.ERROR)
+        logging.getLogger("paramserver.worker.reconnect").setLevel(logging.ERROR)
         keep_freed_memory()
         # A dataset of the user's script may open its files when it is read.
         os.chdir(base)

@@ -239,8 +239,8 @@ def _target(job: Job, alone: Trial) -> tuple[Target, str]:
     if wanted is not None and alone.is_over and alone.losses[-1] <= wanted:
         return Target(wanted), f"reach loss {wanted:g}, the target of the job"
     target, whole = target_of(alone.losses), _steps(job, alone)
-    how = "" if alone.is_over else f" (from a sample of {len(alone.losses):,} steps)"
-    return target, f"learn what one process learns in the {whole:,} steps of the job{how}"
+    how = "" if alone.is_over else f" (estimated from {len(alone.losses):,} steps)"
+    return target, f"reach the loss that one process has after {whole:,} steps{how}"
 
 
 def _steps(job: Job, alone: Trial) -> int:

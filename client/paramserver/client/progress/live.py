@@ -142,7 +142,9 @@ def _numbers(status: pb.StatusResponse, steps_per_s: float) -> Text:
             parts.append(f"{timedelta(seconds=round(left_s))} left")
     delays = f"staleness {mean_staleness(status):.2g}, most {max(status.staleness, default=0)}"
     parts += [f"version {status.version}", delays]
-    parts.append(f"{_size(status.bytes_received)} in, {_size(status.bytes_sent)} out")
+    # Tensors in shared memory do not count.
+    if status.bytes_received or status.bytes_sent:
+        parts.append(f"{_size(status.bytes_received)} in, {_size(status.bytes_sent)} out")
     return Text(" · ".join(parts))
 
 

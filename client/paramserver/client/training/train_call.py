@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Literal, Unpack
@@ -21,6 +20,7 @@ from paramserver.client.settings.keywords import Settings
 from paramserver.client.settings.python_words import speaks_python
 from paramserver.client.training.ctrl_c import exit_on_sigterm
 from paramserver.client.training.training_run import TrainingRun
+from paramserver.client.training.worker_count import default_workers, needs_workers, workers_pay_off
 from paramserver.data.user import script
 from paramserver.data.user.access import data_path
 from paramserver.data.user.user_code import check_may_start
@@ -31,12 +31,6 @@ from paramserver.wire.transport.address import Server
 from paramserver.worker.file_versions import with_versions
 from paramserver.worker.methods import load_own_methods
 from paramserver.worker.models import declared_tables, load_model
-
-#: A run with a directory that takes longer must survive a crash.
-LONG_S = 60.0
-
-#: Larger files are read only by worker processes, not by this one.
-LARGE_BYTES = 100_000_000
 
 log = logging.getLogger(__name__)
 
@@ -127,14 +121,14 @@ def train(
             return _train_on_server(job, server, run, root, show, wait)
     with arguments.in_this_process() as job:
         check_model(job, root)
-        if workers is None and (job.server.partitions > 1 or _is_large(job, root)):
-            workers = _cores_for(job)
+        if workers is None and needs_workers(job, root):
+            workers = default_workers(job)
         if not workers:
             job = with_versions(job, root)
         directory = RunDirectory(job, run) if run else Unrecorded()
         if not workers:
             with TrainingRun(job, directory, root) as training, InProcessClient(job, root) as client:
-                needs_others = workers is None and _needs_processes(client, _cores_for(job), bool(run))
+                needs_others = workers is None and workers_pay_off(client, default_workers(job), bool(run))
                 if not needs_others or not arguments.can_be_sent:
                     if run and arguments.can_be_sent:
                         # Other programs need the code and its signature to load the model of the run.
@@ -142,7 +136,7 @@ def train(
                     directory.write_origin(RunOrigin("", str(root), 0))
                     return training.run(client, show)
             # Worker processes give the same result.
-            workers = _cores_for(job)
+            workers = default_workers(job)
     warn_of_idle_workers(job, workers)
     try:
         job = with_versions(arguments.in_files(directory.files), root)
@@ -187,27 +181,6 @@ def _train_on_server(
             else:
                 state = f"cannot continue: {error}"
             raise RequestError(f"the run in {run} {state}. To train the job again, choose a new directory") from None
-
-
-def _needs_processes(client: InProcessClient, cores: int, has_directory: bool) -> bool:
-    """Return whether worker processes should take over a training, one for each core."""
-    if cores == 1:
-        return False
-    forecast = client.forecast(cores)
-    # Only they can resume a run after a crash.
-    return forecast.saved_s > 0 or (has_directory and forecast.left_s > LONG_S)
-
-
-def _cores_for(job: Job) -> int:
-    """Return the number of workers that can compute at the same time."""
-    return min(len(os.sched_getaffinity(0)), job.data.shards)
-
-
-def _is_large(job: Job, base: Path) -> bool:
-    """Return whether the training data is a large file, or a folder of files that are large together."""
-    path = base / os.path.expanduser(job.data.source)
-    files = path.iterdir() if path.is_dir() else [path]
-    return sum(file.stat().st_size for file in files if file.is_file()) > LARGE_BYTES
 
 
 def warn_of_idle_workers(job: Job, workers: int) -> None:

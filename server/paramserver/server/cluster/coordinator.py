@@ -25,7 +25,7 @@ from paramserver.server.storage.state_directory import Reach, Saved, StateDirect
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, ParamserverError, StateError, Unreachable
 from paramserver.wire.job import Job
-from paramserver.wire.partitioning import Place, parts_of
+from paramserver.wire.parameter_partitions import Place, parts_of
 
 log = logging.getLogger(__name__)
 

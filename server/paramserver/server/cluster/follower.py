@@ -19,7 +19,7 @@ from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError, StateError, Unreachable
 from paramserver.wire.job import Job, TrainSection
-from paramserver.wire.partitioning import Place
+from paramserver.wire.parameter_partitions import Place
 
 log = logging.getLogger(__name__)
 

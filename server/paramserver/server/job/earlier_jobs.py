@@ -10,7 +10,7 @@ from paramserver.server.engine import events as ev
 from paramserver.server.job.run import Run
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import JobFailed
-from paramserver.wire.partitioning import Place
+from paramserver.wire.parameter_partitions import Place
 
 #: Number of earlier jobs whose end the server remembers.
 MOST_ENDS = 1000

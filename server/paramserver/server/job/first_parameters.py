@@ -15,7 +15,7 @@ from paramserver.wire.embeddings import tables_from_proto
 from paramserver.wire.errors import JobError, ModelError, TensorError, failure_kind
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Layout, is_finite, read_values
-from paramserver.wire.partitioning import parts_of
+from paramserver.wire.parameter_partitions import parts_of
 from paramserver.wire.transport.shared_memory import SharedVectorWriter
 
 log = logging.getLogger(__name__)

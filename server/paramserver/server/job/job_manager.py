@@ -27,7 +27,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, JobFailed, NotReady, NotSaved, RequestError, StateError
 from paramserver.wire.job import Job
 from paramserver.wire.methods import load_methods
-from paramserver.wire.partitioning import ALONE, Place
+from paramserver.wire.parameter_partitions import ALONE, Place
 from paramserver.wire.transport.malloc import release_free_memory
 
 log = logging.getLogger(__name__)

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 
 from paramserver.server.job.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.partitioning import Place
+from paramserver.wire.parameter_partitions import Place
 from paramserver.wire.transport.shared_memory import is_copied, make_probe
 
 

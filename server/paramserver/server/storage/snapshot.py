@@ -27,7 +27,7 @@ from paramserver.wire.fingerprint import theta_sha256
 from paramserver.wire.job import Job, TrainSection
 from paramserver.wire.layout import Array, Layout
 from paramserver.wire.moments import Moments
-from paramserver.wire.partitioning import parts_of
+from paramserver.wire.parameter_partitions import parts_of
 from paramserver.wire.renamed import stored_stats
 
 #: Raised when an older program could no longer read what this one writes.

@@ -18,7 +18,7 @@ from paramserver.wire.embeddings import Table, initial_rows
 from paramserver.wire.errors import JobError, TensorError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Layout
-from paramserver.wire.partitioning import partition_of
+from paramserver.wire.parameter_partitions import partition_of
 
 TABLE = Table(3, 0.5)
 KEYS = np.arange(-10, 20)

@@ -10,6 +10,9 @@ from pathlib import Path
 
 from paramserver.wire.errors import RequestError, Unreachable
 
+DEFAULT_PORT = 50051
+DEFAULT_SERVER = f"127.0.0.1:{DEFAULT_PORT}"
+
 _HOST_PORT = re.compile(r"(?P<host>\[[0-9A-Fa-f:.%]+\]|[A-Za-z0-9_.\-]+):(?P<port>[0-9]+)")
 
 #: Where a server is: `host:port`, `unix:PATH`, `@FILE` for a file that contains the address, or a function that returns
@@ -34,7 +37,7 @@ def fault_of(address: str, lowest_port: int = 1) -> str:
     if found:
         hint = f"; leave out '{scheme}://', as in {rest.rstrip('/')!r}"
     elif re.fullmatch(r"[A-Za-z0-9_.\-]+:?", address):
-        hint = f"; the port is missing, as in '{address.rstrip(':')}:50051'"
+        hint = f"; the port is missing, as in '{address.rstrip(':')}:{DEFAULT_PORT}'"
     return f"allowed are 'host:port' and 'unix:PATH'{hint}"
 
 

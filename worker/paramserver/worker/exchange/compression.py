@@ -12,7 +12,7 @@ from paramserver.wire.codecs import Origin, codec_named, covering, vector_codec
 from paramserver.wire.errors import ModelError, NotFinite
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, Layout, is_finite
-from paramserver.wire.partitioning import parts_of
+from paramserver.wire.parameter_partitions import parts_of
 from paramserver.worker.exchange.chunks import Chunk, Chunks, LazyChunks
 from paramserver.worker.models.model import check_flat
 

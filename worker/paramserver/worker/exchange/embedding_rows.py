@@ -19,7 +19,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.embeddings import Keys, Table, ascending
 from paramserver.wire.errors import ProtocolError
 from paramserver.wire.layout import Array
-from paramserver.wire.partitioning import partition_of
+from paramserver.wire.parameter_partitions import partition_of
 from paramserver.worker.exchange.stream import Stream
 
 T = TypeVar("T")

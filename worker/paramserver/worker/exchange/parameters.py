@@ -11,7 +11,7 @@ from paramserver.wire.codecs import Codec, Origin, codec_named
 from paramserver.wire.errors import ProtocolError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import GRID, Array, Layout
-from paramserver.wire.partitioning import parts_of
+from paramserver.wire.parameter_partitions import parts_of
 from paramserver.wire.transport.shared_memory import SharedVector
 from paramserver.worker.exchange.chunks import bytes_of_chunk, read_chunk
 from paramserver.worker.exchange.other_servers import OtherServers

@@ -18,7 +18,7 @@ from paramserver.wire.errors import TensorError
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array, is_finite
 from paramserver.wire.optimizer_section import group_of
-from paramserver.wire.partitioning import Place, partition_of
+from paramserver.wire.parameter_partitions import Place, partition_of
 
 #: The rows of one gradient by table number: strictly increasing keys (n,), and values (n, dim).
 Parts = dict[int, tuple[Keys, Array]]
