@@ -25,7 +25,6 @@ from paramserver import train
 from paramserver.client.connection.client import Update
 
 FEATURES, VALUES, TEST_ROWS = 20, 50_000, 50_000
-PICTURE = ROOT / "docs/sparse.svg"
 
 
 class Score(NamedTuple):
@@ -99,30 +98,6 @@ PROGRAMS: dict[str, Callable[[Path], list[Score]]] = {
 }
 
 
-def draw(found: dict[str, list[Score]]) -> None:
-    """Draw the loss of every program over the seconds."""
-    from matplotlib import rc_context
-    from matplotlib.figure import Figure
-    from matplotlib.ticker import FixedLocator, NullLocator
-
-    figure = Figure(figsize=(7, 3.6), layout="constrained")
-    axes = figure.subplots()
-    for (name, scores), colour in zip(found.items(), ("#1f6feb", "#8fb8f6", "#d1570c", "#6e7781"), strict=True):
-        seconds, losses = zip(*scores, strict=True)
-        axes.plot(seconds, losses, color=colour, marker="o", markersize=3, linewidth=1.6, label=name)
-    axes.set_xscale("log")
-    axes.xaxis.set_major_locator(FixedLocator([1, 2, 5, 10, 20, 50]))
-    axes.xaxis.set_major_formatter("{x:g}")
-    axes.xaxis.set_minor_locator(NullLocator())
-    axes.set_xlabel("seconds")
-    axes.set_ylabel("log loss of rows kept apart")
-    axes.grid(visible=True, alpha=0.3)
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(frameon=False)
-    with rc_context({"svg.hashsalt": "paramserver"}):
-        figure.savefig(PICTURE, metadata={"Date": None})
-
-
 def median(runs: list[list[Score]]) -> list[Score]:
     """Return the run whose end is the median."""
     return sorted(runs, key=lambda scores: scores[-1].seconds)[len(runs) // 2]
@@ -131,7 +106,7 @@ def median(runs: list[list[Score]]) -> list[Score]:
 def main() -> None:
     """Measure and print the table."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--write", action="store_true", help="put table and picture into docs/")
+    parser.add_argument("--write", action="store_true", help="put the table into docs/performance.md")
     parser.add_argument("--rows", type=int, default=2_400_000)
     parser.add_argument("--repeats", type=int, default=3)
     chosen, where = parser.parse_args(), environment()
@@ -150,7 +125,6 @@ def main() -> None:
     print("\n".join(lines))
     if chosen.write:
         write_between(ROOT / "docs/performance.md", "clicks", lines)
-        draw(found)
 
 
 if __name__ == "__main__":

@@ -149,7 +149,7 @@ def draw(rows: Sequence[Row], figure: Figure) -> None:
         axes.set_xticks(delays)
         axes.xaxis.set_major_formatter(ScalarFormatter())
         axes.set_ylim(0, 1)
-        tidy(axes, name, "delay of every gradient, versions", "test accuracy")
+        tidy(axes, name, "age of every gradient, in updates", "test accuracy")
         axes.legend(fontsize=8, frameon=False, loc="lower left")
 
 

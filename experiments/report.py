@@ -87,6 +87,8 @@ def tidy(axes: matplotlib.axes.Axes, title: str, x: str, y: str) -> None:
     axes.set_ylabel(y)
     axes.grid(visible=True, alpha=0.3)
     axes.spines[["top", "right"]].set_visible(False)
+    if axes.collections:
+        axes.figure.supxlabel("lines: median of several runs; bands: lowest to highest", fontsize=8, color="dimgray")
 
 
 class Experiment(NamedTuple):

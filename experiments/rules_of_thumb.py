@@ -25,9 +25,9 @@ from experiments.report import RESULTS, Spread, curve, tidy
 PAGE = Path(__file__).parents[1] / "docs/choosing.md"
 
 #: Number of timed runs for each point.
-REPEATS = 3
+REPEATS = 5
 #: The values on the horizontal axes.
-STEPS, BATCHES, WORKERS = (10, 200, 400, 800), (16, 64, 256, 1024, 4096), (1, 2, 3, 4, 6)
+STEPS, BATCHES, WORKERS = (10, 200, 400, 800), (64, 256, 1024, 4096), (1, 2, 3, 4, 6)
 #: Batch sizes on the slow network, the seconds that a worker needs for a row there, and the latency.
 FAR_BATCHES, ROW_S, LATENCY_S = (16, 64, 256, 1024), 0.0002, 0.025
 
@@ -67,11 +67,16 @@ def long_gradients(axes: Axes) -> None:
         pairs = [(step_s(0, batch), step_s(2, batch)) for _ in range(REPEATS)]
         alone_ms = 1000 * float(np.median([alone for alone, _ in pairs]))
         points.append((alone_ms, Spread.of([alone / shared for alone, shared in pairs])))
-    curve(axes, 1, "two workers", points)
+    curve(axes, 1, "", points)
     axes.axhline(1, color="black", linewidth=0.8, linestyle="--", label="as fast as one process")
     axes.set_xscale("log")
     axes.set_xticks([1, 3, 10, 30], ["1", "3", "10", "30"])
-    tidy(axes, "Longer computations gain more from workers", "milliseconds for a step in one process", "speed-up")
+    tidy(
+        axes,
+        "Workers help only if a step takes long enough",
+        "milliseconds for a step in one process",
+        "speed-up of two workers",
+    )
     axes.legend(frameon=False)
 
 

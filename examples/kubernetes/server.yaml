@@ -1,10 +1,12 @@
-# One pod runs the server, the client and a worker. Its run directory is on a volume, so that Kubernetes can replace
-# the pod on another node.
+# This pod is rank 0: it runs the server and one worker, and prints the progress. Its run directory is on a volume, so
+# that Kubernetes can replace the pod on another node.
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: training
 spec:
+  # The number of pods that may fail before the Job does.
+  backoffLimit: 6
   template:
     metadata:
       labels: { app.kubernetes.io/name: paramserver }
@@ -30,7 +32,7 @@ spec:
             - name: PARAMSERVER_KEY
               valueFrom:
                 secretKeyRef: { name: training, key: key }
-          # The port speaks TLS, which probes for gRPC do not support.
+          # A TCP probe, because the gRPC probe of Kubernetes cannot use TLS.
           readinessProbe:
             tcpSocket: { port: 50051 }
             periodSeconds: 5

@@ -1,4 +1,4 @@
-# The other workers. Kubernetes replaces failed pods until one succeeds, which means that the training has ended.
+# The other workers. A worker exits with 0 only when training has ended. Until then, Kubernetes replaces failed pods.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -26,8 +26,9 @@ spec:
             - --server=training:50051
             - --base=/job/files
             - --once
+            # The job may use any code and data in the image. Only holders of this job's key can submit one.
             - --unrestricted
-            # Kubernetes gives up a lost node after five minutes, and releases the server's volume even later.
+            # Wait 15 minutes for the server, because moving its volume from a lost node can take 10.
             - --connect-timeout=900
           env:
             - name: PARAMSERVER_KEY
