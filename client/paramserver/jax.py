@@ -53,8 +53,8 @@ def train(
             alphabetical order.
         validation: data of the same kind, on which the parameters are scored during training. Or the share of the rows
             of `data` to hold out for this, such as 0.2.
-        test: the same, for scores at the end of the training.
-        predict: a function (params, x) that returns predictions in the form in which the loss function gets y. They
+        test: like `validation`, but scored at the end of training.
+        predict: a function (params, x) that returns predictions in the same form as the y that `loss` gets. They
             are used for the scores of `validation` and `test`, and for `result.predict`.
         settings: all other arguments of `paramserver.train`. The default optimizer is `adam`. Optimizers have the
             names, settings and defaults of optax, as in `optimizer="adamw", learning_rate=0.001, b1=0.95`.

@@ -1,4 +1,4 @@
-"""Checks for methods of your own, which docs/extending.md describes.
+"""Checks for your own methods, see docs/extending.md.
 
 from paramserver.testing import check
 
@@ -28,11 +28,11 @@ _SIZES = (1, 7, 1000)
 def check(method: Any) -> None:
     """Check an aggregation, a consistency policy, an optimizer or a compressor.
 
-    It is called with unusual values, such as gradients of zeros, and then trains a small model in simulation. Equal
-    calls must have equal results, since a restarted server repeats them.
+    The method is called with unusual values, such as all-zero gradients, and then trains a small model in simulation.
+    Identical calls must give identical results, since a restarted server repeats them.
 
     Args:
-        method: a class, or an object of it.
+        method: a class, or an instance.
 
     Raises:
         AssertionError: if equal calls have different results, or if the model does not learn.

@@ -56,7 +56,7 @@ class Model(TorchModule):
 
     Args:
         build: a class or a function that returns the module. It is called with a fixed seed, so the random initial
-            parameters are the same in every process. To get others, call `torch.manual_seed` in the function.
+            parameters are the same in every process. For different ones, call `torch.manual_seed` in the function.
         loss: a function of the output and the target; None if the module returns its own loss.
         device: such as "cuda:1"; by default a GPU if there is one.
         amp: whether to compute in bfloat16 where PyTorch considers it safe, as `torch.autocast` does.
@@ -115,7 +115,7 @@ def train(
             `result.predict` returns the strings.
         validation: data of the same kind, on which the module is scored during training. Or the share of the rows of
             `data` to hold out for this, such as 0.2.
-        test: the same, for scores at the end of the training.
+        test: like `validation`, but scored at the end of training.
         groups: settings for some of the parameters, such as `{"tensors": ["*.bias"], "weight_decay": 0.0}`. `tensors`
             lists names in the `state_dict`, in which `*` matches any characters. The other keys are `learning_rate` and
             `weight_decay`.
@@ -164,7 +164,7 @@ def train(
         if isinstance(each, TorchExamples):
             if not len(each):
                 raise RequestError(f"the {what} data have no examples")
-            # Finds an example without a target before anything starts.
+            # Fail early if an example has no target.
             _ = each.label_type
     if isinstance(data, DataLoader):
         _take_batch_size(data, settings)
@@ -225,7 +225,7 @@ def _check(module: Any, loss: Any) -> None:
 
 
 def _take_untrained(module: torch.nn.Module, theta: Mapping[str, Any]) -> None:
-    """Give frozen parameters and buffers their values in an earlier result. The trained ones come with `start`."""
+    """Copy frozen parameters and buffers from an earlier result. The trained parameters are loaded through `start`."""
     plain = without_compiler(module)
     frozen = {name: each for name, each in plain.named_parameters() if not each.requires_grad}
     with torch.no_grad():
@@ -235,7 +235,7 @@ def _take_untrained(module: torch.nn.Module, theta: Mapping[str, Any]) -> None:
 
 
 def _local(settings: dict[str, Any], groups: Sequence[Mapping[str, Any]]) -> tuple[float, list[TensorGroup]]:
-    """Move the settings of the optimizer to those of the local steps; return weight decay and groups."""
+    """Redirect the optimizer settings to the local steps, and return the weight decay and the groups."""
     refused = {"optimizer", *OptimizerSection.model_fields} - {"learning_rate", "weight_decay"}
     if found := [key for key in settings if key in refused]:
         raise RequestError(
@@ -253,7 +253,7 @@ def _take_batch_size(loader: DataLoader[Any], settings: dict[str, Any]) -> None:
     """Use the batch size of a `DataLoader`.
 
     Raises:
-        RequestError: if another one is given too.
+        RequestError: if a different batch size is given too.
     """
     if settings.setdefault("batch_size", loader.batch_size) != loader.batch_size:
         raise RequestError(
@@ -290,7 +290,7 @@ def _on_server(server: Server) -> torch.nn.Module:
         status = client.status()
         theta, _ = client.pull(best=True)
     job, folder = Job.from_json(status.job_json), Path.cwd()
-    # Somebody else may have submitted the job, and it names the code that is loaded here.
+    # The job names the code that is loaded here, and somebody else may have submitted it.
     with restricted(Access(folder)):
         check_code(job, job.task.use, folder)
         model = load_model(job.task.use, job.task.options, folder)

@@ -50,7 +50,7 @@ _Rows = tuple[Any, NDArray[Any], NDArray[np.float64] | None]
 class _Estimator(BaseEstimator):  # type: ignore[misc]
     """The common part of both estimators. scikit-learn expects each argument as an attribute of the same name."""
 
-    #: The built-in model without hidden layers, and the output of one with hidden layers.
+    #: The built-in model to use without hidden layers, and the `output` option of `mlp` to use with them.
     _linear_model: ClassVar[str]
     _output: ClassVar[str]
     #: The trained model, after `fit`.
@@ -84,7 +84,7 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
             "seed": _seed(self.random_state),
         }
         given = {"learning_rate": self.learning_rate, "epochs": epochs, "start": start, "batch_size": self.batch_size}
-        # Not a function of `workers`, which must not change the result.
+        # The number of shards does not depend on `workers`, which must not change the result.
         given["shards"] = 1 if _num_samples(x) <= SMALL_ROWS else None
         settings |= {key: value for key, value in given.items() if value is not None}
         if {"test", "validation"} & {*(self.settings or {})}:
@@ -102,10 +102,10 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         is_linear = self.model is None and not self.hidden
         if is_linear and not {"learning_rate", "optimizer", "mode"} & {*settings}:
             if settings.get("batch_size") or are_few(epochs):
-                # The labels are scaled, so its steps have the right length, however large a few of the features are.
+                # The labels are scaled, so Adagrad's steps have the right size, however large some features are.
                 settings["optimizer"] = "adagrad"
             elif start is not None:
-                # A linear model finds the minimum of the new data from anywhere.
+                # A linear model finds the minimum of the new data from any starting point.
                 settings["optimizer"] = "lbfgs"
         if validation is not None:
             settings = {"early_stopping": self.early_stopping, **settings}
@@ -121,10 +121,10 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
                 **settings,
             )
         if result.reason == STOPPED:
-            # A search over settings must stop too, instead of continuing with an unfinished model.
+            # A hyperparameter search must stop too, instead of continuing with an unfinished model.
             raise KeyboardInterrupt
         assert result.model is not None
-        #: Where `warm_start` and `partial_fit` begin: it has class numbers and scaled values.
+        #: The model that `warm_start` and `partial_fit` start from. It uses class numbers and scaled labels.
         self._trained = result.model
         self.loss_curve_ = [point.loss for point in result.history]
         self.validation_scores_ = [{"epoch": each.epoch, **each.scores} for each in result.validations]
@@ -140,7 +140,7 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
 
     @property
     def intercept_(self) -> Any:
-        """The intercept of a linear model, or those of its classes."""
+        """The intercept of a linear model, or one intercept for each class."""
         return self._linear()[1]
 
     def _linear(self) -> tuple[NDArray[np.float64], Any]:
@@ -174,7 +174,7 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         return validate_data(self, x, *y, reset=reset, accept_sparse="csr", dtype=kinds, ensure_all_finite=nan)
 
     def _rows_to_learn(self, x: Any, y: NDArray[Any], weights: Any) -> _Rows:
-        """Return the rows to learn from. With `missing="drop"`, the others have no effect on classes and weights."""
+        """Return the training rows. Rows that `missing="drop"` removes have no effect on classes and weights."""
         _check_labels(y)
         if is_classifier(self):
             check_classification_targets(y)
@@ -192,7 +192,7 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         return x, y, weights
 
     def _with_validation(self, rows: _Rows, eval_set: Any) -> tuple[_Rows, _Rows | None]:
-        """Return the rows to learn from and those to validate on, which are held out if early stopping needs them."""
+        """Return the training and validation rows. Without `eval_set`, early stopping holds out training rows."""
         if isinstance(self.early_stopping, bool) and self.early_stopping:
             raise ValueError("early_stopping is True; a number of validations is expected, such as 10")
         if eval_set is None:
@@ -206,7 +206,7 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         return rows, (x, y, weights)
 
     def _split(self, rows: _Rows) -> tuple[_Rows, _Rows]:
-        """Hold out a tenth of the rows, and of each class. At least one row of each class stays."""
+        """Hold out a tenth of the rows, stratified by class. At least one row of each class stays for training."""
         x, y, weights = rows
         strata = y if is_classifier(self) else np.zeros(len(y))
         order = np.random.default_rng(_seed(self.random_state)).permutation(len(y))
@@ -243,16 +243,16 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
             0, 1, 2, …
         epochs: passes over the data. By default, linear models train to the minimum, and networks for about 3000
             steps, or with `early_stopping` until the score no longer rises.
-        batch_size: rows of a step; 0: all.
+        batch_size: rows per step; 0 means all rows.
         learning_rate: by default, one that suits the model and the optimizer.
         l2: penalty on the squared weights.
-        standardize: scale each feature to mean 0 and variance 1. By default, all but sparse features.
+        standardize: scale each feature to mean 0 and variance 1. On by default, except for sparse features.
         missing: what to do with empty cells: `"error"`, `"drop"` the row, or use the `"mean"`.
         workers: number of worker processes. By default, short trainings run in this process. The result is the same.
         random_state: seed for the initial weights and the order of rows.
-        warm_start: start each `fit` from the result of the previous one. New classes join the earlier ones.
-        early_stopping: `fit` ends after this many validations in a row without a lower loss; 0: never. There is a
-            validation after each epoch, on `eval_set` or, without it, on a tenth of the rows, which are held out.
+        warm_start: start each `fit` from the result of the previous one. New classes are added to the earlier ones.
+        early_stopping: `fit` ends after this many validations in a row without a lower loss; 0: never. The model is
+            validated after each epoch, on `eval_set` if given, or else on a held-out tenth of the rows.
         class_weight: weights by class, or `"balanced"`.
         settings: other keys of a job, such as `{"optimizer": "sgd", "mode": "async"}`.
 
@@ -283,7 +283,7 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
         if start is not None:
             is_alike = y.dtype.kind == self.classes_.dtype.kind
             known = np.union1d(self.classes_, y) if is_alike else self.classes_
-            # The earlier classes get the numbers that they have among all classes.
+            # Renumber the earlier classes by their positions among all classes.
             start = start.with_classes(np.searchsorted(known, self.classes_))
         rows, validation = self._with_validation(self._rows_to_learn(X, y, sample_weight), eval_set)
         return self._fit_classes(rows, validation, known, start, self.epochs)
@@ -320,7 +320,7 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
             numbers = np.searchsorted(classes, y_val)
             validation = x_val, numbers, _product(factors, numbers, weights_val)
         if start is None and known is not None:
-            # A model without parameters, which knows the columns and the scaling of these rows, and all classes.
+            # Start from a model that has no parameters, but knows all classes and these rows' columns and scaling.
             with self._job_on(*rows) as job:
                 start = TrainedModel(Mlp(), job, read_encoding(job), {}).with_classes(np.arange(len(known)))
         self._fit(rows, validation, start, epochs)
@@ -329,12 +329,12 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
         return self
 
     def _class_factors(self, classes: NDArray[Any], numbers: NDArray[np.int64], weights: Any) -> Any:
-        """Return the factor of each class for the weights of its rows; None without `class_weight`."""
+        """Return, for each class, the factor that multiplies its row weights; None without `class_weight`."""
         if self.class_weight is None:
             return None
         if self.class_weight != "balanced":
             return compute_sample_weight(self.class_weight, classes)
-        # All classes get the same sum, and the sum over all rows stays.
+        # Every class gets the same total weight, and the total over all rows is unchanged.
         sums = np.bincount(numbers, weights, len(classes))
         return sums.sum() / np.count_nonzero(sums) / np.where(sums == 0, 1, sums)
 
@@ -349,7 +349,7 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
         return self.model_.predict_proba(self._checked(X, reset=False))
 
     def decision_function(self, X: Any) -> NDArray[np.float64]:
-        """Return the logarithm of the probabilities: shape (n, classes), or for two classes the log-odds of the second,
+        """Return the log-probabilities, shape (n, classes), or for two classes the log-odds of the second class,
         shape (n,)."""
         found = self.predict_proba(X)
         # A probability of 0 has no logarithm.
@@ -366,7 +366,7 @@ class Regressor(RegressorMixin, _Estimator):  # type: ignore[misc]
     loss `"poisson"`.
 
     Args:
-        loss: `"squared"`, `"huber"`, `"absolute"`, `"quantile"` or `"poisson"`. `model` has its own.
+        loss: `"squared"`, `"huber"`, `"absolute"`, `"quantile"` or `"poisson"`. Your own `model` has its own loss.
         quantile: with the loss `"quantile"`, the share of labels below the predictions.
 
     Attributes:
@@ -433,7 +433,7 @@ class Regressor(RegressorMixin, _Estimator):  # type: ignore[misc]
         return x, (np.asarray(y, np.float64) - self._mean) / self._scale, weights
 
     def _unscaled(self) -> TrainedModel:
-        """Return the model with an output layer that predicts the labels as they are."""
+        """Return the model with an output layer that predicts the original, unscaled labels."""
         trained = self._trained
         if self.model is not None:
             return trained
@@ -450,7 +450,7 @@ class Regressor(RegressorMixin, _Estimator):  # type: ignore[misc]
 
     def _linear(self) -> tuple[NDArray[np.float64], Any]:
         weights, intercepts = super()._linear()
-        # A number, as in LinearRegression.
+        # The intercept is a scalar, as in LinearRegression.
         return weights[0], intercepts[0]
 
 
@@ -471,7 +471,7 @@ def _value_errors() -> Iterator[None]:
 
 
 def _check_labels(y: NDArray[Any]) -> None:
-    """Refuse empty labels, also among strings."""
+    """Refuse missing labels (None or NaN), even among strings."""
     found: list[Any] = y.tolist() if y.dtype.kind in "Of" else []
     empty = [row for row, each in enumerate(found) if each is None or each != each]
     if len(empty):
@@ -481,14 +481,14 @@ def _check_labels(y: NDArray[Any]) -> None:
 
 
 def _unmasked(values: Any) -> Any:
-    """Return a masked array with empty cells instead of the mask, which scikit-learn ignores."""
+    """Replace the masked cells of a masked array with NaN, because scikit-learn ignores the mask."""
     return np.ma.filled(values.astype(np.float64), np.nan) if isinstance(values, np.ma.MaskedArray) else values
 
 
 def _is_mixed(x: Any) -> bool:
     """Return whether x is a pandas or polars table with columns that are not numeric, or a pyarrow table."""
     if hasattr(x, "dtypes") and hasattr(x, "columns"):
-        # The types of polars have a method, and those of pandas have the `kind` of numpy.
+        # polars dtypes have `is_numeric`, and pandas dtypes have numpy's `kind`.
         return not all(
             each.is_numeric() if hasattr(each, "is_numeric") else getattr(each, "kind", "O") in "biuf"
             for each in x.dtypes

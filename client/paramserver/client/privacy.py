@@ -31,13 +31,13 @@ class Privacy:
     """The (ε, δ)-differential privacy of a model, see docs/privacy.md.
 
     Attributes:
-        epsilon: an upper bound on ε for all planned steps. It also covers the earlier steps alone.
+        epsilon: an upper bound on ε for all planned steps. It also holds if training stops earlier.
         delta: the δ of the job.
         noise: the noise multiplier.
         clip: the maximum norm of the gradient of one row.
         sampling_rate: the probability that a row is in a step.
         steps: the number of planned steps.
-        neighbours: how two datasets differ that are hard to tell apart by the model.
+        neighbours: the definition of neighbouring datasets, which are hard to tell apart from the model.
         not_covered: what ε says nothing about.
     """
 
@@ -124,7 +124,7 @@ def check_accountant() -> None:
 
 
 def check_separate(privacy: object, source: object, **scored: object) -> None:
-    """With `privacy`, raise a `JobError` if data in `scored` are a share of `source`, or the same object."""
+    """Raise a `JobError` if a private job would be scored on `source` itself, or on a share held out from it."""
 
     def features(data: object) -> object:
         return data[0] if isinstance(data, tuple) and data else data
@@ -135,7 +135,7 @@ def check_separate(privacy: object, source: object, **scored: object) -> None:
 
 
 def refuse_repeats(privacy: object, what: str) -> None:
-    """Raise a `RequestError` unless the section `privacy` of a job is None; `what` would train the job again."""
+    """Raise a `RequestError` if a job has a `privacy` section. `what` names the action that would train it again."""
     if privacy is not None:
         raise RequestError(
             f"{what} cannot be combined with privacy: it repeats the training, and ε covers only one run. Try it on "
@@ -144,7 +144,7 @@ def refuse_repeats(privacy: object, what: str) -> None:
 
 
 def publishable(saved: SavedModel) -> SavedModel:
-    """Return a private model without checksums of its data and notes on them, which could reveal a row."""
+    """Return a private model without the checksums of its data or the notes about the data. Both could reveal a row."""
     sections = saved.job.model_dump(exclude={"versions"})
     # The names of temporary files have checksums too.
     sections["data"] |= {key: f"hidden {key}" for key in ("source", "validation", "test") if sections["data"][key]}

@@ -50,10 +50,10 @@ class SimulatedWorker:
     """A worker for `simulate`.
 
     Args:
-        seconds: how long a step takes, and each of the `local_steps`. With several numbers, each step takes one of
-            them at random: `[1] * 9 + [10]` is ten times slower in one step of ten. A function gets a random generator
-            and returns the seconds.
-        latency: seconds that a message needs to the server, or back.
+        seconds: how long a step takes, or each local step with `local_steps`. Given several numbers, each step draws
+            one at random: `[1] * 9 + [10]` is ten times slower in one step of ten. A function gets a random
+            generator and returns the seconds.
+        latency: seconds that a message takes to or from the server.
         bandwidth: bytes per second between the worker and the server.
         away: times at which the worker dies and returns, such as `[(10, 60)]`; the last one may be `math.inf`.
         alter: changes each gradient before it is sent, to try attacks: a function of the flat gradient, the shard and
@@ -82,12 +82,12 @@ class SimulatedWorker:
 
 @dataclass(frozen=True, eq=False)
 class Moment:
-    """A simulated training right after an update of the parameters, as the function `until` of `simulate` gets it.
+    """A simulated training right after an update of the parameters, which `simulate` passes to `until`.
 
     Attributes:
         version: number of updates so far.
         seconds: virtual time since training began.
-        epoch: passes over the data so far, by the examples in all gradients that count.
+        epoch: passes over the data so far, based on the examples in all accepted gradients.
         gradients: number of gradients that the workers have computed and sent.
         pushed_bytes: bytes of these gradients, as they were sent.
     """
@@ -102,11 +102,11 @@ class Moment:
 
     @property
     def theta(self) -> dict[str, Array]:
-        """A copy of the parameters by name. Only the function `until` itself can read them."""
+        """A copy of the parameters by name. Read it only during the call of `until`."""
         return self._pull()
 
     def scores(self) -> dict[str, float]:
-        """Return the loss and the metrics of these parameters on the validation data, which takes no virtual time.
+        """Return the loss and the metrics of these parameters on the validation data. This takes no virtual time.
 
         Raises:
             DataError: if the job has no validation data.
@@ -132,8 +132,8 @@ def simulate(
 
         ps.simulate("mlp", (X, y), workers=[1, 1, 1, 5], mode="async")
 
-    The server's decisions are the real ones. In mode `sync`, the parameters are those of `train` with as many shards,
-    to the last bit. `result.timeline` says which worker computed when, and `plot` draws it.
+    The server's decisions are the real ones. In mode `sync`, the parameters are bit-identical to those of `train` with
+    as many shards. `result.timeline` says which worker computed when, and `plot` draws it.
 
     Args:
         model, data, labels, validation, test, options, base, progress, settings: as for `train`. In `async` and `ssp`,
@@ -172,7 +172,7 @@ class SimulatedClient(InProcessClient):
         workers: Sequence[SimulatedWorker],
         until: Callable[[Moment], object] | None = None,
     ) -> None:
-        # Workers of equal speed push at the same time. In their old order, the same ones would always be too late.
+        # Workers of equal speed push at the same time. In a fixed order, the same ones would always be too late.
         self._time = VirtualTime(np.random.default_rng(job.train.seed) if job.train.backup_workers else None)
         self._until, self._seen_version = until, 0
         self._limit: asyncio.Task[None] | None = None
@@ -195,8 +195,8 @@ class SimulatedClient(InProcessClient):
                 training.run.feed(ev.StopRequested("stopped by the function until"))
 
     async def _end_after(self, seconds: float) -> None:
-        """Let the server notice that the time is over."""
-        # What arrives at the last moment still counts.
+        """Wait for the time limit, then tell the server that the time is up."""
+        # A push that arrives exactly at the limit still counts.
         await self._time.sleep(math.nextafter(seconds, math.inf))
         self._training.run.feed(ev.Tick())
         self._training.stop()
@@ -286,7 +286,7 @@ def _drawn(seconds: Duration, random: np.random.Generator) -> float:
 
 
 class _Link(LocalStream):
-    """A stream whose messages need time."""
+    """A stream that delays messages according to latency and bandwidth."""
 
     def __init__(self, training: Training, time: VirtualTime, worker: SimulatedWorker) -> None:
         super().__init__(training)
@@ -313,7 +313,7 @@ class VirtualTime:
     """A clock that jumps to the next event as soon as nothing is left to do.
 
     Args:
-        random: puts events at the same time into a random order; by default they keep theirs.
+        random: shuffles simultaneous events; by default they keep the order in which they were scheduled.
     """
 
     def __init__(self, random: np.random.Generator | None = None) -> None:
@@ -326,7 +326,7 @@ class VirtualTime:
         self._order = itertools.count()
 
     def new_loop(self) -> asyncio.AbstractEventLoop:
-        """Return an event loop in which this time passes."""
+        """Return an event loop that advances this clock."""
         return asyncio.SelectorEventLoop(_Selector(self._jump))
 
     async def sleep(self, seconds: float) -> None:

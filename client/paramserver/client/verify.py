@@ -1,7 +1,7 @@
 """Recomputes a recorded run and compares losses and hashes, for `paramserver verify`.
 
 The record has the order of the gradients, the versions of θ at which they were computed, and their sample counts. The
-recomputation uses nothing else of the run: it computes each gradient at its own θ.
+recomputation uses nothing else from the run: it computes each gradient at a θ that it has recomputed itself.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Verification:
 
     #: No difference was found.
     same: bool
-    #: The first difference, or that there is none, in one sentence.
+    #: One sentence that describes the first difference, or says that there is none.
     reason: str
     #: The first and the last version that were compared.
     start: int
@@ -96,7 +96,7 @@ def verify(run: str | Path, base: str | Path | None = None, start: int = 0, to: 
 
 @contextmanager
 def _trusted(run: Path, job: Job, base: str | Path | None) -> Iterator[Path]:
-    """Return where the job's paths start; in the block, another user's job loads code only from a given base."""
+    """Yield the job's base directory. Within the block, another user's job loads code only from an explicit `base`."""
     own = own_record(run)
     if own is not None and job == own.job:
         yield Path(own.origin.base if base is None else base).resolve()

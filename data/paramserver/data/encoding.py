@@ -60,7 +60,7 @@ class Standardizer:
         if isinstance(x, np.ndarray):
             shifted = x - self.mean
             return np.divide(shifted, self.std, out=shifted)
-        # Hashed columns have keys beyond all others, and are not scaled.
+        # The keys of hashed columns lie past the end of `std`, and are not scaled.
         scale = np.append(self.std, 1)[np.minimum(x.indices, len(self.std))]
         return type(x)((x.data / scale, x.indices, x.indptr), shape=x.shape)
 
@@ -234,7 +234,7 @@ def _filled(x: Features, means: NDArray[np.float64]) -> Features:
 
 
 def categories_in(codes: NDArray[np.float64], categories: Sequence[str]) -> dict[str, int]:
-    """Return the different categories of some rows in ascending order, with their numbers of rows.
+    """Return the distinct categories of some rows in ascending order, with their row counts.
 
     Args:
         codes: the index of each row's category in `categories`, NaN if missing, which counts as the category "".

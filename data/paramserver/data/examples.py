@@ -24,7 +24,7 @@ from paramserver.wire.errors import DataError
 class Examples(ABC):
     """Examples in the form that the framework of the model expects."""
 
-    #: The names of the classes, if the targets were text and are now their numbers.
+    #: The names of the classes, if text targets were replaced with class numbers.
     names: Sequence[str] = ()
 
     @abstractmethod
@@ -46,7 +46,7 @@ class Examples(ABC):
 
 
 def as_given(name: str, base: Path | None) -> Any:
-    """Return the data that a name stands for as they are: a dataset or a pair of arrays; None if it is a table.
+    """Return the named data without conversion: a dataset or a pair of arrays; None if it is a table.
 
     Raises:
         DataError: if a function fails.

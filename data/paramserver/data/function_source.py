@@ -21,7 +21,7 @@ def open_function(name: str, base: Path | None, choice: Choice) -> Source:
     """Return a function as a source.
 
     A function without arguments returns all data, see `memory.open_table`. A function with the parameters `start` and
-    `stop` returns only these rows, and has an attribute with the number of all rows, as in `load.rows = 1_000_000`.
+    `stop` returns only these rows, and has an attribute with the total number of rows, as in `load.rows = 1_000_000`.
 
     Raises:
         DataError: if the function cannot be found, fails, or returns something wrong.

@@ -117,7 +117,7 @@ class MemoryReader:
             if roles.label is not None:
                 y, label = x[:, int(roles.label)], f"{UNNAMED_LABEL}{roles.label}"
             weights = None if roles.weight is None else x[:, int(roles.weight)]
-            # A slice is a view, also of a memory-mapped file.
+            # A slice is a view, so a memory-mapped file is not copied.
             is_range = features == tuple(range(features[0], features[-1] + 1))
             x = x[:, slice(features[0], features[-1] + 1) if is_range else [*features]]
         return ArraySource(origin, x, y, (), label, weights=weights, allow_missing=choice.allow_missing)

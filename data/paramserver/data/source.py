@@ -61,7 +61,7 @@ class Source(ABC):
     #: Names of the features, in order. Empty if the source has none. An svmlight file has only the index
     #: of its first feature here.
     columns: tuple[str, ...] = ()
-    #: Name of the label, such as "species" or "last column". Empty if it has none.
+    #: Name of the label, such as "species" or "column 4". Empty if it has none.
     label: str = ""
     #: Assumptions that the user should check, each a whole sentence.
     notes: tuple[str, ...] = ()
@@ -82,7 +82,7 @@ class Source(ABC):
     place: Callable[[int], str]
 
     def describe_column(self, column: int | None) -> str:
-        """Return what error messages call a feature, or the label for None."""
+        """Return how error messages refer to a feature, or to the label if `column` is None."""
         if column is None:
             return f"the label {self.label!r}" if self.label else "the label"
         # With hashed columns, the other features keep their column numbers.

@@ -78,7 +78,7 @@ def row_range(x: Features, start: int, stop: int) -> Features:
 def take_rows(x: Features, rows: NDArray[np.int64]) -> Features:
     """Return a copy of some rows, dense or csr, in the given order."""
     if isinstance(x, np.ndarray):
-        # Faster than an index: 20 % for long rows, three times for a few short ones.
+        # Faster than indexing: by 20 % for long rows, and three times as fast for a few short ones.
         return x.take(rows, axis=0)
     begins = x.indptr[rows].astype(np.int64)
     counts = x.indptr[rows + 1] - begins

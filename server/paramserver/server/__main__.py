@@ -106,7 +106,7 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Calla
             log.warning("--insecure: anyone who can reach the port can read the parameters and run code on the workers")
         else:
             ensure_key()
-        # The server spreads its work over threads itself. More threads in numerical libraries would cost time.
+        # The server runs its own threads. Extra threads in numerical libraries would only slow it down.
         with threadpool_limits(limits=1):
             asyncio.run(
                 serve(

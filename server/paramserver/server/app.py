@@ -47,15 +47,15 @@ PORT_FILE = "port"
 #: Seconds for streams to end after SIGTERM.
 GRACE_S = 1.0
 
-#: Workers' streams and clients' calls at the same time; gRPC refuses more.
+#: Maximum number of concurrent worker streams and client calls; gRPC refuses more.
 MAX_CALLS = 4096
 
 OPTIONS = (
     # Otherwise two servers could share a port, and each would get some of the workers.
     ("grpc.so_reuseport", 0),
     *PINGS,
-    # Peers ping as often, and a stream may be silent for hours. By default gRPC would take the fourth ping without data
-    # for an attack and end the connection.
+    # Peers ping just as often, and a stream may be silent for hours. By default, gRPC would treat the fourth ping
+    # without data as an attack and close the connection.
     ("grpc.http2.max_ping_strikes", 0),
     ("grpc.max_receive_message_length", MAX_BYTES),
     # A connection without a TLS handshake costs a descriptor. By default gRPC keeps it for two minutes.
@@ -66,8 +66,8 @@ OPTIONS = (
 def is_news(record: logging.LogRecord) -> bool:
     """Return whether a log record of gRPC matters.
 
-    It does not if a stopping server has cancelled a stream that just began, or if a client has gone before it had read
-    everything. gRPC has no public name for the latter error.
+    A record is noise if a stopping server cancelled a stream that had just begun, or if a client left before it had
+    read everything. gRPC has no public name for the latter error.
     """
     error = record.exc_info[1] if record.exc_info else None
     return not (isinstance(error, asyncio.CancelledError) or type(error).__name__ == "ExecuteBatchError")
@@ -86,7 +86,7 @@ async def serve(
 
     Args:
         listen: `host:port` or `unix:PATH`.
-        address_file: gets the address for others once the server is ready.
+        address_file: the server writes its advertised address to this file once it is ready.
         state: directory in which jobs are kept. A job found there continues. With port 0, the server takes its
             earlier port, if that is free.
         place: which of several servers this is.
@@ -110,16 +110,16 @@ async def serve(
     # gRPC may use half of the descriptors. The other half is for files and for the data port.
     most_connections = ("grpc.max_allowed_incoming_connections", raise_descriptor_limit() // 2)
     server = grpc.aio.server(options=(*OPTIONS, most_connections), maximum_concurrent_rpcs=MAX_CALLS)
-    # Before the state directory is opened, so that a server that cannot listen does not change it.
+    # Bind before opening the state directory, so that a server that cannot listen leaves it unchanged.
     port = _bind_again(server, listen, None if state is None else state / PORT_FILE) or _bind(server, listen)
     channels = _open_data_port(listen, data_port)
     if address_file is not None:
-        # The file of a killed server would say that this one is ready. If it cannot be removed, writing it fails too.
+        # A file left by a killed server would signal readiness too early. If removing it fails, so will writing it.
         with contextlib.suppress(OSError):
             address_file.unlink()
     jobs = make_job_manager(place, peers, None if state is None else StateDirectory(state))
     if state is not None:
-        # The server can do without it, for example if the disk is full.
+        # The port file is optional, so ignore errors such as a full disk.
         with contextlib.suppress(OSError):
             write_text(state / PORT_FILE, str(port), PRIVATE)
     services = add_services(server, jobs, channels)
@@ -148,7 +148,7 @@ async def serve(
         asyncio.create_task(_log_missing_workers(jobs, address, advertised)) if isinstance(jobs, JobManager) else None
     )
     if leading is not None:
-        # It ends only if the coordinator fails unexpectedly.
+        # This task ends only if the coordinator fails unexpectedly.
         leading.add_done_callback(lambda _: stopped.set())
     await stopped.wait()
     if calling is not None:
@@ -164,7 +164,7 @@ async def serve(
         leading.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await leading
-    # Calls that gRPC counts as over may still run. Cancelling them would fill the log with errors.
+    # Calls that gRPC considers finished may still be running. Cancelling them would fill the log with errors.
     rest = asyncio.all_tasks() - {asyncio.current_task()}
     if rest:
         await asyncio.wait(rest, timeout=GRACE_S)
@@ -220,7 +220,7 @@ def _worker_command(address: str, advertised: str) -> str:
         return f"{command} --insecure"
     if address.startswith("unix:") or is_loopback(address):
         return command
-    # Not the key itself, because it would stay in logs that others may read.
+    # Do not include the key itself: it would end up in logs that others may read.
     return f"{KEY_VARIABLE}=KEY {command} (`paramserver key` prints the key here)"
 
 
@@ -233,7 +233,7 @@ def _bind(server: grpc.aio.Server, listen: str) -> int:
 
 
 def _bind_again(server: grpc.aio.Server, listen: str, file: Path | None) -> int:
-    """Bind the port of the last start, if any port is allowed; return it, or 0 if that is impossible."""
+    """If `listen` has port 0, bind the port of the last start. Return that port, or 0 if it was not bound."""
     host, _, port = listen.rpartition(":")
     if file is None or port != "0" or listen.startswith("unix:"):
         return 0
@@ -244,7 +244,7 @@ def _bind_again(server: grpc.aio.Server, listen: str, file: Path | None) -> int:
 
 
 def _open_data_port(listen: str, port: int) -> DataPort | None:
-    """Open the data port on gRPC's host. If no port was requested, training works without it."""
+    """Open the data port on the gRPC host. A failure is fatal only if a specific port was requested."""
     if listen.startswith("unix:"):
         return None
     try:

@@ -3,8 +3,8 @@
 All processes with the same key derive the same certificate authority from it. Each uses the authority to sign its own
 certificate, which has a fixed name and does not expire.
 
-After a key change, some processes have only the old key for a while. So that they accept the others, the authority of
-the old key signs a certificate for the authority of the new key. A process presents it after its own certificate.
+After a key change, some processes have only the old key for a while. To make them accept processes with the new key,
+the old authority cross-signs the new one. A process presents this cross-certificate after its own.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ def certificate_for(key: bytes, others: tuple[Key, ...] = (), only_as_client: bo
     Args:
         key: the key.
         others: keys whose holders are accepted too, and accept this certificate.
-        only_as_client: others then refuse a server that presents the certificate.
+        only_as_client: restrict the certificate to clients, so that peers refuse a server that presents it.
     """
-    # Takes tens of milliseconds to import, which a process without a key does not need.
+    # Imported here because it takes tens of milliseconds, and a process without a key does not need it.
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.hashes import SHA256
@@ -63,7 +63,7 @@ def certificate_for(key: bytes, others: tuple[Key, ...] = (), only_as_client: bo
     from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
     def authority_of(secret: bytes) -> ec.EllipticCurvePrivateKey:
-        # 16 bytes more than the order has make every residue equally likely, up to 2^-128.
+        # The seed is 16 bytes longer than the order, so all residues are equally likely to within 2^-128.
         seed = HKDF(SHA256(), _SECRET_BYTES + 16, None, b"paramserver authority v1").derive(secret)
         return ec.derive_private_key(int.from_bytes(seed, "big") % (_ORDER - 1) + 1, ec.SECP256R1())
 

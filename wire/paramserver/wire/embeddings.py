@@ -39,8 +39,8 @@ _SECOND = np.uint64(0x94D049BB133111EB)
 class Table:
     """A table of a model: rows of `dim` numbers by int64 key. Initial values are uniform in [−scale, scale).
 
-    The last `memory` numbers start at 0. Only the model's method `learn` sees them, and only jobs with local steps have
-    them.
+    The last `memory` numbers start at 0. They exist only in jobs with local steps, and only the model's `learn` method
+    sees them.
 
     Raises:
         RequestError: if a number is out of bounds.
@@ -141,7 +141,7 @@ def tensor_names(table: str) -> tuple[str, str]:
 
 
 def mix(words: Words) -> Words:
-    """Return a new array of 64-bit words in which every bit depends on every bit of its word; a bijection.
+    """Hash 64-bit words into a new array. The hash is a bijection, and every output bit depends on every input bit.
 
     Source: Steele, Lea & Flood, "Fast Splittable Pseudorandom Number Generators", 2014, with the constants of
     Stafford's variant 13 (the finalizer of SplitMix64).
@@ -158,7 +158,7 @@ def initial_rows(seed: int, name: str, table: Table, keys: Keys, dtype: np.dtype
     """Return the rows of these keys (shape (n,)) before their first update, shape (n, dim).
 
     Column c of a row is word c of a SplitMix64 stream that starts at a hash of seed, table name and key, scaled to
-    [−scale, scale). The table's memory is 0.
+    [−scale, scale). The last `memory` columns are 0.
     """
     rows = np.zeros((keys.size, table.dim), dtype)
     random = table.dim - table.memory
@@ -177,7 +177,7 @@ def read_keys(payload: memoryview, count: int) -> Keys:
     """Return a copy of the first `count` keys of a payload, after checking that they are strictly ascending.
 
     Raises:
-        TensorError: if the payload is too short, or they are not.
+        TensorError: if the payload is too short, or the keys are not strictly ascending.
     """
     if not 0 < 8 * count <= payload.nbytes:
         raise TensorError(f"{payload.nbytes} bytes cannot hold {count} keys; 1 key or more of 8 bytes is expected")

@@ -114,7 +114,7 @@ def status_code(error: ParamserverError) -> grpc.StatusCode:
 def from_rpc_error(error: grpc.RpcError, address: str) -> ParamserverError:
     """Return the paramserver error for a failed call to the server at `address`."""
     code = error.code()
-    # Each line about a wrong job names a key. Other messages can contain the words of other users.
+    # Keep line breaks only for an invalid job, with a line per key. Other messages may contain text from other users.
     details = printable(error.details() or "", keep_lines=code is grpc.StatusCode.INVALID_ARGUMENT)
     # If data was changed in transit, the connection breaks, and gRPC reports UNKNOWN.
     is_broken = code is grpc.StatusCode.UNKNOWN and details.startswith("Stream removed")
@@ -126,7 +126,7 @@ def from_rpc_error(error: grpc.RpcError, address: str) -> ParamserverError:
     return ParamserverError(f"{address}: {code.name}: {details}")
 
 
-#: The kinds of failure that end a job, and the error that a client then raises. For unknown kinds that is `JobFailed`.
+#: The kinds of failure that end a job, and the error that a client raises for each. Unknown kinds give `JobFailed`.
 FAILURES: dict[str, type[ParamserverError]] = {
     JobError.__name__: JobError,
     DataError.__name__: DataError,

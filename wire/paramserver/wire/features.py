@@ -1,7 +1,7 @@
 """Optional features of workers. The core protocol is plain gradients of the whole vector.
 
-A worker names its features in `Join.features`. It gets no job that needs another one, since it would silently compute
-the wrong gradients, or leave θ without a validation.
+A worker names its features in `Join.features`. It gets no job that needs a feature it lacks, since it would silently
+compute the wrong gradients or skip validation.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _IS_NEEDED: dict[str, Callable[[Job], bool]] = {
 
 FEATURES = (*_IS_NEEDED, TABLES)
 
-#: The features of `Worker`, whose user would have to take the local steps, or clip each example.
+#: The features of `Worker`. Local steps and privacy are left out, since the user's loop would have to implement them.
 OF_OWN_LOOP = tuple(feature for feature in FEATURES if not feature.startswith(("train.local_", "privacy")))
 
 

@@ -44,7 +44,7 @@ class TaskSection(Section):
 
     @property
     def name(self) -> str:
-        """The name of the model without the place of its code."""
+        """The name of the model without its module or file."""
         return self.use.rpartition(":")[2]
 
     @field_validator("options")
@@ -74,7 +74,7 @@ class DataSection(Section):
     shards: int = Field(default=4, ge=1, le=65536)
     #: Relative sizes of the shards; empty: equal sizes.
     shard_weights: list[Annotated[float, Field(gt=0)]] = Field(default_factory=list, fail_fast=True)
-    #: Every worker has data of its own, all of which are one shard; for workers with `--shards pinned:N`.
+    #: Each worker has its own data, which forms one shard; for workers with `--shards pinned:N`.
     sites: bool = False
     batch_size: int = Field(default=256, ge=0)
     #: What `batch_size` counts: the rows of each shard, or those of a step over all shards.
@@ -86,11 +86,11 @@ class DataSection(Section):
     features: list[str] = Field(default_factory=list, fail_fast=True)
     #: Columns that are not features.
     ignore: list[str] = Field(default_factory=list, fail_fast=True)
-    #: Columns of numbers that are categories.
+    #: Numeric columns to treat as categories.
     categories: list[str] = Field(default_factory=list, fail_fast=True)
-    #: Most categories of a column that have a feature each: the most frequent. The others share one more.
+    #: Maximum number of categories per column that get their own feature. The rarest share one extra feature.
     max_categories: int = Field(default=FEW_CATEGORIES, ge=1, le=MAX_CATEGORIES)
-    #: Columns of text that are numbers, such as `12%`.
+    #: Text columns to parse as numbers, such as `12%`.
     numbers: list[str] = Field(default_factory=list, fail_fast=True)
     #: The column with the weight of each row; empty: all rows count alike.
     weight: str = ""
@@ -129,7 +129,7 @@ class DataSection(Section):
 class TrainSection(Section):
     """The consistency policy and the length of the training. A step is one gradient from every shard.
 
-    A key of another mode has no effect until the job is switched to that mode.
+    A key that belongs to another mode has no effect until the job is switched to that mode.
     """
 
     #: When a shard waits for others, or the name of a `methods.Consistency`.
@@ -206,7 +206,7 @@ class TrainSection(Section):
 
     @property
     def is_robust(self) -> bool:
-        """Whether the gradients of a round are combined in another way than by their sum."""
+        """Whether the gradients of a round are combined by anything other than a plain sum."""
         return self.aggregate != "mean" or self.clip_shard_norm > 0
 
     @property
@@ -246,15 +246,15 @@ class ServerSection(Section):
     #: Record the hash of θ every `hash_every` versions; 0: with snapshots only.
     hash_every: int = Field(default=0, ge=0)
     lease_s: float = Field(default=10.0, ge=0.1)
-    #: A worker that computes for a shorter time never counts as stuck.
+    #: Minimum time that a worker must have been computing before it can count as stuck.
     stuck_s: float = Field(default=60.0, ge=0.1)
-    #: The job fails if for this long no worker can take a shard, or replace one that is stuck; 0: never.
+    #: The job fails after this long without a worker that can take a shard or replace a stuck worker; 0: never.
     absent_s: float = Field(default=3600.0, ge=0)
     #: A worker gets no more work after this many invalid pushes.
     max_bad_pushes: int = Field(default=3, ge=1)
     #: Maximum number of rows in an embedding table; the least recently updated are dropped. 0: no limit.
     table_max_rows: int = Field(default=0, ge=0)
-    #: A row is dropped after this many updates of θ without one of its own; 0: never.
+    #: A row is dropped if this many consecutive updates of θ do not touch it; 0: never.
     table_max_age: int = Field(default=0, ge=0, le=MAX_STEPS)
 
 
@@ -265,7 +265,7 @@ class WireSection(Section):
     push: Annotated[Literal["full", "bf16", "fp16", "int8"], *OR_OWN] = "full"
     #: Parameters, from the server to the workers.
     pull: Literal["full", "bf16", "fp16"] = "full"
-    #: With a compressor of the user, the residual is sent in full every `exact_every` steps.
+    #: With a user's compressor, the residual is sent in full every `exact_every` steps.
     exact_every: int = Field(default=64, ge=1, le=10**6)
 
     @model_validator(mode="after")
@@ -286,7 +286,7 @@ class WireSection(Section):
         return (step + 1) % self.exact_every == 0
 
 
-#: An optimizer that searches needs the exact loss and gradient of all rows in every step, and ends by itself.
+#: Settings that a line search requires. It needs the exact loss and gradient of all rows, and stops by itself.
 NEEDED_BY_SEARCH: dict[str, str | int] = {
     "data.batch_size": 0,
     "train.mode": "sync",
@@ -321,16 +321,16 @@ class Job(Section):
     privacy: PrivacySection | None = None
     #: SHA-256 of the files that the job names, and of those that its code imports, by name. The client fills it in.
     versions: dict[str, str] = Field(default_factory=dict)
-    #: See `folder`. It is not part of the job, and does not travel.
+    #: See `folder`. It is not part of the job, and is never sent.
     _folder: Path | None = PrivateAttr(default=None)
 
     @property
     def folder(self) -> Path:
-        """The directory that relative paths start from on this machine: that of the job file, or the working one."""
+        """The base of relative paths on this machine: the job file's directory, or else the working directory."""
         return self._folder or Path.cwd()
 
     def in_folder(self, folder: Path) -> Self:
-        """Return the same job, whose relative paths start from `folder`."""
+        """Return a copy of the job whose relative paths start from `folder`."""
         found = self.model_copy()
         found._folder = folder.absolute()
         return found
@@ -385,7 +385,7 @@ class Job(Section):
 
     @model_validator(mode="after")
     def _averages_fit(self) -> Self:
-        """Refuse what would not average the tensors of a group with `average`, or would count them in a norm."""
+        """Refuse settings that would break the averaging of `average` groups, or count their tensors in a norm."""
         train, push = self.train, self.wire.push
         limit = f"train.clip_shard_norm = {train.clip_shard_norm:g}"
         for is_set, found, instead in (
@@ -405,7 +405,7 @@ class Job(Section):
     def _search_fits(self) -> Self:
         for key, needed in NEEDED_BY_SEARCH.items() if self.optimizer.searches else ():
             value = attrgetter(key)(self)
-            # The client fills in the batch size that the user has left open.
+            # The client fills in the batch size if the user has not set it.
             is_open = key == "data.batch_size" and "batch_size" not in self.data.model_fields_set
             if value != needed and not is_open:
                 raise ValueError(
@@ -416,7 +416,7 @@ class Job(Section):
 
     @model_validator(mode="after")
     def _fits_several_servers(self) -> Self:
-        """Refuse what needs whole gradients on one server when each server holds only a part of them."""
+        """Refuse settings that need whole gradients if θ is divided over several servers."""
         if self.server.partitions == 1:
             return self
         train, name, push = self.train, self.optimizer.name, self.wire.push
@@ -481,15 +481,15 @@ class Job(Section):
             raise JobError(f"{error}\n{here}") from None
 
     def with_all_set(self) -> Self:
-        """Return the same job, whose keys all count as set.
+        """Return a copy of the job in which every key counts as explicitly set.
 
-        A job in a message or in the files of a run has the defaults of the format, where it has no key. A client does
-        not replace them by its own, as it does in a job that a user has written.
+        In a job from a message or from a run's files, a missing key means the format's default. The client must not
+        substitute its own defaults, as it does for a job that a user has written.
         """
         return self.model_validate(self.model_dump())
 
 
 def _text(content: bytes) -> str:
-    """Decode UTF-8, or UTF-16 and byte order marks, which Windows editors write."""
+    """Decode UTF-8. Also accept UTF-16 and byte order marks, which Windows editors write."""
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and b"\0" in content
     return content.decode("utf-16" if is_utf16 else "utf-8-sig")

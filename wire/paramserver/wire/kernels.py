@@ -17,7 +17,7 @@ AVAILABLE = find_spec("numba") is not None
 def compiled(loop: Callable[..., Any], *types: Any, **options: Any) -> Callable[..., Any]:
     """Return a compiled loop for arguments of these numba types. It runs without the interpreter lock.
 
-    The loop may use numbers and booleans from outside. `options` are those of `numba.njit`. After changing the options
+    The loop may use outer-scope numbers and booleans. `options` are those of `numba.njit`. After changing the options
     here, touch the loop's file too: numba's cache depends on that file only.
     """
     import numba  # an extra, and slow to import

@@ -1,6 +1,6 @@
 """Decides whether labels are classes or values, for workers, the server and clients.
 
-The model says so. If it learns both, the type of the labels decides: text, booleans and whole numbers are classes,
+Usually the model decides. If it can learn either, the label type does: text, booleans and whole numbers are classes,
 and other numbers are values. Class k is the k-th of the distinct labels in ascending order.
 """
 
@@ -14,13 +14,13 @@ from numpy.typing import NDArray
 
 from paramserver.v1 import paramserver_pb2 as pb
 
-#: Maximum number of classes. Data with more different labels have no classes.
+#: Maximum number of classes. With more distinct labels than this, the labels are not classes.
 MAX_CLASSES = 1 << 16
 
 #: Labels with more distinct integers than this may be values, such as minutes or prices, so the user must decide.
 MANY_CLASSES = 20
 
-#: Up to this many categories of a column have a feature each, even if they occur only once.
+#: If a column has at most this many categories, each gets a feature, even if it occurs only once.
 FEW_TEXTS = 100
 #: Default and limit of `data.max_categories`.
 FEW_CATEGORIES, MAX_CATEGORIES = 1000, 100_000
@@ -60,15 +60,15 @@ def combined(shards: Iterable[Sequence[int]]) -> Sequence[int]:
 
 
 def common_type(types: Collection[str]) -> str:
-    """Return the type of labels whose parts have these types: whole numbers here and fractions there are fractions."""
+    """Return the common label type of several parts; a mix of integers and floats is "float"."""
     return next(iter(types)) if len({*types}) == 1 else "float" if "float" in types else "integer"
 
 
 def kind_of_labels(stats: pb.ShardStats | pb.DatasetStats) -> Literal["classes", "values", "unknown"]:
-    """Return what labels are for a model that learns classes and values; "unknown" if the user must say it.
+    """Return the kind of the labels for a model that can learn either kind; "unknown" if the user must decide.
 
-    Two different whole numbers are always classes, since nobody predicts an amount that is either 0 or 1. The type
-    "whole" says that the model gets whole numbers as they are, and knows what they mean.
+    Labels with only two distinct integers are always classes, since nobody predicts an amount that is either 0 or 1.
+    The type "whole" says that the model gets whole numbers as they are, and knows what they mean.
     """
     if stats.names or stats.label_type in ("bool", "whole") or stats.classes in (1, 2):
         return "classes"

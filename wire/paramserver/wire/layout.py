@@ -20,7 +20,7 @@ MAX_NAME = 256
 MAX_DIMENSIONS = 8
 MAX_ELEMENTS = 2**40
 
-#: A tensor may be cut at multiples of this many elements, which are the blocks of its norm. A power of two.
+#: Block size for norms, in elements. A tensor may be split between servers at multiples of it. A power of two.
 GRID = 65_536
 
 #: See `is_finite`.
@@ -87,7 +87,7 @@ class Layout:
             raise TensorError("the parameters have no elements")
         #: Elements of the flat vector.
         self.size = offset
-        #: The whole layout, if this is a part of it, and the index at which this part starts there.
+        #: The whole layout (`self` unless this is a part), and the index at which this part starts in it.
         self.whole = whole or self
         self.start = 0
         #: False for the parts of a θ that is too small to be cut at multiples of `GRID`.
@@ -108,7 +108,7 @@ class Layout:
         return [pb.Tensor(name=tensor.name, shape=tensor.shape) for tensor in self.tensors]
 
     def part_of(self, whole: Array) -> Array:
-        """Return this part of a vector of the whole layout."""
+        """Return the slice of a whole vector that belongs to this part."""
         return whole[self.start : self.start + self.size]
 
     def views(self, flat: Array) -> dict[str, Array]:
@@ -151,8 +151,8 @@ def read_values(payload: memoryview, dtype: np.dtype[Any], offset: int, size: in
 def is_finite(values: Array, squares: Callable[[Array], float] | None = None) -> bool:
     """Return whether no value is NaN or infinite; `squares` optionally replaces the function that sums their squares.
 
-    A finite sum of squares proves it in one fast pass. Only if the sum overflows is every value checked. For a few
-    values checking each is faster.
+    A finite sum of squares proves it in one fast pass. Only if the sum overflows is every value checked. Short arrays
+    are checked value by value, which is faster for them.
     """
     if values.size <= FEW:
         # Four times as fast as `all`, which is partly written in Python.

@@ -34,12 +34,12 @@ def log_to_stderr() -> None:
 
 
 def quiet_grpc() -> None:
-    """Leave out gRPC's own lines, such as one for every refused handshake. Programs call this, libraries do not."""
+    """Suppress gRPC's own log lines, such as one for every refused handshake. Programs call this, libraries do not."""
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 
 
 def warn_once(log: logging.Logger, message: str) -> None:
-    """Log a warning, unless this process has logged it before: a search over settings trains often on the same data."""
+    """Log a warning only once per process, since a hyperparameter search trains many times on the same data."""
     if message not in _logged:
         _logged.add(message)
         log.warning("%s", message)

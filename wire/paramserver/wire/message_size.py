@@ -12,13 +12,13 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, RequestError
 from paramserver.wire.transport.data_channel import MAX_BYTES
 
-#: Maximum number of characters of the reason why a worker fails.
+#: Maximum length of a worker's failure reason, in characters.
 MAX_REASON = 2000
 
 #: Room for the fields of the messages around the statistics.
 _MARGIN = 4096
 
-#: What to do about a message of a worker that is too large. All others have a bounded size.
+#: Advice for each kind of worker message that can be too large. The other kinds have a bounded size.
 _ADVICE = {
     "initial": "the model has too many tensors, or their names are too long",
     "scores": "the model returns too many metrics, or their names are too long",
@@ -26,7 +26,7 @@ _ADVICE = {
 
 
 def check_size(message: pb.TrainRequest, nbytes: int) -> None:
-    """Check a message of a worker, which takes `nbytes` in all.
+    """Check a worker's message, whose total size is `nbytes`.
 
     Raises:
         RequestError: if it is too large.
@@ -41,7 +41,7 @@ def check_statistics(found: pb.ShardStats | pb.DatasetStats, moments_nbytes: int
     """Check the statistics of a shard or of all data, whose means and deviations take `moments_nbytes`.
 
     Raises:
-        DataError: if they are too large to send. It names the largest part.
+        DataError: if they are too large to send. The message names the largest part.
     """
     if found.ByteSize() + moments_nbytes <= MAX_BYTES - _MARGIN:
         return

@@ -1,10 +1,10 @@
 """Methods that users write as classes in files of their own, and the interfaces that they implement.
 
 A job names such a class as it names a model: `mine.py:GeometricMedian`. The process that trains the job loads the class
-and makes it known here; the server and the workers then find it by its name.
+and registers it here; the server and the workers then find it by its name.
 
-Every call gets a random generator that follows from the seed of the job and from the step. So a restarted process
-repeats the same bits, as long as an object keeps nothing between two calls.
+Every call gets a random generator derived from the job's seed and the step. So a restarted process gives the same bits,
+as long as the object keeps no state between calls.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Step(NamedTuple):
 
     #: Counts the updates from 1.
     number: int
-    #: By the job's schedule.
+    #: The current rate according to the job's schedule.
     learning_rate: float
     #: How many updates there were since the θ at which the gradient was computed. In mode `sync`, this is 0.
     delay: int
@@ -68,7 +68,7 @@ class Step(NamedTuple):
 
 
 class Optimizer(Protocol):
-    """Updates θ. A class attribute `state` names the arrays that it keeps, which begin as zeros: `state = ["mean"]`."""
+    """Updates θ. The class attribute `state` names its state arrays, which start as zeros: `state = ["mean"]`."""
 
     def update(
         self, theta: Array, gradient: Array, state: dict[str, Array], step: Step, rng: np.random.Generator
@@ -88,7 +88,7 @@ class Compressor(Protocol):
     """Compresses gradients before they are sent. The error is added to the next gradient of the shard."""
 
     def encode(self, gradient: Array, rng: np.random.Generator) -> Array:
-        """Return the numbers that are sent, at most as many as those of the gradient.
+        """Return the numbers to send, at most as many as the gradient has.
 
         Their count may depend only on the length of the gradient, which is a flat vector.
         """
@@ -97,7 +97,7 @@ class Compressor(Protocol):
         """Return the gradient of this size that the server uses; `rng` draws the same numbers as for `encode`."""
 
 
-#: What a class of each job key must define.
+#: For each job key, the methods that a user's class must define.
 METHODS = {
     "train.aggregate": ("aggregate",),
     "train.mode": ("may_start",),
@@ -105,14 +105,14 @@ METHODS = {
     "wire.push": ("encode", "decode"),
 }
 
-#: Classes, or objects of them, by the name in the job.
+#: Registered classes or instances, by their name in the job.
 _known: dict[str, Any] = {}
-#: Makes the methods of a job known; None: this process runs no code of users.
+#: Loads and registers the methods of a job; None if this process runs no user code.
 _load: Callable[[Job], None] | None = None
 
 
 def is_own(name: str) -> bool:
-    """Return whether the value of a job key names a class of the user, and not a built-in method."""
+    """Return whether the value of a job key names a user's class rather than a built-in method."""
     return ":" in name
 
 
@@ -145,12 +145,12 @@ def load_methods(job: Job) -> None:
 
 
 def make_known(methods: Mapping[str, Any]) -> None:
-    """Let names of a job stand for these classes or objects in this process."""
+    """Register classes or instances in this process, under the names that a job uses."""
     _known.update(methods)
 
 
 def new(name: str) -> Any:
-    """Return an object of the class with this name for a training.
+    """Return a new instance of the class with this name, or the instance that is registered under it.
 
     Raises:
         JobError: if this process has not loaded it.
@@ -162,14 +162,14 @@ def new(name: str) -> Any:
 
 
 def lets_start(policy: Consistency, shard: int, clocks: Sequence[int], train: TrainSection) -> bool:
-    """Return what a policy of the user says, see `Consistency`."""
+    """Ask a user's policy whether a shard may start, see `Consistency`."""
     with explained(f"{train.mode}.may_start"):
         return bool(policy.may_start(shard, np.array(clocks), generator(train.seed, shard, sum(clocks))))
 
 
 @contextmanager
 def explained(what: str) -> Iterator[None]:
-    """Say which method of the user has raised an error.
+    """Wrap any error from the block in one that names the user's method.
 
     Raises:
         ModelError: if the block raises any error.
@@ -185,7 +185,7 @@ def explained(what: str) -> Iterator[None]:
 
 
 def checked(found: Any, shape: tuple[int, ...], dtype: np.dtype[Any], what: str) -> Array:
-    """Return what a method of the user has returned, as an array of this type.
+    """Check the result of a user's method, and return it as an array of this dtype.
 
     Raises:
         ModelError: if it has another shape, or values that are not finite.
@@ -199,5 +199,5 @@ def checked(found: Any, shape: tuple[int, ...], dtype: np.dtype[Any], what: str)
 
 
 def generator(*seeds: int) -> np.random.Generator:
-    """Return the random generator of a job's seed and of the numbers that name a step."""
+    """Return a random generator seeded with the job's seed and the numbers that identify a step."""
     return np.random.default_rng(seeds)

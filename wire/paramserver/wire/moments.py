@@ -19,8 +19,8 @@ from paramserver.wire.errors import DataError
 class Moments:
     """The moments of `count` rows: per feature the mean and the sum of squared deviations from it."""
 
-    #: Rows that were seen. With empty cells or weights, the sum of the weights of the rows that have a value: float64,
-    #: shape (features,).
+    #: Number of rows. With empty cells or weights, this is instead the total weight of the rows that have a value, per
+    #: feature: float64, shape (features,).
     count: int | NDArray[np.float64]
     #: float64, shape (features,).
     mean: NDArray[np.float64]
@@ -29,7 +29,7 @@ class Moments:
 
     @property
     def std(self) -> NDArray[np.float64]:
-        """Return the standard deviation (divided by the count) of every feature."""
+        """Return the population standard deviation of every feature."""
         return np.sqrt(self.m2 / self.count)
 
     @property
@@ -62,7 +62,7 @@ class Moments:
 
 @np.errstate(over="ignore", invalid="ignore")
 def combine(parts: Sequence[Moments]) -> Moments:
-    """Return the moments of all rows from those of disjoint parts; `overflown` tells which exceed float64.
+    """Combine the moments of disjoint parts; the result's `overflown` lists the features that overflowed float64.
 
     The parts, one or more, have the same features. The last bits depend on their order, so pass them in shard order.
     Source: Chan, Golub, LeVeque, "Updating formulae and a pairwise algorithm for computing sample

@@ -36,7 +36,7 @@ def create(path: Path, mode: int = 0o666) -> BinaryIO:
 
 @contextmanager
 def atomically(path: Path, mode: int = 0o666, replace: bool = True) -> Iterator[BinaryIO]:
-    """Yield a new file to write to. It gets the name `path` when it is on the disk.
+    """Yield a new file to write to. It is renamed to `path` once it is safely on disk.
 
     Libraries that need a path can write to `file.name`. Without `replace`, an existing file stays as it is.
     """
@@ -71,7 +71,7 @@ def write_text(path: Path, text: str, mode: int = 0o666) -> None:
 
 
 def make_private(path: Path) -> None:
-    """Make a directory that only its owner can read, and its parents. If it exists, remove the access of others."""
+    """Create an owner-only directory and any missing parents. If it exists, revoke other users' access."""
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     mode = path.stat().st_mode & 0o7777
     if mode & 0o077:

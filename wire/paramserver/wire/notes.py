@@ -1,4 +1,4 @@
-"""Notes for the user: guesses about the data, and warnings of the job's code. Workers send them to the server."""
+"""Notes for the user: guesses about the data, and warnings from the job's code. Workers send them to the server."""
 
 from __future__ import annotations
 
@@ -11,5 +11,5 @@ MAX_WARNINGS, MAX_WARNING = 10, 500
 
 
 def kind_of(warning: str) -> str:
-    """Return the text without its digits. Warnings often name a value or the size of a batch."""
+    """Return the text with every number replaced by 0, since warnings often differ only in a value or a batch size."""
     return re.sub(r"\d+", "0", warning)

@@ -24,11 +24,11 @@ OPTIMIZER_OPTIONS: dict[str, tuple[str, ...]] = {
 
 
 class TensorGroup(Section):
-    """Settings for some of the tensors; the others keep those of the section."""
+    """Settings for some of the tensors; the others use the section's settings."""
 
     #: Names of tensors and tables, in which `*` stands for any characters.
     tensors: list[str] = Field(min_length=1, fail_fast=True)
-    #: Follows the same schedule as that of the section.
+    #: Follows the same schedule as the section's learning rate.
     learning_rate: float | None = Field(default=None, gt=0)
     weight_decay: float | None = Field(default=None, ge=0)
     #: The tensors are not optimised: an update replaces them by the mean of the values that the workers computed, such
@@ -42,7 +42,7 @@ class TensorGroup(Section):
         return self
 
     def matches(self, tensor: str) -> bool:
-        """Return whether a tensor belongs to this group, if it belongs to none before it."""
+        """Return whether a tensor's name matches this group. An earlier group that matches takes precedence."""
         return any(fnmatchcase(tensor, pattern) for pattern in self.tensors)
 
 
@@ -58,7 +58,7 @@ class OptimizerSection(Section):
     paper's α. For all but `adamw`, `weight_decay` is added to the gradient (L2).
     """
 
-    #: Or the name of a `methods.Optimizer`.
+    #: A built-in optimizer, or the name of a `methods.Optimizer`.
     name: Annotated[Literal["sgd", "adam", "adamw", "adagrad", "rmsprop", "ftrl", "lbfgs"], *OR_OWN] = "sgd"
     learning_rate: float = Field(default=0.1, gt=0)
     momentum: float = Field(default=0.0, ge=0, lt=1)

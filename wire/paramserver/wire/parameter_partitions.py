@@ -48,7 +48,7 @@ ALONE = Place()
 
 
 def parts_of(layout: Layout, job: Job) -> list[Layout]:
-    """Return the parts of θ on the servers of a job. A search needs all of it, so the first server has everything."""
+    """Return the parts of θ on the servers of a job. For L-BFGS, which needs all of θ, server 0 holds everything."""
     if job.optimizer.searches:
         return [layout, *(_part(layout, layout.size, layout.size) for _ in range(1, job.server.partitions))]
     return divide(layout, job.server.partitions)
@@ -76,7 +76,7 @@ def divide(layout: Layout, partitions: int) -> list[Layout]:
 
 
 def _on_grid(layout: Layout, place: int) -> int:
-    """Return the allowed place of a cut that is nearest to this one."""
+    """Return the allowed cut position nearest to `place`."""
     tensor = next(t for t in layout.tensors if t.offset + t.size > place)
     return min(tensor.offset + (place - tensor.offset + GRID // 2) // GRID * GRID, tensor.offset + tensor.size)
 

@@ -1,7 +1,7 @@
 """Runs a module in a process that is killed with its parent: `python -P parent_death.py PARENT_PID MODULE [ARG …]`.
 
-The file is run by its path and imports nothing of the package, to load only what the module needs. With -P, a file
-named queue.py in this folder or the working directory does not hide the standard module.
+The file is run by its path and imports nothing from the package, so only what the module needs is loaded. With -P, a
+file named queue.py in this folder or the working directory does not hide the standard module.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ PR_SET_PDEATHSIG = 1
 
 
 def main() -> None:
-    """Ask for SIGKILL at the end of the parent, then run the module."""
+    """Ask to receive SIGKILL when the parent exits, then run the module."""
     parent, module = int(sys.argv[1]), sys.argv[2]
     if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL) != 0:
         sys.exit(f"prctl: {os.strerror(ctypes.get_errno())}")

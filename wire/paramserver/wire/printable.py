@@ -7,7 +7,7 @@ from collections.abc import MutableMapping, MutableSequence
 
 from google.protobuf.message import Message
 
-#: Control characters, separators of lines, and characters that change the direction of the text after them.
+#: Control characters, line separators, and characters that change the direction of the text after them.
 _CONTROLS = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
 
 #: Fields that are not printed as they are: JSON, and one entry for each of up to 65,536 shards.
@@ -24,7 +24,7 @@ def printable(text: str, keep_lines: bool = False) -> str:
 
 
 def make_printable(message: Message) -> None:
-    """Make all texts of a message printable, in place."""
+    """Make all strings in a message printable, in place."""
     for field, value in message.ListFields():
         if field.name in _NOT_PRINTED:
             continue

@@ -51,7 +51,7 @@ SCORES_PRIVATE_ROWS = (
 _ONE_SUM = "each step must add noise to the plain sum over all shards"
 _READS_LOSS = "the end of training would depend on the data"
 
-#: By key: the only value that a private job may have, and the reason.
+#: For each key, the only value that a private job allows, and the reason.
 REQUIRED: dict[str, tuple[Any, str]] = {
     "task.start": ("", "the earlier model is not covered by ε"),
     "data.standardize": (False, "it reveals exact means; scale the columns yourself, with public numbers"),
@@ -106,7 +106,7 @@ def check_private(job: Job) -> None:
 
 
 def expected_batch_size(batch_size: int, rows: int) -> int:
-    """Return the mean number of rows in a step. Each row is in a step with the probability of this / `rows`."""
+    """Return the mean number of rows in a step. Each row is sampled with probability (this number) / `rows`."""
     return min(batch_size or rows, rows)
 
 

@@ -14,7 +14,7 @@ def _own_or_built_in(value: Any, check: Callable[[Any], Any]) -> Any:
     return value if isinstance(value, str) and is_own(value) else check(value)
 
 
-#: Lets a key with the names of built-in methods also take the name of a class of the user, such as `mine.py:Median`.
+#: Lets a key that names a built-in method also accept a user's class, such as `mine.py:Median`.
 OR_OWN = WrapValidator(_own_or_built_in), PlainSerializer(str, return_type=str)
 
 
@@ -24,11 +24,11 @@ class Section(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
 
     def __eq__(self, other: object) -> bool:
-        """Compare the keys, whether or not they were set."""
+        """Compare the values of all keys, whether or not they were set explicitly."""
         return type(other) is type(self) and dict(self) == dict(other)
 
     def non_defaults(self) -> dict[str, Any]:
-        """Return the keys that differ from their defaults, as JSON has them.
+        """Return the keys that differ from their defaults, with JSON-compatible values.
 
         Only these keys are sent and stored, so processes of other versions accept the job if they know all of them.
         For the same reason, a default can never change.

@@ -38,7 +38,7 @@ _of_servers: dict[str, bytes] = {}
 
 _KEY_BYTES = 32
 
-#: A random key has fewer different bytes with a probability below 10^-15.
+#: Minimum number of distinct bytes in a key. A random key has fewer with a probability below 10^-15.
 _DIFFERENT_BYTES = 16
 
 
@@ -64,7 +64,7 @@ def use_key_for(server: str, key: str) -> None:
 
 
 def own_key(server: str = "") -> bytes | None:
-    """Return this process's key, or that for the server at an address; None if it connects without one.
+    """Return the key to use for `server`, by default this process's own; None if it connects without a key.
 
     Raises:
         RequestError: if there is no key, or it is malformed.
@@ -87,7 +87,7 @@ def own_key(server: str = "") -> bytes | None:
 
 
 def own_certificate(server: str = "", only_as_client: bool = False) -> Certificate | None:
-    """Return this process's certificate, or that for the server at an address; None if it connects without a key.
+    """Return the certificate to use for `server`, by default this process's own; None if it connects without a key.
 
     Raises:
         RequestError: if there is no key, or it is malformed.
@@ -99,7 +99,7 @@ def own_certificate(server: str = "", only_as_client: bool = False) -> Certifica
         return certificate_for(key)
     now = datetime.now(UTC)
     others = [old for old in _old_keys() if old.until > now]
-    # The keys of runs come last: no authority of the user must sign theirs, or they would open all servers.
+    # Run keys come last: if one of the user's authorities signed a run's authority, that key would open all servers.
     others += [
         Key(_decode(run, RUN_VARIABLE), FOREVER) for run in dict.fromkeys(os.environ.get(RUN_VARIABLE, "").split())
     ]
@@ -144,7 +144,7 @@ def write_key(path: Path, key: str, replace: bool = False) -> None:
 
 
 def change_key() -> datetime | None:
-    """Give the user a new key. Return the time until which the old key is accepted; None if it cannot be used.
+    """Give the user a new key. Return when the old key expires; None if the old key is unusable.
 
     Raises:
         OSError: if the files cannot be written.
@@ -177,7 +177,7 @@ def sign(text: str) -> str:
 
 @contextmanager
 def run_key(purpose: str) -> Iterator[str]:
-    """Yield a key for one purpose, always the same one. It does not reveal this process's key.
+    """Yield a derived key that is always the same for the same purpose. It does not reveal this process's key.
 
     Until the block ends, this process and its children accept it beside their own key.
     """
@@ -198,7 +198,7 @@ def run_key(purpose: str) -> Iterator[str]:
 
 
 def is_signed(text: str, signature: str) -> bool:
-    """Say whether a text was signed with this process's key, or with an earlier one of the user."""
+    """Say whether a text was signed with this process's key, or with one of the user's earlier keys."""
     key = own_key()
     if key is None or not signature:
         return False
@@ -211,7 +211,7 @@ def _signature(key: bytes, text: str) -> str:
 
 
 def _old_keys() -> list[Key]:
-    """Return the user's earlier keys, also those that can no longer be used to connect."""
+    """Return the user's earlier keys, including those that can no longer be used to connect."""
     if os.environ.get(KEY_VARIABLE):
         return []
     path = old_key_file()
@@ -240,7 +240,7 @@ def _read(path: Path) -> str:
         raise
     except OSError as error:
         raise RequestError(f"the key {path} cannot be read: {error.strerror}") from None
-    # The rule of ssh, except for root: secrets in containers belong to root, often with mode 644.
+    # The same rule as in ssh, except for root: secrets in containers belong to root, often with mode 644.
     is_own = status.st_uid == os.geteuid() != 0
     if status.st_mode & (0o066 if is_own else 0o022):
         raise RequestError(

@@ -20,7 +20,7 @@ KNOWN = {
 
 
 class Watched(NamedTuple):
-    """A score by name, and which of its values are better."""
+    """The name of a score, and whether higher is better."""
 
     name: str
     is_higher_better: bool
@@ -30,7 +30,7 @@ class Watched(NamedTuple):
         """Return the score for a name of `KNOWN`, or for `max NAME` or `min NAME`.
 
         Raises:
-            ValueError: if it is unknown which values are better.
+            ValueError: if the text does not tell whether higher or lower is better.
         """
         way, _, name = text.partition(" ")
         if way in ("max", "min") and name.strip():

@@ -115,7 +115,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         server = f"@{_absolute(server[1:])}" if server.startswith("@") else server
         if os.environ.get(FILE_VARIABLE):
             os.environ[FILE_VARIABLE] = os.path.abspath(os.environ[FILE_VARIABLE])
-        # A dataset of the user's script may open its files when it is read.
+        # A dataset from the user's script may open files by relative path while it is being read.
         os.chdir(base)
     if arguments.insecure:
         use_no_key()

@@ -25,8 +25,8 @@ def single_threaded_blas() -> Iterator[None]:
 
     With more threads, the order of additions and so the last bits would depend on the number of cores.
 
-    The limit counts for the whole process, whose threads may train at the same time. So the last block to end restores
-    the program's own setting.
+    The limit applies to the whole process, in which several threads may train at once. So only the last block to end
+    restores the program's own setting.
     """
     global _blocks, _limit
     with _lock:
@@ -45,7 +45,7 @@ def single_threaded_blas() -> Iterator[None]:
 
 @lru_cache(maxsize=1)
 def _controller(_modules: int) -> ThreadpoolController:
-    """Find the BLAS libraries, which takes 5 ms. Only a new module can have loaded another one."""
+    """Find the BLAS libraries, which takes 5 ms. The cache key is the module count: only imports load new ones."""
     return ThreadpoolController()
 
 

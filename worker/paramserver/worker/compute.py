@@ -61,12 +61,12 @@ class Gradient:
 
 
 class IndexedBatch(NamedTuple):
-    """Examples that a model learns one by one between two exchanges, and the embedding rows that they need."""
+    """Examples that a model learns from one by one between two exchanges, and the embedding rows that they need."""
 
     batch: Batch
-    #: The keys of the rows that they need, sorted and without duplicates, by table.
+    #: For each table, the keys of the rows that the examples need, sorted and without duplicates.
     keys: dict[str, Keys]
-    #: The position in `keys` of each key that the model has returned, by table.
+    #: For each table, the index in `keys` of each key that the model returned.
     places: dict[str, NDArray[np.int32]]
 
 
@@ -85,21 +85,21 @@ class GradientComputation:
         self.sampling_key = b""
         #: The shards in memory.
         self._shards: dict[int, Shard | ExampleShard] = {}
-        #: Shard, step and batch of the last call of `keys`: its gradient is computed next.
+        #: Shard, step and batch from the last call of `keys`, kept for the gradient that is computed next.
         self._batch: tuple[int, int, Batch] | None = None
-        #: If the model learns between exchanges: step and examples of the last call of `keys`, by shard.
+        #: For each shard, the step and examples from the last call of `keys`. Only used if the model `learns`.
         self._indexed: dict[int, tuple[int, IndexedBatch]] = {}
-        #: The next step and its examples, which are read ahead, by shard.
+        #: For each shard, the next step and its prefetched examples.
         self._ahead: dict[int, tuple[int, Future[IndexedBatch | None]]] = {}
         self._reader = ThreadPoolExecutor(1, "read-ahead")
-        #: Known once the training data is open, see `check_source`.
+        #: The version of the training data; empty until the data is opened, see `check_source`.
         self._source_version = ""
         #: Made from the dataset statistics; None until they are known.
         self._encoding: Encoding | None = None
 
     @cached_property
     def model(self) -> Model:
-        """The model, loaded when it is first needed, together with a compressor of the user."""
+        """The model, loaded when it is first needed, together with the user's compressor, if there is one."""
         load_own_methods(self.job, self._base, ["wire.push"])
         check_code(self.job, self.job.task.use, self._base)
         return load_model(self.job.task.use, self.job.task.options, self._base)
@@ -119,7 +119,7 @@ class GradientComputation:
 
     @cached_property
     def learns(self) -> bool:
-        """Whether a model with tables learns between the exchanges."""
+        """Whether the model has embedding tables and takes its local steps with its `learn` method."""
         return bool(self.tables) and self.job.train.uses_local_steps
 
     @cached_property
@@ -209,7 +209,7 @@ class GradientComputation:
     def initial(self, shard: int) -> dict[str, Array]:
         """Return the initial parameters, computed from the seed and the shard's first batch.
 
-        A table is empty, unless it begins with earlier rows: then it is two tensors, see `tensor_names`.
+        An embedding table with initial rows is returned as two tensors; others start empty. See `tensor_names`.
         """
         if self.job.data.validation:
             # Finds errors in the validation data before hours of training.
@@ -277,7 +277,7 @@ class GradientComputation:
             opened = self._open(shard)
             opened.prepare(self._encoding or Encoding(self.job.data, pb.DatasetStats()))
             self._shards[shard] = opened
-        # A loop of your own computes its gradients itself.
+        # Checked here too, because a user's own training loop bypasses `computing`.
         self._check_file(shard)
         return self._shards[shard]
 
@@ -313,8 +313,7 @@ class GradientComputation:
         step: int,
         out: dict[str, Array] | None = None,
     ) -> tuple[float, dict[str, Array]]:
-        """Return the checked mean loss and gradient over a batch; a model with a parameter `out` writes the gradient
-        there.
+        """Return the checked mean loss and gradient of a batch, written to `out` if the model supports that.
 
         Raises:
             ModelError: with the shard and the step, if the model fails or returns something wrong.
@@ -350,7 +349,7 @@ class GradientComputation:
             file.check()
 
     def learn(self, theta: dict[str, Array], shard: int, step: int) -> Gradient:
-        """Let the model learn from the batches of a step, and return θ before minus θ after it as the gradient.
+        """Let the model learn from the batches of a step, and return the old θ minus the new θ as the gradient.
 
         `theta` contains the rows of the keys that `keys` returned for this step.
 
@@ -380,7 +379,7 @@ def shard_gradient(
 ) -> Gradient:
     """Return the gradient of (shard, step), as the job defines it; `out` as in `gradient`.
 
-    Every computation of a gradient must use this function: another order of operations changes the last bits.
+    Every computation of a gradient must use this function: a different order of operations would change the last bits.
     """
     if computation.job.privacy is not None:
         return computation.private_gradient(theta, shard, step, computation.job.privacy.clip)
@@ -398,7 +397,7 @@ def shard_gradient(
     except NotFinite:
         if not (step and computation.job.optimizer.searches):
             raise
-        # The line search has gone too far. A huge loss makes it backtrack.
+        # The line search has overshot. A huge loss makes it backtrack.
         return Gradient(sys.float_info.max, {name: np.zeros_like(values) for name, values in theta.items()}, batch.n)
 
 

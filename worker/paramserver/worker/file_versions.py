@@ -21,8 +21,8 @@ from paramserver.wire.errors import DataError, ModelError, RequestError
 from paramserver.wire.job import Job
 from paramserver.wire.methods import own_methods
 
-#: Files up to this size are compared completely. Of larger files, `_SAMPLES` blocks are compared, including the first
-#: and the last.
+#: Files up to this size are compared in full. Larger files are compared by `_SAMPLES` blocks, including the first and
+#: the last.
 WHOLE_BYTES = 1 << 22
 _SAMPLES = 64
 _BLOCK_BYTES = WHOLE_BYTES // _SAMPLES
@@ -37,7 +37,7 @@ def with_versions(job: Job, base: Path) -> Job:
     found: dict[str, str] = {}
     for name in (job.task.use, *own_methods(job).values(), *names):
         found |= {key: source.digest for key, source in _sources(name, base).items()}
-    # Every site has data of its own.
+    # With `data.sites`, each site has different data, so the data gets no version.
     for name in [] if job.data.sites else names:
         if version := _data_version(name, base):
             found[name] = version
@@ -50,13 +50,13 @@ def changed(before: Job, now: Job) -> list[str]:
 
 
 def check_code(job: Job, name: str, base: Path | None) -> None:
-    """Check that the code of `module:Name` or `file.py:Name` is that of the job.
+    """Check that the code of `module:Name` or `file.py:Name` matches the version in the job.
 
     Raises:
         ModelError: if a file differs.
     """
     sources = _sources(name, base or Path.cwd()) if job.versions else {}
-    # A version of a file that imports more or less differs itself.
+    # Comparing the common files is enough: if the imports differ, so does the importing file.
     for key in sorted(sources.keys() & job.versions):
         if sources[key].digest != job.versions[key]:
             file = sources[key].file
@@ -67,7 +67,7 @@ def check_code(job: Job, name: str, base: Path | None) -> None:
 
 
 def check_source(job: Job, base: Path | None, known: str) -> str:
-    """Check that the training data is that of the job, and of the other workers, which have the version `known`.
+    """Check that the training data matches the job, and `known`, the version that the other workers have.
 
     Returns:
         The version; empty if the data is not a file, or if every site has its own.
@@ -89,7 +89,7 @@ def check_source(job: Job, base: Path | None, known: str) -> str:
 
 
 def check_data(job: Job, name: str, base: Path | None) -> str:
-    """Check that a data source is that of the job, and return its version; empty if it is not a file.
+    """Check that a data source matches the job, and return its version; empty if it is not a file.
 
     Raises:
         ModelError, DataError: if a file differs.
@@ -107,7 +107,7 @@ def check_data(job: Job, name: str, base: Path | None) -> str:
 def _sources(name: str, base: Path) -> dict[str, CodeFile]:
     """Return the user's files behind `module:Name`, `file.py:Name` or `train.py:train(model)`; none for other names.
 
-    An imported file has a key such as `net.py > layers.py`, since two files may import different modules of one name.
+    An imported file has a key such as `net.py > layers.py`, since different modules may have the same name.
     """
     origin, _, attribute = name.rpartition(":")
     if not (attribute.isidentifier() or program_of(name)) or session_objects.is_named(name):

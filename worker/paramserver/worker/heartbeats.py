@@ -21,17 +21,17 @@ CHECK_S = 0.2
 class Heartbeats:
     """Sends a heartbeat on a stream whenever nothing else was sent for half the interval.
 
-    Normally the event loop does that. It cannot while it runs a step of the model itself, see `run_step`. Then a thread
-    does, and uses the stream in the event loop's place.
+    Normally the event loop sends them. While a model step blocks the loop (see `run_step`), a thread takes over the
+    stream and sends them instead.
     """
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
-        #: How long the worker may be silent before a heartbeat is due; None without a job: the server then expects
-        #: none.
+        #: How long the worker may be silent before a heartbeat is due. None without a job, when the server expects no
+        #: heartbeats.
         self._pause_s: float | None = None
         self._changed = asyncio.Event()
-        #: Its holder may use the stream: the event loop, or the thread while the loop runs a step.
+        #: Held by the current user of the stream: the event loop, or the thread while the loop runs a step.
         self._owns_stream = threading.Lock()
         self._owns_stream.acquire()
         self._thread: threading.Thread | None = None
@@ -57,7 +57,7 @@ class Heartbeats:
             self._ended.set()
 
     def run_step(self, step: Callable[[], T]) -> T:
-        """Call a function that is most likely short in the event loop, without a hand-over to another thread.
+        """Run a step that is probably short directly in the event loop, which saves a thread switch.
 
         Heartbeats continue even if it takes long. The stream must use a data channel.
         """

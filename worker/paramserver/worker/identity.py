@@ -13,16 +13,16 @@ from paramserver.wire.job import Job
 
 
 def new_name() -> str:
-    """Return a name for a worker that no other has: HOST-PID and a random number.
+    """Return a unique worker name: HOST-PID and a random number.
 
-    Containers that share the name of their host often have the same process ids.
+    The random number is needed because containers can share both a host name and process ids.
     """
     return f"{socket.gethostname()}-{os.getpid()}-{os.urandom(3).hex()}"
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The worker's name and abilities, as it tells them to the server."""
+    """The worker's name and abilities, as reported to the server."""
 
     name: str
     #: Shards that the worker can compute; empty: all.
@@ -49,7 +49,7 @@ class Identity:
             )
 
     def join(self, job_id: str = "") -> pb.Join:
-        """Return the first message of a stream; `job_id` is the last job, if the worker does not know that it ended."""
+        """Return the first message of a stream; `job_id` is the worker's last job, unless it saw that job end."""
         return pb.Join(
             protocol=PROTOCOL,
             worker=self.name,

@@ -15,7 +15,7 @@ from paramserver.worker.file_versions import check_code
 
 
 def load_own_methods(job: Job, base: Path | None, keys: Collection[str] = tuple(METHODS)) -> None:
-    """Load the classes that these keys of a job name from files in a folder, and make them known in this process.
+    """Load the user's classes that a job names under `keys` from `base`, and register them in this process.
 
     Raises:
         JobError: if a file or class is missing, or lacks a method.
@@ -37,6 +37,6 @@ def _check(key: str, name: str, found: Any) -> None:
         kind = "class" if inspect.isclass(found) else "object"
         raise JobError(f"{key} = {name!r}: the {kind} has no method {missing[0]}(); see docs/extending.md")
     if inspect.isclass(found):
-        # Before a server has accepted the job.
+        # Create an instance now, so that errors show up before a server accepts the job.
         with explained(f"{name}()"):
             found()

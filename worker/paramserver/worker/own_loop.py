@@ -59,8 +59,8 @@ class Step:
         """Send a gradient to the server. Returns at once; `wait` tells the outcome.
 
         Args:
-            gradient: the mean gradient over the examples: arrays with the names, shapes and dtypes of `theta`, also of
-                JAX or torch.
+            gradient: the mean gradient over the examples: arrays with the names, shapes and dtypes of `theta`. JAX
+                arrays and torch tensors work too.
             loss: the mean loss over the examples.
             samples: the number of examples.
 
@@ -122,7 +122,7 @@ class Worker:
         connect_timeout_s: how long to wait for the server, at the start and whenever it does not answer.
 
     Attributes:
-        status: how the last job ended, "done" or "stopped"; empty before.
+        status: how the last job ended, "done" or "stopped"; empty until a job has ended.
         reason: why it ended, in one sentence.
 
     Raises:
@@ -145,7 +145,7 @@ class Worker:
             check_addresses(server)
         self._server = server
         self._connect_timeout_s = connect_timeout_s
-        #: Steps to compute and ends of jobs; finally the error that ended the worker.
+        #: Steps to compute and job endings. The last item is the error that ended the worker.
         self._events: queue.SimpleQueue[Step | pb.JobEnded | BaseException] = queue.SimpleQueue()
         #: The last step that `steps` has yielded.
         self._step: Step | None = None
@@ -167,7 +167,7 @@ class Worker:
         if self._task is not None:
             raise ParamserverError("a Worker can be used in one with block only: create a new one")
         working = work(lambda: addresses_of(self._server), self._session, self._connect_timeout_s)
-        # The task keeps the restriction for all that it does.
+        # The task inherits the restriction from the context in which it is created.
         access = Access(self._base)
         access.warn_of_wide_base()
         with restricted(access):
@@ -199,7 +199,7 @@ class Worker:
                 raise ParamserverError(f"shard {self._step.shard}, step {self._step.number} was not pushed")
             event = self._events.get()
             if isinstance(event, BaseException):
-                # Every later call has to find it too.
+                # Put the error back, so that every later call raises it too.
                 self._events.put(event)
                 raise event
             if isinstance(event, pb.JobEnded):

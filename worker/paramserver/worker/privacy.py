@@ -27,7 +27,7 @@ _BLOCK_VALUES = 1 << 22
 
 
 def poisson_sample(key: bytes, shard: int, step: int, rows: int, rate: float) -> NDArray[np.int64]:
-    """Return the rows of a batch in ascending order. Each row of the shard is in it with the probability `rate`."""
+    """Return the rows of a batch in ascending order. Each row of the shard is included with probability `rate`."""
     return np.flatnonzero(secret_uniform(key, f"batch {shard} {step}", rows) <= rate)
 
 

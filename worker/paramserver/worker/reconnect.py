@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 FIRST_BACKOFF_S = 0.02
 #: Short, since nothing is computed until the worker has found a restarted server.
 LONGEST_BACKOFF_S = 1.0
-#: Growth of the pauses.
+#: The backoff grows by this factor after each attempt.
 BACKOFF_FACTOR = 1.3
 
 #: How long a leaving worker waits for the server to end the stream.
@@ -51,8 +51,8 @@ async def work(locate: Locate, worker_session: WorkerSession, patience_s: float)
 
     Raises:
         Unreachable: if no server answers for `patience_s` seconds.
-        Busy: if another worker has the name for `patience_s` seconds.
-        RequestError: if the server has another key.
+        Busy: if another worker holds this worker's name for `patience_s` seconds.
+        RequestError: if the server has a different key.
         ProtocolError: if the server speaks another protocol.
     """
     with contextlib.suppress(asyncio.CancelledError):
@@ -82,7 +82,7 @@ async def _work_and_reconnect(locate: Locate, worker_session: WorkerSession, pat
             backoff_s, alone_since, cause = FIRST_BACKOFF_S, now, ""
             said.clear()
         elif taken is None:
-            # Each time, because the server may have been restarted with another key.
+            # Check on every attempt, because the server may have been restarted with another key.
             for each in addresses:
                 await asyncio.to_thread(check_key, each)
             if cause is None:
@@ -108,7 +108,7 @@ async def _work_and_reconnect(locate: Locate, worker_session: WorkerSession, pat
 async def _follow(addresses: Sequence[str], worker_session: WorkerSession) -> tuple[str, Busy | None]:
     """Work until the stream ends. Return why it ended, and the error if another process has the worker's name.
 
-    That process may be this worker's last one, which the server still counts as alive, so it is worth another attempt.
+    That process may be this worker's predecessor, which the server still thinks is alive, so a retry may succeed.
     """
     async with contextlib.AsyncExitStack() as stack:
         stream, *others = [await stack.enter_async_context(Stream(address)) for address in addresses]

@@ -79,7 +79,7 @@ class WorkerSession:
         executor: runs the user's code; by default one thread.
     """
 
-    #: False if the user gets failures and warnings in another way.
+    #: False if failures and warnings reach the user by another route than the log.
     logs_failures = True
 
     #: The stream that `follow` was given.
@@ -197,7 +197,7 @@ class WorkerSession:
             case "acknowledged":
                 self._resolve_push(message.acknowledged.shard, message.acknowledged.step, True)
             case "rows":
-                # They belong to work that was given up.
+                # These rows belong to abandoned work.
                 pass
             case "refusal":
                 await self._take_refusal(message.refusal)
@@ -234,14 +234,14 @@ class WorkerSession:
 
     @contextlib.contextmanager
     def _keeping_fault(self) -> Iterator[None]:
-        """Keep an error until the server assigns work: a faulty job must not end the process."""
+        """Defer an error until the server assigns work: a faulty job must not end the process."""
         try:
             yield
         except PeerGone:
             raise
         except (Exception, SystemExit) as error:
             self._fault = self._fault or _without_exit(error)
-            # It may be half prepared.
+            # The computation may be only half prepared.
             self._computation = None
 
     def _report_end(self, ended: pb.JobEnded) -> None:
@@ -254,8 +254,8 @@ class WorkerSession:
         computation, self._computation = self._computation, None
         job = Job.from_json(started.job_json)
         self._identity.check(job)
-        # On a new stream the same job keeps the shards in memory. A restarted server may use an id again, so the id
-        # alone does not make it the same job.
+        # If the same job continues on a new stream, keep its shards in memory. A restarted server may reuse an id, so
+        # the job itself is compared too.
         if computation is not None and (started.job_id, job) == (last_id, computation.job):
             self._computation = computation
         else:
@@ -273,7 +273,7 @@ class WorkerSession:
         moments = None
         if payload.nbytes:
             moments = Moments.from_flat(stats.rows, np.frombuffer(payload, dtype="<f8"))
-        # Before this, the server cannot keep warnings.
+        # Start collecting only now, because the server stores warnings with the dataset statistics.
         user_warnings.collect(is_shown=self.logs_failures)
         if self._computation is not None:
             await self.run_in_thread(self._computation.prepare, stats, moments)
@@ -324,7 +324,7 @@ class WorkerSession:
             parameters.receive(work.offset, payload)
         if not work.last:
             return
-        # From now on θ is being read, so nothing may be written there.
+        # From now on θ is being read, so nothing may be received into it.
         self._stream.destination = None
         if work.HasField("heartbeat_s"):
             self._heartbeats.set_interval(work.heartbeat_s)
@@ -354,7 +354,7 @@ class WorkerSession:
         except (grpc.RpcError, Unreachable):
             raise
         except (Exception, SystemExit) as error:
-            # The process must survive: a new one would only meet the same job.
+            # The process must survive: a replacement would only fail on the same job.
             await self._fail(_without_exit(error))
 
     async def _do_assignments(self, work: pb.Work) -> None:
@@ -390,7 +390,7 @@ class WorkerSession:
     def _forget_shards(self, work: pb.Work) -> None:
         """Free the memory of shards that now belong to other workers.
 
-        The server always assigns the slowest shards of a worker. One that is even slower belongs to another worker.
+        The server always assigns a worker's slowest shards, so a shard that seems further behind has been reassigned.
         """
         self._last_steps |= {assignment.shard: assignment.step for assignment in work.assignments}
         slowest = min((assignment.step for assignment in work.assignments), default=0)
@@ -462,7 +462,7 @@ class WorkerSession:
     async def _with_rows(
         self, assignment: pb.Assignment, theta: dict[str, Array], keys: dict[str, Keys]
     ) -> tuple[dict[str, Array], dict[str, Wanted]]:
-        """Pull table rows; return θ with the rows of these keys, and what was wanted of each table."""
+        """Pull table rows; return θ with the rows of these keys, and the wanted keys of each table."""
         assert self._rows is not None
         wanted = {name: Wanted.of(named) for name, named in keys.items()}
         rows = await self._rows.pull(assignment, {name: each.keys for name, each in wanted.items()})
@@ -521,7 +521,7 @@ class WorkerSession:
         return await computed
 
     async def _send_warnings(self) -> None:
-        """Pass on warnings of the user's code, before the server hears that the job may have ended."""
+        """Forward warnings from the user's code. Call this before sending anything that may end the job."""
         if notes := user_warnings.take():
             await self._stream.send(pb.TrainRequest(heartbeat=pb.Heartbeat(notes=notes)))
 
@@ -537,7 +537,7 @@ class WorkerSession:
 
 
 def _without_exit(error: Exception | SystemExit) -> Exception:
-    """Return the error that reports what the user's code has raised."""
+    """Convert a `SystemExit` from the user's code to a `ModelError`; return other errors unchanged."""
     if isinstance(error, SystemExit):
         return ModelError(f"the model or the data function ended the program: exit({error.code!r})")
     return error

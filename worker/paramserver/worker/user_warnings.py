@@ -1,4 +1,4 @@
-"""Collects the warnings that a job's code causes in Python, so that they reach the user who submitted the job.
+"""Collects the Python warnings from a job's code, so that they reach the user who submitted the job.
 
 Python shows all warnings of a process with one function. Several jobs can run in a process, each in its own context, so
 the context says where a warning belongs.
@@ -33,10 +33,10 @@ _collected: ContextVar[_Collected | None] = ContextVar("warnings", default=None)
 
 
 def collect(is_shown: bool) -> None:
-    """Collect the warnings in this context for a new job. `is_shown`: this process also writes them to stderr."""
+    """Collect the warnings in this context for a new job. With `is_shown`, also write them to stderr."""
     _collected.set(_Collected(is_shown))
     with warnings.catch_warnings():
-        # Python shows a warning once in each process. After this block, it has forgotten which ones it has shown.
+        # Python shows each warning only once per process. This empty block resets that record.
         pass
     if getattr(warnings.showwarning, "func", None) is not _show:
         warnings.showwarning = partial(_show, warnings.showwarning)

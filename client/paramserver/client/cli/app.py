@@ -23,7 +23,7 @@ from paramserver.wire.signals import ENDING, handle
 
 
 class _Commands(TyperGroup):
-    """The commands. An interrupted one prints how to continue, if that is possible."""
+    """The group of all commands. An interrupted command prints how to continue, if that is possible."""
 
     def invoke(self, ctx: Any) -> Any:
         try:
@@ -76,12 +76,12 @@ app.command()(plan)
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run one command and exit with its status."""
     check_may_start("paramserver")
-    # This includes Ctrl-C, after which `train` in Python returns. A command ends instead, and says how to resume.
+    # This includes Ctrl-C. In Python it makes `train` return, but a command exits and says how to resume.
     for number in ENDING:
         handle(number, _interrupt)
     given = sys.argv[1:] if arguments is None else list(arguments)
     if "--insecure" in given and given[0] not in ("serve", "work"):
-        # Every command that connects accepts it, also after the command's name.
+        # Every command that connects accepts `--insecure`, even after the command's name.
         given = ["--insecure", *(each for each in given if each != "--insecure")]
     try:
         with only_the_main_thread_starts():

@@ -14,7 +14,7 @@ from paramserver.client.cli.server_commands import AsJson
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job import Job
 
-#: Bytes per second, and seconds, by unit.
+#: Factors that convert each unit to bytes per second or to seconds.
 _BANDWIDTHS = {"mbit": 125_000.0, "gbit": 125_000_000.0}
 _DURATIONS = {"us": 1e-6, "ms": 1e-3, "s": 1.0}
 

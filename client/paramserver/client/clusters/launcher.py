@@ -40,15 +40,15 @@ OLD_FAILURE_S = 20.0
 #: Pause between two checks of the run directory. Hundreds of ranks may check it on the same disk.
 _LOOK_S = 1.0
 
-#: The variables with the rank and the world size; "" if there is none. The first match counts: if a Slurm batch script
-#: calls `mpirun`, the variables of both are set, and `mpirun` has started the ranks.
+#: Each launcher's environment variables for the rank and the world size; "" if it has none. The first match wins: if a
+#: Slurm batch script calls `mpirun`, both set their variables, but it is `mpirun` that starts the ranks.
 _LAUNCHERS = (
     ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
     ("PMI_RANK", "PMI_SIZE"),
-    # torchrun, and the operators of Kubeflow.
+    # torchrun and the Kubeflow operators.
     ("RANK", "WORLD_SIZE"),
     ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS"),
-    # Indexed jobs of Kubernetes.
+    # Kubernetes indexed jobs.
     ("JOB_COMPLETION_INDEX", ""),
 )
 
@@ -192,7 +192,7 @@ def _check(job: Job, path: Path) -> None:
 
 
 def _lock(path: Path) -> TextIO:
-    """Make the run directory if necessary, and lock it until the returned file is closed.
+    """Create the run directory if necessary, and lock it until the returned file is closed.
 
     The lock of the state directory has no effect on other machines, because NFS locks files but not directories.
     """

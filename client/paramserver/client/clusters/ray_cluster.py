@@ -93,7 +93,7 @@ class RayCluster:
         #: The key of the server, set while the server runs. Programs in other terminals need it as PARAMSERVER_KEY.
         self.key = ""
         self._accepting = ExitStack()
-        #: The running call of each worker. It returns when the server has been stopped.
+        #: Each worker's pending `work` call, which returns when the server has been stopped.
         self._runs: list[Any] = []
 
     def __call__(self) -> str:
@@ -120,7 +120,7 @@ class RayCluster:
             num_cpus=self._cpus, num_gpus=self._gpus, scheduling_strategy="SPREAD", **forever
         )
         try:
-            # Other programs on the cluster can read the arguments of actors, so the user's key is not among them.
+            # Other programs on the cluster can read the arguments of actors, so the user's own key is not passed.
             self.key = key = self._accepting.enter_context(run_key("Ray"))
             self._server = server.remote(key, str(folder), self._state is None)
             _address(self._server, 0)
@@ -144,11 +144,11 @@ class RayCluster:
         largest = max(nodes, key=lambda node: node["Resources"].get("CPU", 0))
         strategies = import_module("ray.util.scheduling_strategies")
         strategy = strategies.NodeAffinitySchedulingStrategy(largest["NodeID"], soft=True)
-        # Ray ignores the strategy of an actor that reserves nothing, so it reserves one byte.
+        # Ray ignores the strategy of an actor that reserves nothing, so reserve one byte.
         return {"scheduling_strategy": strategy, "memory": 1}
 
     def _wait_for_workers(self) -> None:
-        """Wait until all workers have joined, for `START_S` seconds at most. Otherwise, the first would read all data.
+        """Wait up to `START_S` seconds for all workers to join, so that the first one does not read all the data.
 
         Raises:
             ParamserverError: if a worker ends with an error.
@@ -199,7 +199,7 @@ class _Server:
         self._processes: LocalCluster | None = None
 
     def address(self, patience_s: float = LOCK_S) -> str:
-        """Return the address of the server, or an empty string after `stop`. Start the server if it does not run.
+        """Return the address of the server, or an empty string after `stop`. Start the server if it is not running.
 
         Raises:
             RequestError: if the directory is still in use after `patience_s` seconds, or cannot be written.
@@ -224,7 +224,7 @@ class _Server:
     def _start(self, deadline: float) -> LocalCluster:
         try:
             logs = self._folder / "logs"
-            # `parents=True` would leave the folder itself open to other users.
+            # Created separately: as a mere parent of `logs`, the folder would be open to other users.
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             logs.mkdir(mode=0o700, exist_ok=True)
             # This actor holds the lock until it ends, because a node that Ray has lost may still run its server.
@@ -243,13 +243,13 @@ class _Server:
 
 
 class _Worker:
-    """An actor that is a worker."""
+    """An actor that runs a worker."""
 
     def __init__(self, key: str) -> None:
         os.environ[KEY_VARIABLE] = key
 
     def work(self, server: Any, name: str, base: str) -> None:
-        """Work for the server of an actor until that server is stopped."""
+        """Work for the server that the actor `server` runs, until that server is stopped."""
 
         def locate() -> list[str]:
             if address := _address(server):
@@ -271,7 +271,7 @@ class _Stopped(Exception):
 
 
 def _address(server: Any, *patience_s: float) -> str:
-    """Ask the actor of a server for its address. This waits while Ray restarts the actor."""
+    """Ask the server's actor for the server's address. This waits while Ray restarts the actor."""
     return str(_result(server.address.remote(*patience_s)))
 
 

@@ -20,7 +20,7 @@ from paramserver.wire.errors import RequestError
 from paramserver.wire.job import MAX_STEPS, Job
 from paramserver.wire.watched import Watched
 
-#: Runs in which each learning rate is tried. They have other seeds than the comparison.
+#: Number of trial runs for each learning rate. Their seeds differ from those of the comparison.
 TRIALS = 3
 
 
@@ -50,17 +50,17 @@ def compare(
         found.to_csv("modes.csv")
         found.plot("modes.pdf")
 
-    Set `max_seconds`, so that all methods have the same time. The table says how many runs did not reach the target.
+    Set `max_seconds`, so that all methods get equal time. The table says how many runs did not reach the target.
 
     Args:
-        methods: by name, the arguments of `simulate` in which a method differs from the others.
+        methods: maps the name of each method to the arguments of `simulate` that are specific to it.
         model, data, labels, options, base, settings: as for `train`, for all methods.
         workers, until: as for `simulate`. Each worker has one shard of the data, unless `shards` is set.
-        target: the score on the validation data that ends a run: the loss, or the one that `watch` names. None: all
-            runs train to the end, and their last scores are compared.
-        seeds: the number of runs of each method, or their seeds. `seed` decides the batches, the first parameters and
-            the speeds.
-        learning_rates: try these for each method that has none of its own, on other seeds, and use the best.
+        target: a run ends when it reaches this validation score (the loss, or the score that `watch` names). With None,
+            all runs train to the end, and their final scores are compared.
+        seeds: the number of runs of each method, or their seeds. The seed determines the batches, the initial
+            parameters and the workers' speeds.
+        learning_rates: rates to try, on separate seeds, for each method that sets none. The best rate is used.
         validation: as for `train`. The score is computed every 0.1 epochs, or every `validate_every`. This takes no
             virtual time.
         progress: whether to show how many runs are done; by default on a terminal and in notebooks.
@@ -87,7 +87,7 @@ def compare(
     for arguments in complete.values():
         refuse_repeats(arguments.get("privacy") or getattr(arguments["model"], "privacy", None), "compare")
         if not isinstance(arguments["model"], Job) and "max_seconds" in arguments and "epochs" not in arguments:
-            # The usual number of epochs would end fast methods earlier.
+            # With the default number of epochs, fast methods would end before the time is up.
             arguments.setdefault("steps", MAX_STEPS)
     tuned = [name for name, arguments in complete.items() if learning_rates and "learning_rate" not in arguments]
     trials: list[Case] = [
@@ -103,7 +103,7 @@ def compare(
         for name in tuned:
 
             def cost(rate: float, name: str = name) -> tuple[float, float]:
-                """Return the time to the target, and for equal times how bad the last scores are."""
+                """Return a sort key: the median time to the target, with the median final score to break ties."""
                 runs = [run for (method, its), run in tried if method == name and its["learning_rate"] == rate]
                 score = median(run.score for run in runs)
                 return median(run.seconds for run in runs), -score if is_higher_better else score

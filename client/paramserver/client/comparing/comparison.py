@@ -33,7 +33,7 @@ class Spread(NamedTuple):
 
 @dataclass(frozen=True, repr=False)
 class Comparison:
-    """The runs of several methods, as `compare` returns them. Printed, it is a table. Notebooks also show a picture.
+    """The runs of several methods, as `compare` returns them. It prints as a table. Notebooks also show a plot.
 
     Attributes:
         runs: the runs, by method and seed.
@@ -67,10 +67,10 @@ class Comparison:
             writer.writerows(run[:-1] for run in self.runs)
 
     def plot(self, path: str | Path | None = None) -> Any:
-        """Draw the scores of all runs over time, and the times to the target; return the figure of matplotlib.
+        """Draw the scores of all runs over time, and the times to the target; return the matplotlib figure.
 
         Args:
-            path: a new file for the picture. Its ending decides the format, such as `.pdf`, `.svg` or `.png`.
+            path: a new file for the picture. Its extension determines the format, such as `.pdf`, `.svg` or `.png`.
 
         Raises:
             RequestError: if matplotlib is not installed.
@@ -157,7 +157,7 @@ class Comparison:
 
 
 def _number(value: float) -> str:
-    """Return a number with three digits at least; infinity: the target was never reached."""
+    """Format a number to at least three significant digits. Infinity means that the target was never reached."""
     if not math.isfinite(value):
         return "never"
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"

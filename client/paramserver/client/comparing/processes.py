@@ -20,7 +20,7 @@ from paramserver.data.user import session_objects
 from paramserver.wire import errors
 from paramserver.wire.errors import JobFailed
 
-#: A method by name, and the arguments of `simulate` that are specific to this run.
+#: The name of a method, and the arguments of `simulate` that are specific to this run.
 Case = tuple[str, dict[str, Any]]
 
 
@@ -69,7 +69,7 @@ def run_all(
 
 
 class _Process:
-    """A process that runs one case after the other. It ends when its input does, so it cannot outlive this one long."""
+    """A child process that runs cases one by one. It exits when stdin closes, so it cannot long outlive its parent."""
 
     def __init__(self, file: Path) -> None:
         self._process = subprocess.Popen(
@@ -78,7 +78,7 @@ class _Process:
             stdout=subprocess.PIPE,
             text=True,
             env={**os.environ, **ONE_THREAD},
-            # Ctrl-C is for the program that compares.
+            # Ctrl-C must reach only the parent.
             start_new_session=True,
         )
 
@@ -100,7 +100,7 @@ class _Process:
         return Run(*content)
 
     def end(self) -> None:
-        """End the process, even if it computes."""
+        """Kill the process, even in the middle of a run."""
         self._process.kill()
         with self._process:
             pass
@@ -111,7 +111,7 @@ def main() -> None:
     answers = os.fdopen(os.dup(1), "w")
     # Output of the user's model must not mix with the answers.
     os.dup2(2, 1)
-    # Many runs would repeat the same warnings. If one fails, its result says why.
+    # Many runs would repeat the same warnings. If a run fails, its result says why.
     logging.disable(logging.WARNING)
     methods, target = session_objects.read(Path(sys.argv[1]))
     for line in sys.stdin:

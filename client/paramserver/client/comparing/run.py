@@ -24,8 +24,8 @@ class Run(NamedTuple):
         learning_rate: the learning rate; NaN if the run failed with the default one.
         seconds: virtual time until the target was reached; infinity if it was not, or if the run failed. Without a
             target: the duration.
-        updates, epochs, gradients, pushed_bytes: what it took until then, or until the end, see `Moment`.
-        score: the last score; infinitely bad if the run failed.
+        updates, epochs, gradients, pushed_bytes: the totals at that time, or at the end of the run; see `Moment`.
+        score: the last score; the worst possible (±infinity) if the run failed.
         best: the best score.
         reason: why the run ended.
         curve: all scores, as pairs of the virtual time and the score.
@@ -80,9 +80,9 @@ def run_once(method: str, arguments: Mapping[str, Any], target: float | None) ->
 
 
 class _Observer:
-    """Scores the parameters every `validate_every` epochs of examples, whichever worker is slow.
+    """Scores the parameters every `validate_every` epochs, counted in examples, no matter which worker is slow.
 
-    It is the function `until` of a simulation, which it ends at the target.
+    It is passed to `simulate` as `until`, and ends the simulation when the target is reached.
     """
 
     def __init__(self, arguments: Mapping[str, Any], target: float | None) -> None:
@@ -99,7 +99,7 @@ class _Observer:
     def __call__(self, moment: Moment) -> bool:
         """Score the moment if an interval has ended; return whether to end the training."""
         self.last = moment
-        # 0.1 · 30 is a little more than 3.
+        # Allow for rounding errors: 0.3 / 0.1 is a little less than 3.
         before, self._intervals = self._intervals, math.floor(moment.epoch / self._every + 1e-9)
         if self._intervals > before:
             self.score()

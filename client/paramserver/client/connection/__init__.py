@@ -1,1 +1,1 @@
-"""The connection to a running server: `Client`, and how it repeats calls."""
+"""The connection to a running server: `Client`, and how it retries calls."""

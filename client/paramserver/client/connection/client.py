@@ -49,7 +49,7 @@ class Point(NamedTuple):
         step: number of steps that every shard has finished.
         version: number of updates of θ.
         seconds: time since training began.
-        loss: mean over the examples of this step, of all shards; NaN in a private training.
+        loss: mean over this step's examples from all shards; NaN in private training.
         samples: examples in all gradients applied so far.
         epoch: passes over the data so far.
     """
@@ -68,7 +68,7 @@ class Validation(NamedTuple):
     step: int
     #: The version of θ that was scored.
     version: int
-    #: Since training began.
+    #: Time since training began.
     seconds: float
     #: Passes over the data so far.
     epoch: float
@@ -91,9 +91,9 @@ class Validation(NamedTuple):
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Update:
-    """The progress of a job, as the function `progress` of `train` gets it several times a second."""
+    """The progress of a job, which `train` passes to its `progress` callback several times a second."""
 
-    #: The complete status of the server, as from `Client.status`.
+    #: The complete status of the server, as returned by `Client.status`.
     status: pb.StatusResponse
     #: The points of the history since the last update.
     points: list[Point]
@@ -182,11 +182,11 @@ class Client:
     """A connection to the server at `address`, which is `host:port` or `unix:PATH`.
 
     If the server may move, `address` is `@FILE`, a file that contains the address, or a function that returns it. Both
-    are read again whenever the server does not answer. If several servers share θ, the first address counts.
+    are read again whenever the server does not answer. If several servers share θ, the first address is used.
 
-    Use it as a context manager, or close it. If the server does not answer, every call repeats its request for up to
+    Use it as a context manager, or close it. If the server does not answer, every call retries its request for up to
     `timeout_s` seconds, so you do not notice if the server restarts within that time. `check` is called before each
-    repetition and may raise to stop waiting. A call may take longer if the server writes a snapshot before it answers.
+    retry and may raise to stop waiting. A call may take longer if the server writes a snapshot before it answers.
     If the server is frozen, the call fails after about 30 s.
 
     Calls refer to the job that this client submitted, even if the server has another one by now. If this client has not
@@ -194,8 +194,8 @@ class Client:
 
     Raises:
         RequestError: if the address is malformed.
-        Unreachable: if the name of the host is unknown, or there is no address within `timeout_s`; from every call, if
-            no server answers in time.
+        Unreachable: if the host name is unknown, or there is no address within `timeout_s`. Every call also raises
+            this if no server answers in time.
     """
 
     def __init__(self, address: Server, timeout_s: float = 10.0, check: Callable[[], None] | None = None) -> None:
@@ -267,13 +267,13 @@ class Client:
         return reply
 
     def follow(self, job_id: str) -> None:
-        """Refer to a job that was submitted earlier, perhaps by another process, in all further calls."""
+        """Make all further calls refer to a job that was submitted earlier, perhaps by another process."""
         self._job_id = job_id
 
     def watch(self, check: Callable[[], None] | None = None, absent_s: float | None = None) -> Iterator[Update]:
         """Yield the progress of the job until its end. The last update has the final state.
 
-        Every point of the history comes once and in order, even if the server restarts.
+        Every point of the history is yielded once and in order, even if the server restarts.
 
         Args:
             check: called after every update and whenever the server does not answer; may raise to stop watching.
@@ -286,7 +286,7 @@ class Client:
         check = check or self._check
         retry = RetryPolicy(self._locate, self._timeout_s, check)
         job_id, step, validated = "", 0, 0
-        # The server sends what is known about the data only once.
+        # The server sends the dataset statistics only once.
         data = pb.StatusResponse()
         while True:
             heard = ended = False
@@ -317,7 +317,7 @@ class Client:
             except grpc.RpcError as failure:
                 if heard:
                     # The deadline may have passed during a silent stream. Only a new stream shows whether the server is
-                    # there.
+                    # still up.
                     retry.reset()
                 try:
                     retry.pause_after(failure)
@@ -334,7 +334,7 @@ class Client:
     def pull(self, best: bool = False) -> tuple[dict[str, Array], int]:
         """Return the parameters by name, and their version.
 
-        With `best`, return those with the best validation score. If there was no validation yet, these are the current
+        With `best`, return those with the best validation score. Before the first validation, return the current
         ones. An embedding table `t` has two entries: `t.keys`, int64 in ascending order, shape (n,), and `t.rows`,
         shape (n, dim).
 
@@ -370,7 +370,7 @@ class Client:
             raise RequestError("the job has no test data: set data.test")
         theta, _ = self._pull(self._job_id or status.job_id, best=True)
         root = Path(base or ".").resolve()
-        # Somebody else may have submitted the job, and it names the code that is loaded here.
+        # The job names the code that is loaded here, and somebody else may have submitted it.
         with nullcontext() if self._job_id else restricted(Access(root, runs_code=base is not None)):
             return evaluate(job, theta, open_test(job, status, root), root)
 
@@ -414,7 +414,7 @@ class Client:
 
         Raises:
             NotReady: if the parameters are not initialised yet.
-            RequestError: if the job has no snapshots, or the server cannot write it.
+            RequestError: if the job has no snapshots, or the server cannot write the snapshot.
         """
         reply = self._call("Snapshot", pb.SnapshotRequest(job_id=self._job_id))
         return Checkpoint(reply.version, reply.theta_sha256, reply.file)
@@ -432,7 +432,7 @@ class Client:
         return Origin(version, made, reply.theta_sha256)
 
     def timeline(self) -> list[Span]:
-        """Return which worker computed which step, and when: the newest 20,000 steps, in the order of their ends.
+        """Return which worker computed which step, and when: the latest 20,000 steps, ordered by end time.
 
         Raises:
             NotReady: if no job was submitted.
@@ -521,7 +521,7 @@ def as_update(
     after_step: int = 0,
     after_validation: int = 0,
 ) -> Update:
-    """Return an update from its messages, without points up to a step and validations up to a version."""
+    """Build an update from messages. Keep points after `after_step` and validations after `after_validation`."""
     # The length of an epoch is unknown until the workers have read the data.
     per_epoch = status.steps_per_epoch or math.inf
     return Update(
@@ -536,6 +536,6 @@ def as_update(
 
 
 def as_validation(found: pb.Validation) -> Validation:
-    """Return a validation from its message."""
+    """Convert a protobuf message to a `Validation`."""
     metrics = {metric.name: metric.value for metric in found.metrics}
     return Validation(found.step, found.version, found.seconds, found.epoch, found.loss, metrics)

@@ -1,4 +1,4 @@
-"""Repeats calls while a server restarts, up to a deadline."""
+"""Retries calls while a server restarts, up to a deadline."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _OPTIONS = (
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.min_reconnect_backoff_ms", 1000),
     ("grpc.max_reconnect_backoff_ms", 250),
-    # Pings also end calls without a deadline if the server is dead or frozen, see `Client._call`.
+    # Pings detect a dead or frozen server even during calls that have no deadline, see `Client._call`.
     *PINGS,
     # Otherwise the first call after a pause could find a dead connection, and wait for its ping.
     ("grpc.keepalive_permit_without_calls", 1),
@@ -33,8 +33,8 @@ _OPTIONS = (
     ("grpc.max_receive_message_length", -1),
 )
 
-#: Milliseconds between attempts to connect without a waiting call. gRPC before 1.80 needs it; the default is 5 s. gRPC
-#: reads the variable when the process opens its first channel, and has no channel option for it.
+#: Sets the milliseconds between connection attempts while no call is waiting; the default is 5 s. gRPC before 1.80
+#: needs this variable, reads it when the process opens its first channel, and has no channel option for it.
 _POLL_VARIABLE = "GRPC_CLIENT_CHANNEL_BACKUP_POLL_INTERVAL_MS"
 
 _FIRST_PAUSE_S = 0.05
@@ -75,11 +75,11 @@ class RetryPolicy:
 
     @property
     def left_s(self) -> float:
-        """Seconds until the deadline. Never 0, because gRPC fails at once then."""
+        """Seconds until the deadline. Never 0, which would make gRPC fail at once."""
         return max(self._deadline - time.monotonic(), 0.001)
 
     def call(self, attempt: Callable[[float], T]) -> T:
-        """Repeat an idempotent call until the server answers. `attempt` gets the remaining seconds.
+        """Retry an idempotent call until the server answers. `attempt` gets the remaining seconds.
 
         Raises:
             Unreachable: if the server does not answer in time.
@@ -99,14 +99,14 @@ class RetryPolicy:
         """
         before = time.monotonic()
         address = self._locate()
-        # A function for the address may wait while the server moves.
+        # Looking up the address may block while the server moves. That time does not count.
         self._deadline += time.monotonic() - before
         error = from_rpc_error(failure, address)
         # `replies` cancels a call if the server is silent.
         is_timeout = failure.code() in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
         if not is_timeout and not isinstance(error, Unreachable):
             raise error from None
-        # Each time, because the server may have been restarted with another key.
+        # Checked every time, because the server may have been restarted with another key.
         check_key(address)
         if self._check is not None:
             self._check()
@@ -117,7 +117,7 @@ class RetryPolicy:
         self.pause()
 
     def pause(self) -> None:
-        """Pause before the next attempt, longer each time, with jitter so that clients do not return all at once."""
+        """Pause before the next attempt, longer each time, with jitter so that clients do not all retry at once."""
         time.sleep(min(self._pause_s * random.uniform(0.5, 1.0), self.left_s))
         self._pause_s = min(2 * self._pause_s, _LONGEST_PAUSE_S)
 

@@ -16,7 +16,7 @@ USE = f"{__name__}:PacedRegression"
 
 @dataclass(frozen=True)
 class PacedRegression(LinearRegression):
-    """A linear regression whose steps take a while, and longer on the worker with the number `slow_worker`."""
+    """A linear regression whose steps take a while, and longer still on worker number `slow_worker`."""
 
     seconds: float = 0.0
     slow_worker: int = -1
@@ -24,7 +24,7 @@ class PacedRegression(LinearRegression):
 
     def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
         """Return the loss and its gradient after a pause."""
-        # Local workers are numbered like this, so that each can choose its GPU.
+        # Local workers get their number in `LOCAL_RANK`, so that each can choose its GPU.
         is_slow = os.environ.get("LOCAL_RANK") == str(self.slow_worker)
         time.sleep(self.slow_seconds if is_slow else self.seconds)
         return super().loss_and_grad(params, batch)

@@ -28,9 +28,9 @@ SHARDS = 4
 #: at most 0.91 of the error, and 400 steps leave 1e-16.
 STEPS, RATE = 400, 0.7
 _SYNC = STEPS, {"learning_rate": RATE}
-#: In the other modes each shard pulls θ towards its own solution; these are up to 0.04 apart. A learning rate that
-#: falls to zero makes θ converge to their mean. Smaller rates average over more updates, but forget the first θ more
-#: slowly.
+#: In the other modes each shard pulls θ towards its own solution, and these solutions are up to 0.04 apart. A learning
+#: rate that decays to zero makes θ converge to their mean. Smaller rates average over more updates, but forget the
+#: initial θ more slowly.
 _ASYNC = 800, {"learning_rate": 0.04, "schedule": "cosine"}
 
 
@@ -42,14 +42,14 @@ class DemoResult(NamedTuple):
     closed_form: dict[str, float]
     #: Mean squared error at the end.
     loss: float
-    #: Median milliseconds of a step of all shards.
+    #: Median duration of a round (one step of all shards) in milliseconds.
     round_ms: float
 
 
 def demo_job(mode: str = "sync", servers: int = 1, **changes: dict[str, Any]) -> Job:
     """Return the job: 1000 noisy points of y = 2x + 1 in four shards, full-batch gradients, float64.
 
-    `changes` replaces keys, by section.
+    `changes` maps a section of the job to the keys to override in it.
 
     Raises:
         JobError: if the mode is unknown.

@@ -1,4 +1,4 @@
-"""`paramserver demo` for people: the modes one after the other, with a slow worker, then a training with a dead one."""
+"""The animated `paramserver demo`: each mode in turn with a slow worker, then a run in which a worker is killed."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from paramserver.wire.errors import JobFailed
 from paramserver.wire.job import Job
 from paramserver.wire.layout import Array
 
-#: Seconds for a step of a fast worker and of the slow one, and for each mode.
+#: Seconds per step for a fast worker and for the slow one, and the seconds that each mode runs for.
 STEP_S, SLOW_STEP_S, SCENE_S = 0.4, 1.2, 6.0
 
 #: Steps that a worker may be ahead in mode ssp.
 STALENESS = 2
 
-#: In the last training, a step is short, because the exact solution needs hundreds of them. Together, they still take
-#: twice as long as the worker lives.
+#: Steps are short in the last run, because the exact solution needs hundreds of them. Together, they still take
+#: twice as long as the killed worker lives.
 _SHORT_STEP_S, _KILL_AFTER_S, _LAST_SCENE_S = 0.008, 1.5, 6.0
 
 #: Draws the current frame.
@@ -36,12 +36,12 @@ Stage = Callable[[str], AbstractContextManager[Draw]]
 
 
 class Frame(NamedTuple):
-    """What people see of a training. Times are seconds since its beginning."""
+    """One frame of the animation. Times are in seconds since training began."""
 
     status: pb.StatusResponse
     #: New points of the history.
     points: Sequence[Point]
-    #: When each worker computed, in order: (start, end). The last time may be the present.
+    #: The (start, end) intervals in which each worker computed, in order. The last one may still be in progress.
     computed: dict[str, list[tuple[float, float]]]
     #: When workers died.
     died: dict[str, float]
@@ -73,7 +73,7 @@ def waited_share(frame: Frame, workers: Sequence[str]) -> float:
 
 
 def overlap(times: Iterable[tuple[float, float]], start: float, end: float) -> float:
-    """Return how many seconds of the times lie between `start` and `end`."""
+    """Return how many seconds of the intervals `times` lie between `start` and `end`."""
     return sum(max(0.0, min(last, end) - max(first, start)) for first, last in times)
 
 
@@ -113,7 +113,7 @@ def run_show(workers: int, servers: int, stage: Stage) -> tuple[list[ModeResult]
             job = _job(workers, servers, mode, rate, 10**6, SCENE_S, **pace)
             with stage(f"{number}. {text}") as draw:
                 for frame in _train(client, job, cluster.check, SCENE_S):
-                    # The end cuts the last steps off, so the final status does not say who was computing.
+                    # The last steps are cut off when the job ends, so the final status does not say who was computing.
                     if frame.status.state not in ENDED:
                         draw(frame)
                         last = frame

@@ -1,4 +1,4 @@
-"""Shows the trainings of `paramserver demo`: a line for each worker, with the time in which it computed."""
+"""Shows the trainings of `paramserver demo`: a line for each worker, which shows when it computed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from paramserver.client.demo.regression import DemoResult, exact_line, print_dem
 from paramserver.client.demo.show import SCENE_S, SLOW_STEP_S, STEP_S, Draw, Frame, ModeResult, overlap, run_show
 
 _SHADES = "·▒█"
-#: Number of characters for the time.
+#: Limits for the width of the time axis, in characters.
 _NARROWEST, _WIDEST = 10, 80
 
 
@@ -76,7 +76,7 @@ def stage(console: Console, text: str) -> Iterator[Draw]:
 
 
 def _picture(frame: Frame, columns: int) -> Group:
-    """Return a frame as text. `█` is a time in which a worker computed, and `·` one in which it waited."""
+    """Return a frame as text. `█` marks when a worker computed, and `·` when it waited."""
     # Room for the names, and for the longest note: "waits for" and a name.
     names = 2 * max(map(len, frame.computed), default=0) + 17
     width = max(_NARROWEST, min(_WIDEST, columns - names))
@@ -108,7 +108,7 @@ def _now(frame: Frame, name: str) -> str:
 
 
 def _times(frame: Frame, name: str, width: int) -> Text:
-    """Return a line of characters, each for a part of the time."""
+    """Return a worker's timeline, with one character for each slice of time."""
     now, until = frame.status.seconds, frame.died.get(name, frame.status.seconds)
     cell_s = max(now, frame.expected_s) / width
     text = Text()

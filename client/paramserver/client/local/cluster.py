@@ -74,7 +74,7 @@ class LocalCluster:
         base: directory for relative paths of jobs; by default the working directory.
         state: state directory of the server. With it, a server that dies is restarted and continues its job. Several
             servers have one subdirectory each.
-        restarts: how often each process is restarted.
+        restarts: maximum number of restarts of each process.
         transport: how workers exchange tensors with the server: `shm` (shared memory), `stream` (TCP), `grpc`, or
             `auto`, which is shm if possible. With `mixed`, workers alternate between auto and stream.
         servers: number of server processes, which share the parameters. Jobs need the same `server.partitions`.
@@ -82,7 +82,7 @@ class LocalCluster:
 
     Raises:
         RequestError: if the transport is unknown.
-        JobFailed: on entry, if the server does not start. The message has the end of its log.
+        JobFailed: on entry, if the server does not start. The message includes the end of its log.
     """
 
     def __init__(

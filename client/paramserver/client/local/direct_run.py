@@ -1,7 +1,7 @@
 """A run whose only worker is in the same process. Gradients reach the server as arrays, without messages.
 
-This halves the time of small steps. Everything else is as with messages: the engine decides, and the store updates θ in
-the same order, so the bits are the same.
+This halves the time of small steps. Everything else works as it does with messages: the engine decides, and the store
+updates θ in the same order, so the result is bit-identical.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from paramserver.worker.compute import Gradient, GradientComputation, shard_grad
 class DirectRun(Run):
     """Computes the gradients that the engine assigns.
 
-    The first gradient comes from the worker session, in a message. So does whatever is not the gradient of a plain job,
-    and a step that fails: the session then computes it again, and reports what is wrong.
+    The worker session still sends the first gradient in a message, and handles all work other than the gradients of a
+    plain job. If a step fails here, the session computes it again and reports the error.
     """
 
     logs_failures = False
@@ -34,7 +34,7 @@ class DirectRun(Run):
         self._is_plain = (job.wire.push, job.wire.pull, job.train.refuse_norm) == ("full", "full", 0)
         #: The worker's computation; None until its first gradient.
         self._computation: GradientComputation | None = None
-        #: Read-only views of the tensors of θ, which stays in its place.
+        #: Read-only views of the tensors of θ. They stay valid because θ is updated in place.
         self._theta: dict[str, Array] = {}
         #: The work that is to be done next.
         self._grant: ev.Grant | None = None
@@ -42,13 +42,13 @@ class DirectRun(Run):
     async def compute(
         self, computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, _out: dict[str, Array]
     ) -> Gradient:
-        """Compute a gradient for the worker session, and the next ones without it."""
+        """Compute a gradient for the worker session, and keep `computation` so that later steps bypass the session."""
         if self._is_plain and not computation.tables:
             self._computation = computation
         return shard_gradient(computation, theta, shard, step)
 
     def has_work(self, session: Session) -> bool:
-        """Return whether `work` is next. Messages that wait for the worker come first."""
+        """Return whether to call `work` next. Messages that are queued for the worker come first."""
         return self._grant is not None and not session.has_answers
 
     def work(self, session: Session) -> None:

@@ -1,7 +1,7 @@
 """Trains a job inside this process: the real server run and worker sessions, without processes or sockets.
 
 The model and the data function run in the calling thread, so `print` and a debugger work. With one worker, or in mode
-sync, a job repeats to the bit.
+sync, a job is reproducible bit for bit.
 """
 
 from __future__ import annotations
@@ -44,10 +44,10 @@ from paramserver.worker.session import Compute, WorkerSession
 #: Time between the updates of a job in this process.
 UPDATE_EVERY_S = 0.1
 
-#: How long `forecast` trains. Many searches for a minimum are over after the longer time.
+#: How long `forecast` trains. L-BFGS gets the longer time, within which many of its searches finish.
 TRIAL_S, SEARCH_TRIAL_S = 0.5, 1.0
 
-#: Between these numbers of steps, a search for the minimum usually takes one for each parameter.
+#: L-BFGS usually takes one step for each parameter, within these limits.
 USUAL_STEPS = 15, 150
 
 
@@ -63,12 +63,12 @@ class Training:
 
     Args:
         job: the job, or its sections.
-        base: where relative paths of the job start; the working directory if left out.
+        base: directory that relative paths in the job start from; the working directory if left out.
         on_message: called with the training after every message that the server has handled.
         shares_memory: whether workers put gradients into shared memory instead of messages.
         executor: runs the user's code; the calling thread if left out.
-        clock: seconds, for the history and the status.
-        run: the kind of run.
+        clock: returns the time in seconds, for the history and the status.
+        run: the class of the run.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class Training:
         return {name: view.copy() for name, view in self.run.store.layout.views(self.run.store.theta).items()}
 
     def finish(self, *computes: Compute | None) -> Self:
-        """Train to the end with one worker for each argument, which computes its gradients; None: the worker's own way.
+        """Train to the end with one worker per argument: its gradient function, or None for the worker's default.
 
         Raises:
             Exception: if a worker session fails. A job that fails does not raise; `run.engine` has the reason.
@@ -128,7 +128,7 @@ class Training:
     def start_worker(
         self, name: str, compute: Compute | None = at_once, stream: LocalStream | None = None
     ) -> asyncio.Task[None]:
-        """Let a worker join, on a stream of its own; cancelling the task ends it without a message."""
+        """Start a worker on its own stream. Cancelling the task ends the worker without telling the server."""
         own: Any = stream or LocalStream(self)
         session = WorkerSession(Identity(name), self._base, compute, executor=self._executor)
         session.logs_failures = False
@@ -143,7 +143,7 @@ class Training:
         return session
 
     def leave(self, name: str) -> None:
-        """Let the server notice that a worker has died."""
+        """Tell the server that a worker has died."""
         del self.sessions[name]
         self.run.feed(ev.Left(name, "the worker died", died=True))
 
@@ -166,12 +166,12 @@ class Training:
             self.stop()
 
     def stop(self) -> None:
-        """Let `train` return, whether or not the job has ended."""
+        """Make `train` return, whether or not the job has ended."""
         self._stopped.set()
 
 
 def initialise(job: Job, base: Path | None = None) -> tuple[Run, GradientComputation]:
-    """Read the data of a job. Return its run, with the first parameters, and the computation of its gradients.
+    """Read the data of a job. Return its run, with the initial parameters, and its gradient computation.
 
     Raises:
         ParamserverError: if the data or the model are wrong.
@@ -193,7 +193,7 @@ def initialise(job: Job, base: Path | None = None) -> tuple[Run, GradientComputa
 
 
 def likely_steps(job: Job, total: int, parameters: int) -> int:
-    """Return after how many steps a job probably ends, which has at most `total` steps."""
+    """Return how many steps a job will probably take, at most `total`."""
     least, most = USUAL_STEPS
     return min(total, max(least, min(most, parameters))) if job.optimizer.searches else total
 
@@ -202,14 +202,14 @@ class Forecast(NamedTuple):
     """How long the rest of a training takes in this process, and how much time worker processes would save."""
 
     left_s: float
-    #: Below 0 if they would take longer.
+    #: Negative if worker processes would take longer.
     saved_s: float
 
 
 class InProcessClient:
     """Has the methods of `Client` that a training needs, and trains its job in the calling thread.
 
-    Use it as a context manager. The job trains while `watch` is read.
+    Use it as a context manager. The job trains while you iterate over `watch`.
     """
 
     def __init__(self, job: Job, base: Path) -> None:
@@ -218,7 +218,7 @@ class InProcessClient:
         self._begin(training, training.train(training.run.compute), asyncio.new_event_loop())
 
     def _begin(self, training: Training, work: Coroutine[Any, Any, None], loop: asyncio.AbstractEventLoop) -> None:
-        """Prepare the loop, in which `work` trains."""
+        """Prepare the event loop, and schedule the training coroutine `work` in it."""
         self._training = training
         self._has_news = asyncio.Event()
         training.on_message, training.is_awaited = self._on_message, self._has_news.is_set
@@ -258,7 +258,7 @@ class InProcessClient:
         # The first step may have compiled something.
         first_step, since = self._first_step if self._first_step[0] < steps else (0, engine.train_started)
         step_s, left = (now - since) / (steps - first_step), max(0, last - steps)
-        # The processes read the data again.
+        # Worker processes would have to read the data again.
         begun_s = engine.train_started - self._created
         speed = Speed(step_s, run.job.data.shards, cores=workers)
         saved_s = left * (step_s - speed.step_s(workers)) - speed.starts_s(workers) - begun_s
@@ -269,7 +269,7 @@ class InProcessClient:
         last, validated, is_over = Point(0, 0, 0.0, 0.0, 0), 0, False
         history = self._training.run.history
         while not is_over:
-            # It may be over before the first update, see `forecast`.
+            # The job may be over before the first update, see `forecast`.
             _run(self._loop, self._news())
             is_over = self._task.done()
             while True:
@@ -327,7 +327,7 @@ class InProcessClient:
             job_id=run.job_id,
             job_json=run.job.to_json(),
             state=engine.phase,
-            # Here, the name of the worker says nothing.
+            # The worker's name means nothing to the user here.
             reason=engine.reason.replace("worker w0: ", ""),
             failure=engine.failure,
             version=engine.version,
@@ -345,8 +345,8 @@ class InProcessClient:
 
 
 def _run(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, object]) -> None:
-    """Run the loop until the work is done: in the calling thread, unless that has a running loop, as in a notebook."""
-    # Like worker processes, for the same bits.
+    """Run the loop until `work` is done. Use another thread if this one has a running loop, as in a notebook."""
+    # One BLAS thread, as in worker processes, so that the results are bit-identical.
     with single_threaded_blas():
         if asyncio._get_running_loop() is None:
             loop.run_until_complete(work)
@@ -368,7 +368,7 @@ class LocalStream:
         self.last_sent = 0.0
 
     async def send(self, message: pb.TrainRequest, payload: Array | None = None) -> None:
-        """Send a message, with the payload behind it."""
+        """Send a message, followed by its payload."""
         await self.send_all([frame(message, payload)])
 
     async def send_all(self, messages: Sequence[Message]) -> None:
@@ -395,7 +395,7 @@ class LocalStream:
 
 
 class _CallingThread(Executor):
-    """Runs functions where they are submitted."""
+    """Runs each function immediately, in the thread that submits it."""
 
     def submit(self, function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Future[Any]:
         future: Future[Any] = Future()

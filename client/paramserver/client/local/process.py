@@ -18,7 +18,7 @@ ONE_THREAD = dict.fromkeys(
     ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "MKL_NUM_THREADS", "BLIS_NUM_THREADS", "VECLIB_MAXIMUM_THREADS"), "1"
 )
 
-#: Saves a tenth of a round with small messages. A gRPC version without these switches logs a warning.
+#: Cuts the time of a round by a tenth if messages are small. A gRPC version without these switches logs a warning.
 _GRPC = {"GRPC_EXPERIMENTS": "-event_engine_client,-event_engine_listener"}
 
 
@@ -40,7 +40,7 @@ class LocalProcess:
 
     @property
     def alive(self) -> bool:
-        """Whether the process runs."""
+        """Whether the process is running."""
         return self.process.poll() is None
 
     def start_again(self) -> None:
@@ -58,7 +58,7 @@ class LocalProcess:
         return "\n".join([f"{self.exit_reason()}; the end of {self._log}:", *(f"  {line}" for line in tail)])
 
     def _rank(self) -> dict[str, str]:
-        """Return the variable by which a worker chooses one of several GPUs."""
+        """Return the environment variable that a worker uses to choose one of several GPUs."""
         kind, _, number = self.name.partition("-")
         return {"LOCAL_RANK": number} if kind == "worker" else {}
 

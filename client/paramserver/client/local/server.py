@@ -1,7 +1,7 @@
-"""`python -m paramserver.client.local.server`: the server process, which can also load the methods of users.
+"""`python -m paramserver.client.local.server`: the server process, which can also load user-defined methods.
 
-`paramserver.server` alone has only built-in methods: code of users is loaded by the package `data`, which it cannot
-import.
+`paramserver.server` alone has only built-in methods: user code is loaded by the package `data`, which the server
+package must not import.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def _loader(base: Path, is_unrestricted: bool) -> Callable[[Job], None]:
     """Return the function with which the server loads the methods of a job from a folder."""
 
     def load(job: Job) -> None:
-        # Most jobs need none of this.
+        # Imported late, because most jobs need none of this.
         from paramserver.data.user.access import Access, restricted
         from paramserver.worker.methods import load_own_methods
 

@@ -20,11 +20,11 @@ LONGEST_PAUSE_S = 1.0
 
 
 class Supervisor:
-    """Restarts local processes, and reports it as a warning and in a file.
+    """Restarts local processes, and reports each restart as a warning and in a file.
 
     Args:
         log: the file, in an existing directory.
-        restarts: how often each process is restarted.
+        restarts: maximum number of restarts of each process.
     """
 
     def __init__(self, log: Path, restarts: int = MAX_RESTARTS) -> None:

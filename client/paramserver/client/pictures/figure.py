@@ -21,17 +21,17 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-#: Colours for colour-blind readers (Okabe and Ito, 2008). The lines differ too, for printers without colours.
+#: Colours for colour-blind readers (Okabe and Ito, 2008). Line styles differ too, for black-and-white printing.
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 DASHES = ("-", "--", ":", "-.")
 _GREY = "#777777"
-#: Validations have a mark at each point.
+#: Validation curves have a marker at each point.
 _MARKED: dict[str, Any] = {"marker": "o", "markersize": 3.5}
 
 #: Maximum number of workers in a panel.
 _MOST_WORKERS = 16
 
-#: Inches.
+#: Sizes in inches.
 _WIDTH, _ROW, _PANEL, _LOSSES = 7.5, 0.18, 0.5, 2.4
 
 
@@ -49,9 +49,9 @@ def plot(
 
     Args:
         results: the results to compare. A dictionary gives them names; otherwise they are named after their modes.
-        file: where to write the picture: a name that ends with `.png`, `.svg`, `.pdf` or another format of matplotlib.
+        file: where to write the picture: a name that ends with `.png`, `.svg`, `.pdf` or another matplotlib format.
         window: the time that the bars show, such as `(10, 20)`, in seconds since training began. By default, they show
-            as much of the start as fits so that single steps can be told apart.
+            the start of training, and only as much of it as keeps single steps distinguishable.
 
     Raises:
         RequestError: if matplotlib is missing or does not know the format, or an argument is invalid.
@@ -83,7 +83,7 @@ def plot(
 
 
 def _named(results: Sequence[Result | Mapping[str, Result]]) -> dict[str, Result]:
-    """Return the results by name; those without a name get that of their mode."""
+    """Return the results by name; a result without a name is named after its mode."""
     found: list[tuple[str, Any]] = []
     for each in results:
         found += each.items() if isinstance(each, Mapping) else [("", each)]
@@ -175,7 +175,7 @@ def _lost(colour: str) -> dict[str, Any]:
 
 
 def _draw_losses(axes: Axes, named: Mapping[str, Result], colours: Mapping[str, str]) -> None:
-    """Draw the training and validation losses of all results over the seconds."""
+    """Draw the training and validation losses of all results against time."""
     curves = [(_curve(result.history), _curve(result.validations)) for result in named.values()]
     losses = [loss for pair in curves for _, values in pair for loss in values if math.isfinite(loss)]
     if not losses and any(result.job.privacy for result in named.values()):

@@ -14,10 +14,10 @@ from numpy.typing import NDArray
 from paramserver.client.connection.client import Point, Validation
 from paramserver.wire.job import Job
 
-#: Size of the picture, and of the space around the axes: left, top, right, bottom. Each line of the title needs more.
+#: Size of the picture, and of the space around the axes: left, top, right, bottom. Each title line adds `LINE`.
 WIDTH, HEIGHT, MARGINS, LINE = 700, 420, (64, 12, 16, 44), 17
 
-#: Letters of a line that fits into the picture.
+#: Number of characters that fit on one line of the picture.
 _LETTERS = 96
 
 #: The axis is logarithmic if the largest loss is more than this many times the smallest.
@@ -29,14 +29,14 @@ FURTHEST = 1e100
 FEW = 30
 #: Width of the moving average, as a share of all points.
 _SMOOTHED_OVER = 0.04
-#: Most points that are drawn of a curve.
+#: Maximum number of points drawn for a curve.
 _MOST = 2000
 
 _TRAINING, _VALIDATION = "#1f6feb", "#d1570c"
 
 
 class Axis(NamedTuple):
-    """Maps values to places in the picture."""
+    """Maps values to coordinates in the picture."""
 
     low: float
     high: float
@@ -97,12 +97,12 @@ def loss_curve(
 
 
 def is_wide(low: float, high: float) -> bool:
-    """Return whether losses between these need a logarithmic axis."""
+    """Return whether losses from `low` to `high` need a logarithmic axis."""
     return low > 0 and high > _LOGARITHMIC_FROM * low
 
 
 def thinned(values: NDArray[Any]) -> NDArray[Any]:
-    """Return as many values as a picture can show. The last one always counts."""
+    """Subsample the values to as many as a picture can show. The last value is always kept."""
     every = -(-len(values) // _MOST) or 1
     return values[::-every][::-1]
 
@@ -124,7 +124,7 @@ def _training(x: NDArray[Any], y: NDArray[Any]) -> Iterator[str]:
 
 
 def _curve(x: NDArray[Any], y: NDArray[Any], colour: str) -> Iterator[str]:
-    """Yield a line, with a marker at each of a few points."""
+    """Yield a line, with a marker at each point if there are only a few."""
     yield _line(x, y, f'stroke="{colour}" stroke-width="1.6"')
     for a, b in zip(x, y, strict=True) if len(x) < FEW else ():
         yield f'<circle cx="{a:.1f}" cy="{b:.1f}" r="2.5" fill="{colour}"/>'

@@ -37,7 +37,7 @@ def busy_shares(timeline: Sequence[Span]) -> dict[str, float]:
 
 
 def readable_seconds(timeline: Sequence[Span]) -> float:
-    """Return for how long, from its beginning, a timeline can be drawn so that its steps can be told apart."""
+    """Return how many seconds from the start of a timeline can be drawn before its steps get too narrow to see."""
     ends = [span.end for span in timeline]
     crowded = [spans[MOST_STEPS - 1].end for spans in steps_by_worker(timeline).values() if len(spans) >= MOST_STEPS]
     return min([max(ends), *crowded]) - begin(timeline)

@@ -16,7 +16,7 @@ from paramserver.client.planner.recipes import Changes
 from paramserver.client.planner.speed import Speed
 from paramserver.wire.layout import Array
 
-#: A set-up with more workers, or other settings, is chosen only if it saves these shares of the time.
+#: Share of the time that a set-up must save to be chosen, if it has more workers and if it has other settings.
 LEAST_SAVED, LEAST_SAVED_BY_CHANGES = 0.1, 0.3
 
 
@@ -28,10 +28,10 @@ class SetUp:
     workers: int
     #: The keys of the job file that differ, other than the number of shards.
     changes: Changes
-    #: Steps to the loss; infinity if the training diverges.
+    #: Steps needed to reach the loss; infinity if the training diverges.
     steps: float
     step_s: float
-    #: Seconds until the first step, and after the last one.
+    #: Seconds spent before the first step and after the last one.
     start_s: float
     #: Part of `step_s` in which the gradients are computed.
     gradients_s: float
@@ -42,7 +42,7 @@ class SetUp:
 
     @property
     def seconds(self) -> float:
-        """Seconds from the start to the loss."""
+        """Seconds from the start until the loss is reached."""
         return self.start_s + self.steps * self.step_s
 
     @property
@@ -73,7 +73,7 @@ def set_up(speed: Speed, workers: int, steps: float, changes: Changes, shards: C
 
 
 def choose(found: Sequence[SetUp]) -> SetUp:
-    """Return the set-up to use: one with other settings only if it saves much time."""
+    """Return the set-up to use. One with other settings is chosen only if it saves a lot of time."""
     plain = _simplest([each for each in found if not each.changes])
     changed = [each for each in found if each.changes]
     other = _simplest(changed) if changed else plain
@@ -122,24 +122,24 @@ class Target(NamedTuple):
     steps: int = 1
 
     def reached(self, losses: Sequence[float]) -> int | None:
-        """Return the number of steps after which it is reached; None if it is not."""
+        """Return the number of steps after which the target is reached; None if it never is."""
         found = np.flatnonzero(_means(losses, self.steps) <= self.loss)
         return int(found[0]) + self.steps if len(found) else None
 
 
 def target_of(losses: Sequence[float]) -> Target:
-    """Return what a training has reached after four fifths of its steps, as the mean over a tenth of them.
+    """Return the loss after four fifths of the steps as a target, averaged over a tenth of the steps.
 
-    Another training that learns as much in the same number of steps then reaches it too, in spite of chance.
+    Another run that learns as much in the same number of steps then reaches the target too, despite noise.
     """
     steps = max(1, len(losses) // 10)
     return Target(float(_means(losses[: max(1, len(losses) * 4 // 5)], steps)[-1]), steps)
 
 
 def relative_steps(target: Target, known: Sequence[float], losses: Sequence[float]) -> float:
-    """Return the steps that a training needs for each step of a known one that has reached the target.
+    """Return the ratio of the steps that `losses` and `known` need to reach the target. `known` has reached it.
 
-    If it has not reached the target, they are compared by the loss that it has reached.
+    If `losses` never reaches the target, its final mean loss is used as the target instead.
     """
     if (steps := target.reached(losses)) is None:
         if len(losses) < target.steps:
@@ -149,7 +149,7 @@ def relative_steps(target: Target, known: Sequence[float], losses: Sequence[floa
 
 
 def _means(losses: Sequence[float], steps: int) -> Array:
-    """Return the mean of every `steps` losses in a row."""
+    """Return the moving average of the losses, over windows of `steps` steps."""
     if len(losses) < steps:
         return np.empty(0)
     sums = np.concatenate([[0.0], np.cumsum(losses)])

@@ -36,11 +36,11 @@ from paramserver.data.user.user_code import check_may_start
 from paramserver.wire.errors import NotFinite, RequestError
 from paramserver.wire.job import Job
 
-#: Seconds of the trial that sets the loss to reach, and the most that others get to reach it.
+#: Seconds for the trial that sets the target loss, and the time limit for other trials to reach that loss.
 LEARN_S, MOST_S = 3.0, 6.0
 #: Seconds of the trials that only measure the speed.
 SPEED_S = 1.0
-#: If a process has a core for a smaller share of the time, other programs disturb the measurement.
+#: If a process gets a core for less than this share of the time, other programs are disturbing the measurement.
 LEAST_RUNNING = 0.85
 
 log = logging.getLogger(__name__)
@@ -53,8 +53,8 @@ class Plan:
     Attributes:
         best: the set-up to use.
         set_ups: all set-ups that were compared, the fastest first.
-        target: what they are compared by, in words.
-        measured_s: with `check`, the seconds of a step of the best set-ups, by title.
+        target: the goal by which the set-ups are compared, in words.
+        measured_s: the measured seconds per step of the best set-ups, by title. Only with `check`.
         on_network: whether each worker has a machine of its own.
         warning: why the forecast may be wrong; empty if there is no reason.
         server: address of the server whose workers were measured; empty for workers on this machine.
@@ -125,9 +125,9 @@ class Plan:
 class Workers(NamedTuple):
     """The workers that are compared with one process."""
 
-    #: Their numbers, in ascending order.
+    #: The worker counts to compare, in ascending order.
     counts: Sequence[int]
-    #: The numbers that are measured. The others are forecast.
+    #: The counts that are measured. The others are forecast.
     measured: Sequence[int]
     cores: int
     #: Trains a job with a number of workers for some seconds.
@@ -146,15 +146,15 @@ def plan(
 
         print(ps.plan(ps.Job.from_toml("job.toml")))
 
-    The job trains for some seconds in several ways, and the result says how long each way takes to the same loss.
+    The job trains for a few seconds in several set-ups. The result says how long each takes to reach the same loss.
 
     Args:
         job: the job.
         workers: the largest number of workers to compare; by default one for each core.
         network: the network to workers that have a machine of their own, as fast as this one. By default, all workers
             run on this machine.
-        check: whether to train with the two best set-ups for some seconds more, to compare the forecast.
-        progress: called with a line on what is measured next.
+        check: whether to train with the two best set-ups for a few more seconds, to check the forecast.
+        progress: called with a line of text that says what is measured next.
         server: address of a running server. The job trains there for a moment, and the plan compares all workers of the
             server with one process on this machine. Like any job, this replaces the last job of the server: without a
             state directory, the server then no longer has the parameters of that job.
@@ -181,7 +181,7 @@ def plan(
     counts = [0, *compared.counts]
 
     def forecast(counts: Sequence[int], at: Speed, changes: Changes, losses: Sequence[float]) -> list[SetUp]:
-        """Return the set-ups with these changes, with which a trial had these losses."""
+        """Return a set-up for each worker count. `losses` come from a trial with these changes."""
         steps, own = _steps(job, alone) * relative_steps(target, alone.losses, losses), changed(job, changes)
         return [set_up(at, count, steps, changes, for_workers(own, count)) for count in counts]
 
@@ -208,7 +208,7 @@ def plan(
 
 
 def _on_this_machine(workers: int | None, network: Network | None) -> Workers:
-    """Return up to `workers` processes on this machine, which also stand for machines with a network between them."""
+    """Return up to `workers` processes on this machine. With `network`, they stand in for separate machines."""
     cores = len(os.sched_getaffinity(0))
     most = cores if workers is None else workers
     check_counts(most)

@@ -25,9 +25,9 @@ def changed(job: Job, changes: Changes) -> Job:
 
 
 def without_waiting(job: Job) -> Changes:
-    """Return changes that make a synchronous job asynchronous; {} if it is, or cannot be.
+    """Return changes that make a job asynchronous; {} if it is not synchronous, or must stay synchronous.
 
-    Each shard then updates the parameters alone, so n shards take an n-th of the learning rate.
+    Each shard then updates the parameters separately, so with n shards the learning rate is divided by n.
     """
     train = job.train
     if train.mode != "sync" or job.optimizer.searches or train.is_robust or job.data.shards == 1:
@@ -46,7 +46,7 @@ def with_batch(job: Job, factor: float) -> Changes:
 
 
 def for_workers(job: Job, workers: int) -> Changes:
-    """Return changes that give each worker a shard, without a change of the batch; {} if there are enough shards."""
+    """Return changes that give each worker a shard, but keep the total batch size; {} if there are enough shards."""
     data = job.data
     if workers <= data.shards or data.sites or data.shard_weights:
         return {}
@@ -54,7 +54,7 @@ def for_workers(job: Job, workers: int) -> Changes:
     if data.batch_size and data.batch_of == "shard":
         changes["data.batch_size"] = math.ceil(data.batch_size * data.shards / workers)
     elif data.batch_size:
-        # A step needs a row of every shard.
+        # A step needs at least one row from every shard.
         changes["data.batch_size"] = max(workers, data.batch_size)
     return {name: value for name, value in changes.items() if value != getattr(data, name.partition(".")[2])}
 

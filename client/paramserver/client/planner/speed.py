@@ -12,7 +12,7 @@ from statistics import linear_regression
 
 #: Assumed seconds to start worker processes, and for the exchange in each step, until they are measured.
 START_S, EXCHANGE_S = 1.5, 0.003
-#: The speed of cores that compute at the same time, as a share of that of one core alone.
+#: The speed of a core while other cores compute too, relative to its speed alone.
 SPEED_UP = 0.85
 
 
@@ -22,11 +22,11 @@ class Network:
 
     #: Bytes per second of the server's connection.
     bandwidth: float = math.inf
-    #: Seconds that a message needs to the server, or back.
+    #: One-way latency between a worker and the server, in seconds.
     latency_s: float = 0.0
 
     def exchange_s(self, messages: int, size: int) -> float:
-        """Return the seconds to the server and back, with this number of messages of `size` bytes one after another."""
+        """Return the round-trip time in seconds, including the transfer of `messages` messages of `size` bytes each."""
         return 2 * self.latency_s + messages * size / self.bandwidth
 
 
@@ -40,7 +40,7 @@ class Speed:
     cores: int
     #: Seconds of a step that are not spent on gradients, by number of worker processes.
     exchange_s: Mapping[int, float] = field(default_factory=lambda: {1: EXCHANGE_S})
-    #: Seconds to start this number of worker processes, and to stop them; 0 workers: to read the data.
+    #: Seconds to start and stop the worker processes, by their number. For 0 workers, the seconds to read the data.
     start_s: Mapping[int, float] = field(default_factory=lambda: {0: 0.0, 1: START_S})
     #: Part of `alone_s` that does not depend on the batch size.
     fixed_s: float = 0.0
@@ -62,7 +62,7 @@ class Speed:
         return job.alone_s * share / (SPEED_UP if min(workers, self.cores) > 1 else 1)
 
     def step_s(self, workers: int) -> float:
-        """Return the seconds of a synchronous step; 0 workers: in one process, without messages."""
+        """Return the seconds per step. 0 workers means one process, without messages."""
         if not workers:
             return self.alone_s
         # Each shard sends a gradient. Then each worker receives the parameters.
@@ -76,14 +76,14 @@ class Speed:
         return between(self.start_s, workers if self.network is None else min(workers, 1))
 
     def with_measured(self, steps_s: Mapping[int, float]) -> Speed:
-        """Return the speed at which the steps of these numbers of workers on this machine take these seconds."""
+        """Return the speed fitted to `steps_s`, the seconds per step measured on this machine, by number of workers."""
         here = replace(self, network=None)
         exchange_s = {workers: step_s - here.gradients_s(workers) for workers, step_s in steps_s.items()}
         return replace(self, exchange_s=exchange_s)
 
     def with_gradients(self, alone_s: float) -> Speed:
-        """Return the speed of the same job with other batches, of which one process computes a step in `alone_s`."""
-        # A negative time means that workers compute faster than expected, so it scales with the batch.
+        """Return the speed of the same job with another batch size, at which a step takes `alone_s` in one process."""
+        # A negative exchange time means that workers compute faster than expected, so it scales with the batch.
         factor = alone_s / self.alone_s
         exchange_s = {workers: each if each > 0 else each * factor for workers, each in self.exchange_s.items()}
         return replace(self, alone_s=alone_s, exchange_s=exchange_s)
@@ -97,17 +97,17 @@ class Speed:
 
 
 def busiest_share(shards: int, workers: int, cores: int) -> float:
-    """Return the time until all gradients of a step are there, as a share of the time that one core needs for them.
+    """Return the time until all gradients of a step are computed, relative to the time that one core needs for them.
 
     Workers that have more shards than others finish last. If there are more workers than cores, they share the cores.
     """
     each, more = divmod(shards, workers)
-    # First, all workers compute. Then those continue that have one shard more.
+    # First, all workers compute. Then only the workers with an extra shard continue.
     return (each * max(1.0, workers / cores) + (max(1.0, more / cores) if more else 0.0)) / shards
 
 
 def between(known: Mapping[int, float], workers: int) -> float:
-    """Return the value for a number of workers from those on both sides of it, or on a line through the last two."""
+    """Interpolate the value for a number of workers linearly, or extrapolate it from the last two known values."""
     counts = sorted(known)
     if len(counts) == 1 or workers <= counts[0]:
         return known[counts[0]]
@@ -119,7 +119,7 @@ def between(known: Mapping[int, float], workers: int) -> float:
 
 
 def fixed_part(batches_s: Mapping[float, float]) -> float:
-    """Return which part of a step does not depend on the batch size, from the seconds of steps by relative batch size.
+    """Return the seconds of a step that do not depend on the batch size, given step times by relative batch size.
 
     This is the intercept of the least-squares line, but at least 0 and at most the shortest step.
     """

@@ -31,7 +31,7 @@ class Trial:
     """The beginning of a training."""
 
     points: Sequence[Point]
-    #: Seconds that it took besides the steps: to start the processes, to read the data, and to end.
+    #: Seconds spent outside the steps: starting the processes, reading the data and shutting down.
     start_s: float
     #: Steps of the whole training; 0 if not known.
     total_steps: int = 0
@@ -50,7 +50,7 @@ class Trial:
 
     @property
     def step_s(self) -> float:
-        """Seconds of a step, without the first ones."""
+        """Seconds per step, excluding the warm-up steps."""
         first, last = self.points[int(len(self.points) * WARM_UP)], self.points[-1]
         if first is last:
             return last.seconds / last.step
@@ -88,7 +88,7 @@ def in_this_process(job: Job, seconds: float, is_enough: Callable[[list[Point]],
 
 
 def _running(clocks: Sequence[tuple[float, float]]) -> float:
-    """Return the processor time as a share of the time, from pairs of both."""
+    """Return CPU time as a share of wall-clock time, given readings of (CPU time, wall-clock time)."""
     (first_cpu, first), (last_cpu, last) = clocks[0], clocks[-1]
     return min(1.0, (last_cpu - first_cpu) / (last - first)) if last > first else 1.0
 
@@ -193,7 +193,7 @@ def on_server(job: Job, workers: int, seconds: float, server: str) -> Trial:
 def simulated(
     job: Job, workers: Sequence[SimulatedWorker], seconds: float, is_enough: Callable[[list[Point]], bool]
 ) -> list[float]:
-    """Train in virtual time until `is_enough`, but not for longer than some real seconds. Return the losses.
+    """Train in virtual time until `is_enough`, for at most `seconds` of real time. Return the losses.
 
     Raises:
         ParamserverError: if the job fails.

@@ -22,7 +22,7 @@ Progress: TypeAlias = Callable[[Update], object]
 #: What `train` takes. True: show the progress. None: show it in a notebook only. False: show nothing.
 ProgressArgument: TypeAlias = Progress | Sequence[Progress] | bool | None
 
-#: Time between two changes of a line on a terminal.
+#: Minimum time between two redraws of the line on a terminal.
 _PAUSE_S = 0.25
 
 
@@ -52,7 +52,7 @@ def progress_function(progress: ProgressArgument) -> Progress | None:
 
 
 def asks_to_stop(answer: object) -> bool:
-    """Return whether a function for `progress` has returned True. Other objects that are merely true do not count."""
+    """Return whether a `progress` callback returned True. Other truthy values do not count."""
     return isinstance(answer, bool | np.bool) and bool(answer)
 
 
@@ -65,7 +65,7 @@ class _ChangingLine:
         self._has_ended = False
 
     def __call__(self, update: Update) -> None:
-        """Show an update, unless the last one is too new."""
+        """Show an update, unless the line was redrawn only a moment ago."""
         self._rate.add(update.status)
         # Several updates can have the final state.
         has_ended, is_over = self._has_ended, update.state in ENDED

@@ -29,7 +29,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 _FEWEST_WORKERS = 4
 _MOST_LEFT = 3
 _MOST_WAITS = 3
-#: Shorter times are normal, and change too fast to read.
+#: Shorter durations are not shown: they are normal, and change too fast to read.
 _NOTABLE_S = 0.5
 #: A wait for a worker gets its own line only if its deadline is this close. Until then, the table of workers shows it.
 _SOON_S = 30.0
@@ -48,7 +48,7 @@ _COLOURS = {
 
 
 class LiveView:
-    """Keeps the newest update. It is drawn a few times a second."""
+    """A view of the newest update, redrawn a few times a second."""
 
     def __init__(self, server: str = "") -> None:
         self._server = server
@@ -68,7 +68,7 @@ class LiveView:
 
 
 def fitted(console: Console, status: pb.StatusResponse, steps_per_s: float = 0.0, server: str = "") -> RenderableType:
-    """Return the view with as many workers as the terminal has lines for; in a file or pipe, with all."""
+    """Return the view with as many workers as fit on the terminal. A file or pipe gets all workers."""
     if not console.is_terminal:
         return render(status, steps_per_s, server)
     others = len(console.render_lines(render(status, steps_per_s, server, most_workers=0)))
@@ -197,7 +197,7 @@ def _partitions(status: pb.StatusResponse) -> Table:
 
 
 def _now(worker: pb.WorkerStatus) -> Text:
-    """Return what a worker does, and the reasons of its refused pushes."""
+    """Return what a worker does, and why any of its pushes were refused."""
     kind = worker.activity if worker.state == "ready" else worker.state.partition(":")[0]
     text = Text(activity(worker), style=_COLOURS.get(kind, ""))
     if worker.reasons:

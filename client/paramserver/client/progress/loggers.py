@@ -93,7 +93,7 @@ def _scalars(update: Update) -> Iterator[tuple[str, float, int]]:
 
 
 def _changed_keys(job: Job) -> Iterator[tuple[str, Any]]:
-    # MLflow does not allow the names of all files, and the hashes are in the job file of the run.
+    # Skip `versions`: MLflow rejects some file names as keys, and the run's job file has the hashes anyway.
     for section, keys in job.model_dump(exclude_defaults=True, exclude={"versions"}).items():
         for key, value in keys.items():
             yield f"{section}.{key}", value

@@ -32,11 +32,11 @@ def summary(status: pb.StatusResponse) -> dict[str, Any]:
     Some keys need an explanation: `step` is that of the slowest shard, `steps` the planned number, `clock` the next
     step of each shard, `left` the workers that have left, `staleness` the number of applied gradients by their age in
     versions, `rejected` the number of refused pushes by reason, `tables` the number of rows of each embedding table,
-    and `partitions` the servers that share the parameters, the coordinator first. `validation` is the last one, and
-    `best` the one with the best score.
+    and `partitions` the servers that share the parameters, the coordinator first. `validation` is the latest
+    validation, and `best` the one with the best score.
 
-    A worker has an `activity`: it "computes" its `work`, such as "step 7", it "waits", for the workers `waits_for`, the
-    slowest first, or it has "finished" all its steps. `activity_s` says for how long.
+    A worker's `activity` is "computes" (`work` says what, such as "step 7"), "waits" (`waits_for` lists the workers it
+    waits for, the slowest first) or "finished" (all its steps are done). `activity_s` says for how long.
     """
     return {
         "job": status.job_id or None,
@@ -154,7 +154,7 @@ def mode(status: pb.StatusResponse) -> str:
     """Return the mode of the job; empty without a job."""
     if not status.job_json:
         return ""
-    # Not read as a `Job`, because it may have keys of a newer version. Keys with their defaults are missing.
+    # Not parsed as a `Job`, because the JSON may have keys from a newer version. It omits keys at their defaults.
     return str(json.loads(status.job_json).get("train", {}).get("mode", TrainSection().mode))
 
 
@@ -186,7 +186,7 @@ def missing_workers(status: pb.StatusResponse, server: str) -> str:
 
 
 class StepRate:
-    """Steps per second over the last seconds, by the clock of the server."""
+    """Steps per second over the last few seconds, by the server's clock."""
 
     def __init__(self) -> None:
         #: (seconds of training, step), both in ascending order.

@@ -33,7 +33,7 @@ def progress_on_stderr(server: str | None = None, is_live: bool = True) -> Itera
 
 
 class WithNotes:
-    """Also prints a description of the data, and the notes about it. With other views, the notes are logged."""
+    """Wraps a view to also print a description of the data and the notes about it. Otherwise, the notes are logged."""
 
     def __init__(self, show: Progress) -> None:
         self._show = show

@@ -23,7 +23,7 @@ from paramserver.worker.shards.batches import Batch
 def open_test(job: Job, status: pb.StatusResponse, base: Path, model: Model | None = None) -> Batch:
     """Return `data.test` as one batch, with the columns, classes and scaling of the training data.
 
-    `model` is that of the job, if it is loaded already.
+    Pass the job's model as `model` if it is already loaded.
 
     Raises:
         RequestError: if the test data are missing or do not match the training data.
@@ -52,7 +52,7 @@ def evaluate(
 ) -> dict[str, float]:
     """Return the metrics of the model on the batch, or `test_loss` if it has none. Their names start with `test_`.
 
-    `model` is that of the job, if it is loaded already.
+    Pass the job's model as `model` if it is already loaded.
 
     Raises:
         ModelError: if the model cannot be loaded, or fails.
@@ -62,7 +62,7 @@ def evaluate(
 
 
 def score(model: Model, theta: Mapping[str, NDArray[Any]], batch: Batch, seed: int) -> dict[str, float]:
-    """Return the metrics of a model on a batch, or its loss if it has none; both for modules and functions.
+    """Return the metrics of a model on a batch, or its loss if it has none. PyTorch and JAX models get both.
 
     Raises:
         ModelError: if it fails.

@@ -32,7 +32,7 @@ class Result:
             `interrupted`.
         reason: why the job ended, in one sentence.
         theta: the parameters by name. If the job has validation data, those with the best validation score. For a
-            module of PyTorch, this is its whole `state_dict`.
+            PyTorch module, this is its whole `state_dict`.
         history: one point for each step that all shards have finished.
         metrics: metrics on the test data, with names that start with `test_`; empty if the job has no test data.
         steps: number of steps that all shards have finished.
@@ -48,9 +48,9 @@ class Result:
         validations: the scores on the validation data, in order; empty if the job has none.
         timeline: which worker computed which step, and when, as `Client.timeline` returns it; empty if the run was in
             this process. `plot` draws it.
-        modes: the mode, by the step at which this client first saw it: `{0: "sync", 120: "async"}` if it was changed
-            after about 120 steps.
-        best: the validation of the parameters in `theta`, which says from which epoch they are; None without validation
+        modes: each mode, keyed by the step at which this client first saw it: `{0: "sync", 120: "async"}` if the mode
+            was changed after about 120 steps.
+        best: the validation of the parameters in `theta`, which says what epoch they come from; None without validation
             data.
     """
 

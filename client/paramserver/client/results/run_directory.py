@@ -49,7 +49,7 @@ TRACE = "trace.json"
 
 LOGS = "logs"
 
-#: With `paramserver run`: locked by rank 0, the key for the other ranks, and the error with which rank 0 has ended.
+#: Files of `paramserver run`: the lock that rank 0 holds, the key for the other ranks, and rank 0's error if it failed.
 LOCK = "lock"
 KEY = "key"
 FAILURE = f"{LOGS}/failure.txt"
@@ -62,12 +62,12 @@ _LOG_FILES = re.compile(r"(server|worker|supervisor)(-\d+)?\.(log|address)|failu
 
 
 class RunOrigin(NamedTuple):
-    """How a run was started; it continues with the same settings."""
+    """How a run was started. A resumed run uses the same settings."""
 
     job_id: str
     #: Directory that relative paths in the job start from.
     base: str
-    #: Number of workers on this machine; 0 if a running server trains the job.
+    #: Number of workers on this machine; 0 if the job trains on a running server or without worker processes.
     workers: int
     #: Made with the key of the user who started the run. Another user's job could run any code.
     signature: str = ""
@@ -114,7 +114,7 @@ class RunDirectory:
         with _writing(self.path):
             self._made = _missing(self.logs)
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            # A start that was killed at once leaves the job.
+            # An attempt that was killed right after it started leaves only the job file.
             found = _names(self.path)
             if found and not (found == {JOB} and (self.path / JOB).read_text(encoding="utf-8") == job_text(job)):
                 raise RequestError(f"run directory {self.path} is not empty; choose an empty or a new one")
@@ -153,7 +153,7 @@ class RunDirectory:
     def earlier(cls, path: str | Path, job: Job, is_local: bool) -> tuple[Self, Job] | None:
         """Return the directory and its job if a run of the same job was started there before, and None if not.
 
-        `is_local` says whether this machine trains the job, or a running server.
+        `is_local` is true if this machine trains the job, and false if a running server does.
 
         Raises:
             RequestError: if the directory has another run, or if the job's files have changed since.
@@ -223,7 +223,7 @@ class RunDirectory:
             self._unwritten_data = None
 
     def clear_history(self) -> None:
-        """Start the history again. The server sends the part of an earlier start that is still valid."""
+        """Start the history again. The server resends the part of the earlier history that is still valid."""
         with suppress(OSError):
             (self.path / HISTORY).unlink(missing_ok=True)
             # An empty file says that the server has the job, see `was_submitted`.
@@ -286,14 +286,14 @@ class RunDirectory:
         shutil.rmtree(self.path / DATA_FOLDER / "source", ignore_errors=True)
 
     def discard(self) -> None:
-        """Delete the files of a new run, and the directories that were created for it and are empty then."""
+        """Delete the files of a new run, then the directories that were created for it, if they are empty."""
         for name in _FOLDERS:
             shutil.rmtree(self.path / name, ignore_errors=True)
         logs = self.logs.iterdir() if self.logs.exists() else ()
         own = [file for file in logs if file not in self._others and _LOG_FILES.fullmatch(file.name)]
-        # A network disk may keep a log that another process is still writing.
         own += [file for file in self.path.iterdir() if file.name in _FILES or _MODEL_FILES.fullmatch(file.name)]
         for file in own:
+            # A network disk may refuse to delete a log that another process is still writing.
             with suppress(OSError):
                 file.unlink(missing_ok=True)
         _remove_empty(self._made)
@@ -329,12 +329,12 @@ def _writing(run: Path) -> Iterator[None]:
 
 
 def _missing(folder: Path) -> list[Path]:
-    """Return those of a directory and its parents that do not exist."""
+    """Return the directory and each of its parents, leaving out those that exist."""
     return [each for each in (folder, *folder.parents) if not each.exists()]
 
 
 def _remove_empty(folders: Sequence[Path]) -> None:
-    """Remove directories, which are listed before their parents, until one is not empty."""
+    """Remove directories in order, children before parents, and stop at the first that is not empty."""
     with suppress(OSError):
         for folder in folders:
             folder.rmdir()
@@ -433,5 +433,5 @@ def _read_record(run: Path) -> Record | None:
 
 
 def _signed_text(job: str, origin: RunOrigin) -> str:
-    # JSON keeps the fields apart. The job names files with code of the user's program by the hash of their content.
+    # JSON keeps the fields apart. The job refers to files of user code by the hash of their content.
     return json.dumps([job, *origin._replace(signature="")])

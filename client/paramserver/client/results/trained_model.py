@@ -147,10 +147,10 @@ class TrainedModel:
         return np.concatenate([*self._call("predict_proba", x)])
 
     def recommend(self, user: Any, n: int = 10, exclude: Collection[Any] = ()) -> NDArray[Any]:
-        """Return the items to which a matrix factorization gives the highest values for a user, in descending order.
+        """Return the items that a matrix factorization rates highest for a user, the best first.
 
         The first of the two columns of the training data names the users, and the second one the items. An item with
-        few ratings may owe its value to chance, so it counts as if it had `USUAL_RATINGS` more, with the mean value.
+        few ratings may score well by chance, so it is ranked as if it had `USUAL_RATINGS` more ratings at the mean.
 
         Args:
             user: a user of the training data.
@@ -164,7 +164,7 @@ class TrainedModel:
         stats = self._encoding.stats
         if self.job.task.use != "matrix_factorization":
             raise ModelError(f"only a matrix_factorization recommends items, and this model is {self.job.task.name}")
-        # The order of `hash` is that of the two sides.
+        # `hash` lists the column of the users first, then that of the items.
         order = [*stats.columns] if self.job.data.hash == [EVERY] else self.job.data.hash
         users, items = sorted(stats.categories, key=lambda each: order.index(stats.columns[each.column]))
         columns = [stats.columns[each.column] for each in (users, items)]
@@ -191,8 +191,8 @@ class TrainedModel:
     def coefficients(self) -> Any:
         """The weights of a linear model by the name of the feature, with the `intercept` as the last one.
 
-        They are those of the features as they were given, before scaling. If the model has one output, this is a pandas
-        Series, whose name is the label or the second of two classes. Otherwise, it is a DataFrame with a column for
+        The weights apply to the original, unscaled features. If the model has one output, the result is a pandas
+        Series, named after the label or the second of two classes. Otherwise, it is a DataFrame with a column for
         each class. Without pandas, it is a dict, or a dict for each class.
 
         Raises:
@@ -218,7 +218,7 @@ class TrainedModel:
     def linear(self) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
         """Return the weights of a linear model, shape (features, outputs), and its intercepts, shape (outputs,).
 
-        They are those of the features as they were given, before scaling.
+        Both apply to the original, unscaled features.
 
         Raises:
             ModelError: if the model is not linear.
@@ -283,7 +283,7 @@ class TrainedModel:
         saved = self.saved
         if self.job.task.use not in BUILT_IN:
             file = session_objects.write(folder, "model", self.model, with_own_modules=True)
-            # The file has the object. The options are for those who load the model with its class.
+            # The file holds the object. The options are needed only if the model is loaded by passing its class.
             task = {"use": f"{file.name}:{type(self.model).__name__}", "options": self.job.task.options}
             saved = saved._replace(job=Job.from_dict(json.loads(self.job.to_json()) | {"task": task}))
         write_saved(folder, saved)
@@ -345,7 +345,7 @@ class TrainedModel:
 
 
 def _name(item: Any) -> str:
-    """Return a user or an item as text. pandas makes numbers floats if a cell is empty."""
+    """Return a user or an item as text. pandas turns integers into floats if their column has an empty cell."""
     return str(int(item)) if isinstance(item, float | np.floating) and item.is_integer() else str(item)
 
 
@@ -378,7 +378,7 @@ def load(folder: str | Path, model: Any = None) -> TrainedModel:
 
     Args:
         folder: the directory.
-        model: the class of your own model, or an object of it. Required if another user saved the model, because code
+        model: the class of your own model, or an instance. Required if another user saved the model, because code
             of other users is not loaded.
 
     Raises:
@@ -404,6 +404,6 @@ def load(folder: str | Path, model: Any = None) -> TrainedModel:
         if record.origin.base:
             made = load_model(task.use, task.options, Path(record.origin.base))
         else:
-            # A saved model can be moved, so it has no base: the file beside it has the object, which has its options.
+            # A saved model can be moved, so it has no base. A file in its folder holds the object, with its options.
             made = load_model(task.use, {}, folder)
     return TrainedModel(made, saved.job, saved.encoding, saved.theta)

@@ -30,9 +30,9 @@ from paramserver.worker.shards.shard import Shard, open_data
 class TrainingData:
     """The data of a job as its workers read them. `str` gives one line: `150 rows, 4 features, 3 classes, …`."""
 
-    #: In all shards.
+    #: Number of rows in all shards.
     rows: int
-    #: 0 with `data.hash`, where their number is open.
+    #: Number of features; 0 with `data.hash`, where the number is not fixed.
     features: int
     #: Names of the features in the order of θ; empty if the data have none.
     columns: tuple[str, ...]
@@ -163,7 +163,7 @@ def _keys(stats: pb.DatasetStats) -> dict[str, int]:
 
 
 def scaling_tensors(job: Job, stats: pb.DatasetStats, scaling: Standardizer | None) -> dict[str, NDArray[np.float64]]:
-    """Return `mean` and `deviation` of the columns, as far as the job uses them."""
+    """Return `mean` and `deviation` of the columns, each only if the job uses it."""
     if scaling is None:
         return {}
     # Sparse features are not centred, so that zeros stay zeros.

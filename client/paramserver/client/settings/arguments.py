@@ -32,9 +32,9 @@ from paramserver.worker.file_versions import with_versions
 from paramserver.worker.models.loading import BUILT_IN
 from paramserver.worker.shards.shard import column_choice
 
-#: The keys of a job that are arguments of their own.
+#: The keys of a job that `train` takes as separate arguments, not as settings.
 _ARGUMENTS = frozenset({"use", "options", "source", "test", "validation", "name"})
-#: What a script gives to `train`, by the key of the job that names it.
+#: The name of each object that a script passes to `train`, by the job key that refers to it.
 _PARTS = {"use": "model", "source": "data", "validation": "validation", "test": "test"}
 
 
@@ -128,7 +128,7 @@ class Arguments:
 
     @contextmanager
     def in_this_process(self) -> Iterator[Job]:
-        """Yield the job with names for the objects, which are valid in this process until the block ends."""
+        """Yield the job with its objects replaced by names. The names are valid in this process, within the block."""
         with ExitStack() as stack:
             yield self._with_names(
                 {
@@ -184,7 +184,7 @@ class Arguments:
     def for_others(self) -> Iterator[Job]:
         """Yield the job for workers on other machines, which can load code only from files.
 
-        Until the block ends, the names of what this script gives to `train` stand for the objects of this program.
+        Within the block, the job's names for the script's arguments to `train` resolve to the objects in this program.
 
         Raises:
             DataError: if the data are tables in the memory of this program.
@@ -221,7 +221,7 @@ class Arguments:
             yield job
 
     def by_part(self) -> dict[str, Any]:
-        """Return the objects by the names that `script.name_of` has for them."""
+        """Return the objects, keyed by the part names that `script.name_of` takes."""
         return {_PARTS[key]: value for (_, key), value in self._objects.items() if key in _PARTS}
 
     def _section(self, section: str) -> dict[str, Any]:
@@ -254,7 +254,7 @@ class Arguments:
                 "read it first, for example with pandas.read_csv, or give the name of other data"
             )
         seed = self._section("train").get("seed", 0)
-        # A seed that is wrong is refused with the other settings.
+        # An invalid seed is refused later, with the other settings.
         seed = seed if isinstance(seed, int) and seed >= 0 else 0
         left, held_out = hold_out(self._objects["data", "source"], shares, seed)
         for name, rows in {"source": left, **held_out}.items():
@@ -333,7 +333,7 @@ class Arguments:
                 "batch_size and learning_rate"
             )
         fields = Job.model_fields[allowed[key]].annotation.model_fields  # type: ignore[union-attr]
-        # The columns of a table can be numbers.
+        # Column names can be numbers.
         if fields[key].annotation is str and isinstance(value, int):
             value = str(value)
         elif fields[key].annotation == list[str] and isinstance(value, list):
@@ -364,7 +364,7 @@ def _place_of_method(argument: str, value: Any) -> tuple[str, str] | None:
     """Return section and key of a method that is given as a class or an object; None if the value is something else."""
     for key, needed in METHODS.items():
         section, _, name = key.partition(".")
-        # Dictionaries, and what optax returns, have a function `update` too.
+        # Dicts and optax optimizers, which are tuples, also have an `update` function.
         if argument == (section if name == "name" else name) and not isinstance(value, dict | tuple):
             return (section, name) if all(callable(getattr(value, each, None)) for each in needed) else None
     return None

@@ -35,8 +35,8 @@ Sections = dict[str, dict[str, Any]]
 #: The optimizer of a built-in model; "sgd" for all others. PyTorch modules and JAX functions get "adam".
 OPTIMIZERS = {"logistic_regression": "adagrad", "softmax_regression": "adagrad", "mlp": "adam"}
 
-#: The learning rate of each optimizer: for linear models and for `mlp`, both with standardised features and labels that
-#: are classes or standardised too, and for models of which nothing is known.
+#: The learning rate of each optimizer for linear models, for `mlp` and for unknown models. The first two assume
+#: standardised features, and labels that are either classes or standardised too.
 RATES: dict[str, dict[str, float]] = {
     "sgd": {"linear": 0.1, "layers": 0.1, "other": 0.1},
     "adam": {"linear": 0.01, "layers": 0.003, "other": 0.001},
@@ -63,31 +63,31 @@ ALL_OPTIONS = frozenset(option for options in OPTIMIZER_OPTIONS.values() for opt
 _DENSE = frozenset({"linear_regression", "logistic_regression", "softmax_regression", "mlp"})
 #: Built-in models whose loss has one minimum, which they can reach.
 _LINEAR = _DENSE - {"mlp"}
-#: The penalty `alpha` of linear models. For classification, it is that of scikit-learn's LogisticRegression. For
+#: The penalty `alpha` of linear models. For classification, it matches scikit-learn's LogisticRegression. For
 #: regression, it only makes the solution unique if features are collinear.
 CLASSES_ALPHA, VALUES_ALPHA = 0.5, 0.001
 #: The penalty `l2` of a matrix factorization: users and items with few ratings stay near the mean.
 PAIRS_L2 = 0.1
 #: The number of factors of a matrix factorization.
 PAIRS_RANK = 16
-#: Rounds in which a search comes close to the minimum. Each is an epoch.
+#: Number of rounds that L-BFGS needs to come close to the minimum. Each round is an epoch.
 ENOUGH_ROUNDS = 10
-#: Larger files may not fit in memory, where a round over all rows needs them.
+#: Larger files may not fit in memory, which a full-batch round requires.
 _MEMORY_BYTES = 1 << 31
 #: Files of sparse data.
 SPARSE_SUFFIXES = frozenset({".svm", ".svmlight", ".libsvm"})
 
-#: Rows of a step, over all shards.
+#: Rows per step, summed over all shards.
 BATCH_SIZE = 256
 #: A PyTorch module is hardly faster on a batch with fewer rows.
 _MIN_MODULE_ROWS = 32
 
 #: Without early stopping, a network takes about this many steps, but trains between these numbers of epochs.
 NETWORK_STEPS, EPOCHS = 3000, (10, 100)
-#: With early stopping, it trains for at most this many.
+#: Maximum number of epochs for a network with early stopping.
 MOST_EPOCHS = 1000
 
-#: Epochs for little data, from which a model learns too little in one epoch.
+#: Epochs for small datasets, where one epoch is not enough.
 _SMALL_DATA_EPOCHS = 10
 #: Models with embedding tables, with their number of epochs for large data, and the learning rate for one shard.
 #: With n shards, their changes are averaged, so the rate can be √n times as large.
@@ -102,7 +102,7 @@ _COMPATIBLE = frozenset({"epochs", "steps", "seed", "dtype", "local_steps", "loc
 #: longer without the updates of the others.
 _LOCAL_EXAMPLES = 25_000
 
-#: Larger files have enough rows for the usual settings.
+#: Rows are counted only in files up to this size. Larger files have enough rows for the usual settings.
 _SMALL_BYTES = 1 << 24
 
 
@@ -128,7 +128,7 @@ def complete(job: Job, base: Path) -> Job:
 def fill_in(
     sections: Sections, model: Any, rows: int, base: Path, *, is_sparse: bool = False, earlier: Job | None = None
 ) -> None:
-    """Set the keys that the user has left open.
+    """Fill in the keys that the user has not set.
 
     Args:
         sections: the settings of the user.
@@ -154,7 +154,7 @@ def fill_in(
         # Rows with many categories are sparse, so they take no more time or memory.
         data.setdefault("max_categories", MAX_CATEGORIES)
     if use == "matrix_factorization":
-        # Each feature is a side of the pairs.
+        # Each feature column is one side of the (user, item) pairs.
         data.setdefault("hash", [EVERY])
         data.setdefault("max_categories", MAX_CATEGORIES)
         options = sections["task"].setdefault("options", {})
@@ -178,11 +178,11 @@ def fill_in(
     data.setdefault("batch_size", of_step if data["batch_of"] == "step" else _default(DataSection, "batch_size"))
     earlier = earlier or _job_at_start(sections["task"].get("start"), base)
     if earlier is not None:
-        # Its parameters belong to features that are scaled alike.
+        # The earlier model's parameters only fit features that are scaled the same way.
         data.setdefault("standardize", earlier.data.standardize)
     elif use in _DENSE and not data.get("hash"):
-        # Sparse data, such as words of a text, are usually weighted already. If the user chooses the steps of a linear
-        # regression, its parameters are those of the features as they are.
+        # Sparse data, such as words of a text, are usually weighted already. A linear regression is standardised only
+        # with L-BFGS: if the user chooses how it learns, its parameters apply to the unscaled features.
         data.setdefault("standardize", not is_sparse and (searches or use != "linear_regression"))
     has_layers = use == "mlp" and not _is_linear(use, sections)
     if use in _SPARSE or has_layers:
@@ -196,9 +196,9 @@ def fill_in(
 
 
 def _uses_lbfgs(model: Any, sections: Sections, base: Path) -> bool:
-    """Return whether training searches for the minimum of the loss.
+    """Return whether training uses L-BFGS to search for the minimum of the loss.
 
-    It does so if the user wants it, and for linear models whose way of learning the user has left open.
+    It does if the user asks for it, and for linear models unless the user's settings imply another method.
     """
     name = sections["optimizer"].get("name")
     if name is not None:
@@ -221,7 +221,7 @@ def _uses_lbfgs(model: Any, sections: Sections, base: Path) -> bool:
 
 
 def are_few(epochs: Any) -> bool:
-    """Return whether small batches learn more in these epochs than as many rounds over all rows; None: no limit."""
+    """Return whether `epochs` is so low that mini-batches learn more than full-batch rounds. None means no limit."""
     return isinstance(epochs, int | float) and epochs < ENOUGH_ROUNDS
 
 
@@ -230,7 +230,7 @@ def _is_linear(model: Any, sections: Sections) -> bool:
 
 
 def _job_at_start(start: Any, base: Path) -> Job | None:
-    """Return the job that trained the model in a file or folder; None if there is no model, which workers report."""
+    """Return the job that trained the model in a file or folder; None if there is none. Workers report that error."""
     with suppress(ParamserverError):
         return at_path(start, base / start).job if start else None
     return None
@@ -239,7 +239,7 @@ def _job_at_start(start: Any, base: Path) -> Job | None:
 def _alpha(model: Any, options: Mapping[str, Any]) -> float:
     """Return the penalty of a linear model that searches for the minimum of its loss."""
     if options.get("loss", "squared") != "squared":
-        # Other losses have the unit of the labels, not that of the squared weights, so no penalty suits all labels.
+        # Other losses scale with the labels, but the penalty with their square, so no single value suits all labels.
         return 0.0
     return VALUES_ALPHA if model == "linear_regression" or options.get("output") == "value" else CLASSES_ALPHA
 
@@ -262,7 +262,7 @@ def rows_in(path: Path) -> int:
 
 
 def _choose_epochs(sections: Sections, rows: int) -> None:
-    """Choose how long a network trains: until its score no longer rises, if the user wants that."""
+    """Choose the number of epochs for a network. With early stopping, it trains until its score stops improving."""
     train, batch = sections.setdefault("train", {}), _number(sections["data"]["batch_size"])
     if {"epochs", "steps"} & {*train} or sections["data"]["batch_of"] == "shard":
         return
@@ -288,7 +288,7 @@ def _choose_shards(data: dict[str, Any], rows: int, min_rows: int) -> None:
     """Choose the usual number of shards, or fewer if the data or a step has fewer rows.
 
     If a step is small, there are one or two shards, so that a worker computes the gradient of at least `min_rows` rows
-    at once. Batch normalisations learn nothing from a few rows.
+    at once. Batch normalisation learns nothing from just a few rows.
     """
     in_step = _number(data.get("batch_size")) if data["batch_of"] == "step" else 0
     of_small_step = 2 if in_step >= min_rows / 2 else 1
@@ -297,7 +297,7 @@ def _choose_shards(data: dict[str, Any], rows: int, min_rows: int) -> None:
 
 
 def _number(value: Any) -> int:
-    """Return a value of the user as a number; 0 if it is none, which is reported when the job is created."""
+    """Return a setting if it is a positive integer, or else 0. Invalid values are reported when the job is created."""
     return value if isinstance(value, int) and value > 0 else 0
 
 
@@ -311,7 +311,7 @@ def _choose_optimizer(sections: Sections, use: str, own: Any) -> None:
     """
     options, optimizer = sections["task"].get("options", {}), sections.setdefault("optimizer", {})
     if "name" not in optimizer:
-        # Only for the squared error, the slope says how long a step may be.
+        # Only with the squared error does the size of the gradient indicate a suitable step size.
         has_own_unit = use == "linear_regression" and options.get("loss", "squared") != "squared"
         optimizer["name"] = "adam" if reads_examples(own) or has_own_unit else OPTIMIZERS.get(use, "sgd")
         _check_options(use, optimizer)
@@ -323,27 +323,27 @@ def _choose_optimizer(sections: Sections, use: str, own: Any) -> None:
     if name in RATES:
         optimizer.setdefault("learning_rate", RATES[name][kind])
     if name == "adamw":
-        # Without it, this would be Adam.
+        # Without weight decay, AdamW would be Adam.
         optimizer.setdefault("weight_decay", ADAMW_DECAY)
     if (name, kind) == ("adagrad", "linear"):
-        # Without it, the first steps would be too long for this rate.
+        # Without an initial accumulator, the first steps would be too large at this learning rate.
         optimizer.setdefault("initial_accumulator", 1.0)
 
 
 def _add_averages(optimizer: dict[str, Any], names: Collection[str]) -> None:
-    """Let the server average the parameters of these names, such as the running statistics of a batch normalisation."""
+    """Make the server average the named parameters, such as the running statistics of batch normalisation."""
     if not names:
         return
     # An invalid section is reported when the job is created.
     with suppress(ValidationError):
         averaged = OptimizerSection.model_validate(optimizer).averaged(names)
         if left := [name for name in names if name not in averaged]:
-            # First, because the first group that matches counts: one of the user may match all parameters of a layer.
+            # This group goes first, because the first match wins and a user's group may match a whole layer.
             optimizer["groups"] = [{"tensors": left, "average": True}, *optimizer.get("groups", ())]
 
 
 def _own_model(model: Any, options: Mapping[str, Any], base: Path) -> Any:
-    """Return the user's own model as an object; None if it cannot be created, which workers report."""
+    """Return the user's own model as an object; None if it cannot be created. Workers report that error."""
     with suppress(Exception):
         if isinstance(model, str):
             return load_model(model, dict(options), base)
@@ -401,6 +401,6 @@ def _local_sgd(use: str, given: Sections, rows: int) -> Sections:
 
 
 def _default(section: type[Section], key: str) -> Any:
-    """Return the default of the format."""
+    """Return the job format's default for a key."""
     field = section.model_fields.get(key)
     return None if field is None else field.get_default(call_default_factory=True)

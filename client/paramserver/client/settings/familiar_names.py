@@ -7,7 +7,7 @@ from typing import Any
 
 from paramserver.wire.errors import JobError, RequestError
 
-#: One sentence for each name.
+#: What to use instead of each name, in one sentence.
 FAMILIAR_NAMES = {
     **dict.fromkeys(("lr", "eta", "learning_rate_init"), "use learning_rate"),
     **dict.fromkeys(("random_state", "random_seed"), "use seed"),
@@ -69,7 +69,7 @@ def with_our_names(settings: Mapping[str, Any]) -> dict[str, Any]:
     found: dict[str, Any] = {}
     given: dict[str, str] = {}
     for key, value in settings.items():
-        # `missing="error"` is the default, and so is everything that is empty.
+        # `missing="error"` and empty values are the defaults, so they are allowed.
         if key in _COLUMN_SETTINGS and value and value != "error":
             raise RequestError(
                 f"{key} is for tables, but here the data reach the model as they are: leave it out, and prepare the "

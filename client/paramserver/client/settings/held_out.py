@@ -14,12 +14,12 @@ from paramserver.wire.errors import DataError
 
 
 def hold_out(data: Any, shares: Mapping[str, float], seed: int) -> tuple[Any, dict[str, Any]]:
-    """Return the rows that are left, and those that are held out by name, all in the order of the data.
+    """Return the remaining rows, and the held-out rows for each name. Every part keeps the order of the data.
 
     Args:
         data: any data that `open_table` takes, or examples.
         shares: the share of all rows that each name gets, such as `{"test": 0.2}`.
-        seed: decides the rows, together with the number of rows and the shares.
+        seed: determines which rows are held out, together with the number of rows and the shares.
 
     Raises:
         DataError: if a part would be empty, or the features and the labels have different numbers of rows.
@@ -55,7 +55,7 @@ def rows_of(data: Any) -> int:
 
 
 def _loaded(data: Any) -> Any:
-    """Return a lazy query or a foreign table as one whose rows can be chosen."""
+    """Load a lazy query or an Arrow stream into a table whose rows can be indexed."""
     if hasattr(data, "collect_schema") and hasattr(data, "collect"):
         return data.collect()
     is_foreign = hasattr(data, "__arrow_c_stream__") and not hasattr(data, "__getitem__")

@@ -42,7 +42,7 @@ def name_for_others(model: Any, base: Path) -> tuple[str, dict[str, Any]]:
 
 
 def _is_as_written(made: Any, file: Path) -> bool:
-    """Return whether a function, or each function of a class, is the same as in the file now."""
+    """Return whether a function, or every method of a class, still matches its source file."""
     written: dict[str, CodeType] = {}
     codes = [compile(file.read_bytes(), str(file), "exec", dont_inherit=True)]
     while codes:
@@ -51,7 +51,7 @@ def _is_as_written(made: Any, file: Path) -> bool:
         codes += [each for each in code.co_consts if isinstance(each, CodeType)]
     functions = [*vars(made).values()] if inspect.isclass(made) else [made]
     own = [each.__code__ for each in functions if inspect.isfunction(each)]
-    # Others are generated, such as the methods of a dataclass.
+    # Skip functions that are not from this file, such as the generated methods of a dataclass.
     return all(written.get(code.co_qualname) == code for code in own if Path(code.co_filename).resolve() == file)
 
 

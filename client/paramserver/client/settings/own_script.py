@@ -12,7 +12,7 @@ from paramserver.data.user.access import is_installed
 from paramserver.wire.errors import ModelError
 from paramserver.worker.models.frameworks.script_model import checksums
 
-#: How often this program has called `train`.
+#: How many times this program has called `train`.
 _calls = 0
 
 
@@ -27,7 +27,7 @@ def program_for_others(objects: Mapping[str, Any], base: Path) -> tuple[str, dic
 
     Args:
         objects: what the script gives to `train`, by part.
-        base: the folder of which the workers have a copy.
+        base: the folder that the workers have a copy of.
 
     Raises:
         ModelError: if the workers cannot run the script, or the objects cannot be sent to another process.
@@ -50,7 +50,7 @@ def program_for_others(objects: Mapping[str, Any], base: Path) -> tuple[str, dic
             f"the workers of a server run {path.name} only up to its first call of train(), and this is call {_calls}: "
             "move it to a script of its own, or let an argument of the command line choose what to train"
         )
-    # Finds objects that a worker could not load before anything starts.
+    # Fail early if a worker would be unable to load the objects.
     session_objects.pickled(dict(objects))
     torch = sys.modules.get("torch")
     options = {

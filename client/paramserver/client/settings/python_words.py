@@ -1,6 +1,6 @@
-"""Names settings in messages as arguments of `train`: `standardize=True` instead of `data.standardize = true`.
+"""Rewrites settings in messages as arguments of `train`: `standardize=True` instead of `data.standardize = true`.
 
-The messages are written for job files. Programs without one get them in the words of their call.
+The messages are written for job files. A program without a job file gets them in the syntax of its Python call.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from paramserver.wire.job import Job
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
-#: Keys with another name as an argument.
+#: Keys whose argument of `train` has a different name.
 _RENAMED = {"task.use": "model", "data.source": "data", "optimizer.name": "optimizer", "server.partitions": "servers"}
 
 _SECTIONS = {name: field.annotation for name, field in Job.model_fields.items() if name not in ("versions", "privacy")}
@@ -28,7 +28,7 @@ _SETTING = re.compile(
     rf"""|(?<![\w./'"])(?:the option )?(?P<name>{"|".join(Settings.__annotations__)}) = (?P<its_value>{_VALUE})""",
     re.MULTILINE,
 )
-#: Begins a message about several keys of a section.
+#: Matches the start of a message about several keys of a section.
 _SECTION = re.compile(rf"^(train\(\): )(?:{'|'.join(_SECTIONS)}): ", re.MULTILINE)
 
 

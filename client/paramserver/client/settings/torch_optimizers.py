@@ -12,7 +12,7 @@ from paramserver.client.settings.familiar_names import with_our_names
 from paramserver.wire.errors import JobError
 from paramserver.worker.models.frameworks.torch_module import without_compiler
 
-#: The PyTorch optimizers that have the same update rule here. That of SparseAdam leaves out rows without gradient.
+#: The PyTorch optimizers that have the same update rule here. SparseAdam differs: it skips rows without a gradient.
 _NAMES: dict[type[Any], str] = {
     torch.optim.SGD: "sgd",
     torch.optim.Adam: "adam",
@@ -22,7 +22,7 @@ _NAMES: dict[type[Any], str] = {
 }
 #: Their options that change the result. All others that are set, such as `amsgrad`, have no equivalent.
 _OPTIONS = ("lr", "betas", "eps", "alpha", "momentum", "nesterov", "weight_decay", "initial_accumulator_value")
-#: Options that only decide how an update is computed, or belong to the name.
+#: Options that only decide how an update is computed, or that the optimizer's name expresses.
 _WITHOUT_EFFECT = ("foreach", "fused", "capturable", "differentiable", "decoupled_weight_decay")
 #: Settings that can differ between groups of tensors.
 _GROUP_SETTINGS = ("learning_rate", "weight_decay")
@@ -31,10 +31,10 @@ _GROUP_SETTINGS = ("learning_rate", "weight_decay")
 def translated(
     settings: Mapping[str, Any], groups: Sequence[Mapping[str, Any]], module: torch.nn.Module
 ) -> tuple[dict[str, Any], list[Mapping[str, Any]]]:
-    """Return settings and groups in which the optimizer is not one of PyTorch, but has the same effect.
+    """Return the settings and groups, with a PyTorch optimizer replaced by equivalent settings.
 
-    The optimizer can be the name of a class in `torch.optim` or the class, which mean its defaults there, or an object
-    for parameters of `module`. Any other optimizer stays as it is.
+    The optimizer can be a class in `torch.optim` or its name, in which case PyTorch's defaults apply, or an instance
+    for the parameters of `module`. Any other optimizer stays as it is.
 
     Raises:
         JobError: if the optimizer or the scheduler has no equivalent, or contradicts the other settings.
@@ -65,7 +65,7 @@ def translated(
 
 
 def _of_object(optimizer: Any, module: torch.nn.Module) -> tuple[dict[str, Any], list[Mapping[str, Any]]]:
-    """Return the settings of the first group of parameters, and groups for those that differ from it."""
+    """Return the settings of the first parameter group, and a group for each later one whose settings differ."""
     kind = type(optimizer)
     _check(kind)
     if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
@@ -73,7 +73,7 @@ def _of_object(optimizer: Any, module: torch.nn.Module) -> tuple[dict[str, Any],
             f"this {kind.__name__} has hooks, which would not be called, because the server updates the parameters: "
             "compute what the step needs in forward() instead"
         )
-    # An Adagrad that is new has a state too, whose step is 0.
+    # A new Adagrad already has a state, but its step is 0.
     if any(state.get("step", 1) for state in optimizer.state.values()):
         raise JobError(
             f"this {kind.__name__} has already taken steps, but its moments would begin at zero again: give a new "
@@ -91,7 +91,7 @@ def _of_object(optimizer: Any, module: torch.nn.Module) -> tuple[dict[str, Any],
                     "would not be trained: make it a parameter of the module"
                 )
         options = {option: group[option] for option in optimizer.defaults}
-        # A scheduler has already changed the present one.
+        # Prefer `initial_lr`, because a scheduler has already changed `lr`.
         options["lr"] = float(group.get("initial_lr", group["lr"]))
         if trained:
             found.append(([names.pop(parameter) for parameter in trained], _as_settings(kind, options)))

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 
-#: The reason of a job that ended this way.
+#: The reason recorded for a job that Ctrl-C has stopped.
 STOPPED = "stopped with Ctrl-C"
 
 log = logging.getLogger(__name__)
@@ -30,7 +30,7 @@ class Terminated(KeyboardInterrupt):
 class CtrlC:
     """A context manager in which the first Ctrl-C does not raise `KeyboardInterrupt`, but sets `is_pressed`.
 
-    If the program has its own handler, such as the commands of `paramserver`, that one stays.
+    If the program has its own handler, as the `paramserver` commands do, that handler stays in place.
 
     Args:
         has_model: returns whether there is a model to keep. Without one, the first Ctrl-C raises.

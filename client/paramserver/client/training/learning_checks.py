@@ -24,7 +24,7 @@ from paramserver.worker.models.model import call
 from paramserver.worker.shards.batches import Batch
 from paramserver.worker.shards.shard import features_of, have_missing_values, open_data
 
-#: Losses at the end of a training that must all be above the first. A single one may be that of an unusual batch.
+#: Number of final losses that must all exceed the first to count as a rise. One alone may be due to an unusual batch.
 LAST = 10
 #: Rows of the training data whose predictions are compared.
 SAMPLE = 1000
@@ -48,8 +48,8 @@ def loss_has_risen(job: Job, stats: pb.DatasetStats, history: Sequence[Point]) -
     if len(history) < 2 or job.privacy is not None:
         return ""
     first, last = history[0].loss, history[-min(LAST, len(history) // 2) :]
-    # After an earlier training, the first loss is low, and that of other batches may be a little higher. After a few
-    # steps, a small difference is chance.
+    # After a warm start, the first loss is already low, and other batches may have slightly higher losses. After only
+    # a few steps, a small difference is noise.
     is_vague = job.task.start or len(history) < 2 * LAST
     if min(point.loss for point in last) <= first + abs(first) * bool(is_vague):
         return ""
@@ -70,7 +70,7 @@ def one_label(job: Job, stats: pb.DatasetStats) -> str:
 
 
 def one_value(stats: pb.DatasetStats, labels: NDArray[Any]) -> str:
-    """Warn if all labels are the same fraction, which is not known before training."""
+    """Warn if all labels are the same floating-point value; this is not known before training."""
     if stats.classes or not len(labels) or (labels != labels[0]).any():
         return ""
     return "all labels are the same, so there is nothing to learn: check the column of labels"
@@ -100,9 +100,9 @@ def after_training(
     """Return all warnings about a training that has ended."""
     found = [*filter(None, [not_converged(job, status), loss_has_risen(job, status.stats, history)])]
     if found:
-        # They explain the predictions too.
+        # These warnings would also explain poor predictions.
         return found
-    # Other machines may have the data, or read them in another way.
+    # The data may exist only on other machines, or be read differently there.
     with suppress(ParamserverError, OSError):
         predicted, labels = _sample(job, status, model, theta, base)
         found += [one_value(status.stats, labels), same_prediction(predicted, labels)]
@@ -112,7 +112,7 @@ def after_training(
 def _sample(
     job: Job, status: pb.StatusResponse, model: Model, theta: Mapping[str, NDArray[Any]], base: Path
 ) -> tuple[NDArray[Any], NDArray[Any]]:
-    """Return predictions for rows from all parts of the training data, and all labels; none if reading takes long."""
+    """Return predictions for evenly spaced training rows, and all labels; both empty if reading would be slow."""
     name, stats = job.data.source, status.stats
     is_here = name.startswith((PREFIX, "builtin:")) or (base / name).expanduser().exists()
     is_small = 0 < stats.rows * stats.features <= SMALL_VALUES

@@ -72,19 +72,19 @@ def train(
         labels: the labels, if `data` has only the features, or the name of their column.
         validation: data of the same kind, on which the model is scored during training. A number such as 0.2 holds out
             this share of the rows of `data`, if these are in memory. `seed` decides which rows.
-        test: the same for scores at the end of the training.
-        options: the options of the model as a dict. Those of a built-in model or a class can also be arguments, as in
-            `hidden=[128]`. Type checkers know only those of built-in models.
+        test: like `validation`, but scored at the end of training.
+        options: the options of the model as a dict. For a built-in model or a class, you can also pass them as keyword
+            arguments, as in `hidden=[128]`. Type checkers know only the options of built-in models.
         workers: number of worker processes on this machine. With 0, the model trains in this process, so you can use
             `print` and a debugger in its methods. By default, the model trains in this process, unless one worker for
             each core would save time. Ignored with `server`.
         servers: number of server processes that share the parameters; by default `server.partitions` of the job.
         server: address of a running server, whose workers train the model; see `Client`.
         run: directory for the files of the run, empty or new. By default, or with False, the run leaves no files. With
-            `server`, the directory may also be that of an earlier call with the same job, which then continues.
+            `server`, you can also pass the directory of an earlier call with the same job, to continue that run.
         base: directory that relative paths start from; by default the folder of the job file, or the working directory.
-        progress: True shows the progress, as notebooks do by default, and False does not. A function, or each one of a
-            list, gets every update. If one returns True, the run stops, and `train` returns the result so far.
+        progress: True shows the progress, as notebooks do by default, and False does not. A function, or a list of
+            them, gets every update. If one returns True, the run stops, and `train` returns the result so far.
         restarts: how many times each local process is restarted if it dies. A server continues from its last snapshot.
         transport: how local workers exchange tensors with the server, see `LocalCluster`. Ignored with `server`.
         wait: if the running server has another job, wait for that job to end.

@@ -110,7 +110,7 @@ class TrainingRun:
         self._job = job.in_folder(base)
         self.directory = directory
         self._base = base
-        #: What is known so far.
+        #: The result so far.
         self._result = Result(job=self._job, run=directory.path, modes={0: job.train.mode})
         self._is_submitted = is_submitted
         #: The server has answered about the job.
@@ -121,7 +121,7 @@ class TrainingRun:
         self._test: Batch | None = None
         #: Workers whose refusal of the job has been logged.
         self._refusing: set[str] = set()
-        #: On a running server, Ctrl-C says how to fetch the parameters.
+        #: Whether the job is on a running server. If so, Ctrl-C prints how to fetch the parameters.
         self._is_on_server = False
         #: How to continue, for example if the results cannot be written now.
         self._continue = f"run: paramserver train --resume {directory.path}"
@@ -146,7 +146,7 @@ class TrainingRun:
 
     @property
     def begun(self) -> bool:
-        """Whether a step was finished."""
+        """Whether at least one step has finished."""
         return bool(self._result.history)
 
     def here(
@@ -162,7 +162,7 @@ class TrainingRun:
         # Without a state directory, the job ends with its server.
         state = self.directory.state if self._job.server.durability != "none" else None
         if state is not None and any(has_other_job(folder, self._job) for folder in (state, *state.glob("server-*"))):
-            # The workers may run any code, and would run that of the other job.
+            # The workers are unrestricted, and would run the other job's code.
             raise RequestError(f"{state} has the state of another job: choose a new run directory")
         logs, servers = self.directory.logs, self._job.server.partitions
         try:
@@ -170,11 +170,11 @@ class TrainingRun:
             with cluster, Client(cluster.address, START_S, cluster.check) as client:
                 if on_start is not None:
                     on_start(cluster)
-                # The first worker alone would read the data of all shards.
+                # Otherwise, the first worker to join would read the data of all shards.
                 cluster.wait_for_workers(client)
                 return self.run(client, progress)
         except JobFailed as error:
-            # A process that cannot write ends with any kind of error, or with none in its log.
+            # On a full disk, a process can fail with any kind of error, or without logging one.
             if self.directory.path is None or not is_full(self.directory.path):
                 raise
             raise JobFailed(
@@ -228,7 +228,7 @@ class TrainingRun:
             raise
 
     def _say_how_to_get_model(self, client: Client, error: BaseException, why: str) -> None:
-        """Add a note to an error if the job names the running script, whose model anybody can fetch with the script."""
+        """If the job names the running script, add a note to the error: anybody with the script can fetch the model."""
         if program_of(self._job.task.use):
             at = client.address
             way = f"paramserver export --server {at} --out FILE"
@@ -277,7 +277,7 @@ class TrainingRun:
         job = self._job
         if job.privacy is not None:
             check_accountant()
-        # Before the training, so that a file that is edited meanwhile changes neither the scores nor the predictions.
+        # Load the model before training, so that later edits to its file change neither the scores nor the predictions.
         check_code(job, job.task.use, self._base)
         self._model = load_model(job.task.use, job.task.options, self._base)
         self._submit(client, wait)
@@ -331,7 +331,7 @@ class TrainingRun:
     def _pull(self, client: Client | InProcessClient) -> None:
         """Fetch the parameters with the best validation score, or the last ones.
 
-        L-BFGS ends at the minimum, so its last parameters count, unless the user set `early_stopping` or `watch`.
+        L-BFGS ends at the minimum, so its last parameters are used, unless the user set `early_stopping` or `watch`.
         """
         stop = self._job.stop
         wants_best = not self._job.optimizer.searches or stop.early_stopping > 0 or stop.watch != "loss"
@@ -342,11 +342,11 @@ class TrainingRun:
     def _record(self, status: str, reason: str) -> None:
         """Write the result of a run that failed or was interrupted."""
         if not self.is_found and self.directory.path is not None and RunDirectory.has_ended(self.directory.path):
-            # The complete result of an earlier start stays.
+            # Keep the complete result of an earlier attempt.
             return
         last = self._result.history[-1] if self._result.history else Point(0, 0, 0.0, 0.0, 0)
         self._update(status=status, reason=reason, steps=last.step, seconds=last.seconds, timeline=())
-        # The original error is reported.
+        # A failure to write must not hide the original error.
         with suppress(RequestError):
             self._write(self._result)
 
@@ -374,7 +374,7 @@ class TrainingRun:
                 if worker.state.startswith("failed: ") and worker.name not in self._refusing and not status.failure:
                     self._refusing.add(worker.name)
                     log.warning("worker %s takes no part: %s", worker.name, worker.state.removeprefix("failed: "))
-            # Workers that have left no longer count.
+            # Keep the maximum, because the status no longer counts the bytes of workers that have left.
             self._update(bytes_exchanged=max(result.bytes_exchanged, status.bytes_received + status.bytes_sent))
             if (present := mode(status)) not in ("", [*result.modes.values()][-1]):
                 result.modes[update.step] = present

@@ -8,7 +8,7 @@ from pathlib import Path
 from paramserver.client.local.in_process import InProcessClient
 from paramserver.wire.job import Job
 
-#: A run with a directory gets workers if it takes longer than this, because only they can resume it after a crash.
+#: A run with a directory gets workers if it takes longer than this, because it cannot be resumed otherwise.
 LONG_S = 60.0
 
 #: Larger files are read only by worker processes.

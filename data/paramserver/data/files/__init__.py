@@ -1,1 +1,1 @@
-"""Files: other formats than tables, compressed, remote and cached files."""
+"""File formats other than tables, and compressed, remote and cached files."""

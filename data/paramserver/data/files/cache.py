@@ -55,9 +55,9 @@ def cached_source(
     notes: tuple[str, ...] = ()
     if sum(part.stat().st_size for part in parts) >= LARGE_BYTES:
         states = [(str(part), part.stat().st_size, part.stat().st_mtime_ns) for part in parts]
-        # Whether values may be missing only matters for reading the table.
+        # `allow_missing` only matters when the table is read, so it must not change the cache key.
         state = states, replace(choice, allow_missing=True)
-        # In some blocks, labels are floats because of a missing value or a fraction.
+        # All blocks need one label type, and a missing value or a fraction makes some of them floats.
         rows = (each._replace(y=each.y.astype(np.float64)) for each in blocks())
         try:
             folder = entry(str(path.resolve()), state, lambda folder: save(folder, rows, describe))
@@ -86,10 +86,10 @@ def entry(name: str, state: object, make: Callable[[Path], None]) -> Path:
     home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     cache, file = Path(home) / "paramserver" / "tables", _digest(name)
     cache.mkdir(parents=True, exist_ok=True)
-    # Only the owner may do this.
+    # This fails if the cache belongs to another user.
     cache.chmod(0o700)
     folder = cache / f"{file}-{_digest(repr((VERSION, state)))}"
-    # The system releases the lock if this process dies. Some files share one.
+    # The system releases the lock if this process dies. Several files may share a lock.
     with (cache.parent / f"lock-{file[0]}").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not folder.exists():

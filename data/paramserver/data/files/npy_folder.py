@@ -26,7 +26,7 @@ def save(folder: Path, blocks: Iterable[Rows], describe: Callable[[Rows], ArrayS
     Args:
         folder: is created if necessary.
         blocks: the rows. All blocks must have the same types and columns.
-        describe: returns a source that describes the columns. It gets the first block after all are written.
+        describe: returns a source that describes the columns. It is called last, with the first block.
     """
     folder.mkdir(parents=True, exist_ok=True)
     files: dict[str, IO[bytes]] = {}
@@ -81,7 +81,7 @@ def open_saved(name: str, folder: Path, choice: Choice) -> ArraySource:
             _check_sparse(*sparse)
             x = mapped_csr(*sparse)
         source = ArraySource(name, x, arrays["y"], weights=arrays.get("weights"), allow_missing=choice.allow_missing)
-        # Unfinished runs may still have the former names.
+        # The files of unfinished runs may still use the former key names.
         about = {key.replace("texts", "categories"): value for key, value in saved["about"].items()}
         for each in COLUMN_ATTRIBUTES:
             value = about[each]

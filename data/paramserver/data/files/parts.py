@@ -1,4 +1,4 @@
-"""One table in several files, such as Spark writes. They are given as a folder or a pattern."""
+"""A table that is split over several files, as Spark writes it. The user names a folder or a pattern."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def parts_of(path: Path) -> list[Path]:
         DataError: if there is no file, or the files of a folder have names that do not belong together.
     """
     if path.is_dir():
-        # Spark also writes files that contain no data. Their names start like this.
+        # Spark also writes files that contain no data. Their names start with "_" or ".".
         found = sorted(each for each in _inside(path) if not re.search("/[_.]", f"/{each.relative_to(path)}"))
         if not found:
             raise DataError(f"{path}: not a file, but an empty folder")
@@ -62,9 +62,9 @@ class Part:
         return [name for name in names if name not in self._folders]
 
     def with_folders(self, cells: Any) -> Any:
-        """Return an Arrow table of this file with the columns that the names of its folders hold."""
+        """Return an Arrow table of this file, extended by the columns that its folder names define."""
         for name, text in self._folders.items():
-            # A whole number is a number.
+            # Plain integers become numbers; anything else stays text.
             value: Any = int(text) if text.isdigit() and str(int(text)) == text else text
             cells = cells.append_column(name, pa.repeat(value, cells.num_rows))
         return cells

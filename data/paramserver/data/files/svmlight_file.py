@@ -27,8 +27,8 @@ UNUSED = re.compile(rb"#[^\n]*|(?<=[ \t])qid:\d+")
 #: Number of bytes that are parsed at once. Between two blocks, the worker can send heartbeats.
 BLOCK_BYTES = 1 << 22
 
-#: Most digits that a float64 always holds exactly. Divided by a power of ten with as many zeros, they are rounded only
-#: once, so the result is the nearest float64.
+#: Maximum number of digits that a float64 always holds exactly. Dividing such an integer by a power of ten up to 10¹⁵
+#: rounds only once, so the result is the nearest float64.
 _EXACT_DIGITS = 15
 _TENS = 10.0 ** np.arange(_EXACT_DIGITS + 1)
 
@@ -48,7 +48,7 @@ def open_svmlight(path: Path, choice: Choice) -> ArraySource:
         try:
             return cached_source(path, [path], choice, file.blocks, file.source)
         except _TypesTooNarrow:
-            # Reading starts again with other types, which later rows need.
+            # A later row needs wider types, so start again.
             continue
 
 
@@ -89,7 +89,7 @@ class _File:
         return source
 
     def _widened(self, rows: Rows) -> bool:
-        """Return whether these rows need other types than those before."""
+        """Adapt the types and the first index to these rows; return whether any of them changed."""
         before = self._base, self._index, self._value
         if rows.x.indices.min(initial=1) < self._base:
             if self._must_count_from_1:
@@ -130,7 +130,7 @@ def _first_malformed_row(path: Path, text: bytes, first_line: int) -> DataError:
 
 
 def parse(text: bytes) -> Rows | None:
-    """Return the rows of a text of whole lines without comments, with its indices; None if it is malformed."""
+    """Parse whole lines without comments into rows, keeping the indices as written; None if the text is malformed."""
     # Every number is followed by another character. The unused ends of the arrays take no memory.
     most = len(text) // 2 + 1
     numbers, indices, others = np.empty(most), np.empty(most, np.int64), np.empty((most, 3), np.int64)
@@ -162,10 +162,10 @@ def _parse(text: Any, numbers: Any, indices: Any, others: Any, tens: Any) -> tup
     """Write all numbers and their indices to the arrays; labels have the index −1.
 
     Numbers with an exponent or many digits are not converted here. For each, `others` gets the start and end of its
-    text, and its index in `numbers`. Return the number of both, or −1 and 0 if the text is malformed.
+    text, and its index in `numbers`. Return the used lengths of `numbers` and `others`; (−1, 0) if malformed.
     """
     size, count, left, at = text.size, 0, 0, 0
-    # The index before, or −2 at the start of a row.
+    # The previous index, or −2 at the start of a row.
     last = -2
     while at < size:
         if text[at] <= 32:

@@ -16,7 +16,7 @@ from paramserver.data.tables.column_roles import Choice, Columns, cleaned
 from paramserver.data.tables.reader import TableReader
 from paramserver.wire.errors import DataError
 
-#: Number of rows that show what the columns are.
+#: Number of rows from which the columns are inferred.
 SAMPLE_ROWS = 1000
 
 
@@ -70,12 +70,12 @@ class ArrowFile(Part):
         self._fields = dict(zip(self.names, schema.names, strict=False))
         self._starts = np.cumsum([0, *self._groups.sizes])
         self.rows = int(self._starts[-1])
-        #: The groups of rows that were read last: shards are often smaller, and read one after the other.
+        #: The row groups read last. They are cached because shards are often smaller, and are read in sequence.
         self._held: tuple[int, int, Any] = 0, 0, None
         written = schema.pandas_metadata or {}
         #: The columns that were the index of a pandas table.
         self.index = [name for name in written.get("index_columns", []) if isinstance(name, str)]
-        #: Categories of pandas. Parquet has no such type for numbers.
+        #: The columns that were pandas categoricals. Parquet has no categorical type for numbers.
         self._categories = [
             each["field_name"] for each in written.get("columns", []) if each["pandas_type"] == "categorical"
         ]
@@ -120,7 +120,7 @@ class _FeatherGroups:
         return pa.Table.from_batches(map(file.get_batch, groups), file.schema).select(names)
 
     def _open(self, *columns: int) -> Any:
-        """Open the file for reading some of the columns, since all that are read are decompressed."""
+        """Open the file with only these columns, since every included column gets decompressed."""
         options = ipc.IpcReadOptions(included_fields=[*columns])
         return ipc.open_file(pa.memory_map(str(self._path)), options=options)
 

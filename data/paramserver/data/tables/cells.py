@@ -1,7 +1,7 @@
 """Finds the kind of an Arrow column, and converts it to numbers. Types decide, never the content.
 
-Numbers and booleans are numbers, dates are days since 1970, and text is a category. A category that was made of
-numbers, as pandas has it, is a category too.
+Numbers and booleans are numbers, dates are days since 1970, and text is a category. A pandas categorical is a category
+too, even if its values are numbers.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 Kind = Literal["number", "date", "category"]
 
 DAY_US = 86_400_000_000
-#: Cells of a column of numbers or dates that count as empty. In a column of text, only a cell without any text does.
+#: Cells that count as missing in a column of numbers or dates. In a text column, only an empty cell does.
 NA_VALUES = "", "NA", "N/A", "#N/A", "<NA>", "n/a", "na", "NaN", "nan", "-nan", "NULL", "null", "None", "none", "?", "."
 
 
@@ -76,20 +76,20 @@ def to_numpy(cells: Any, fill: float = 0) -> NDArray[Any]:
 
 
 def with_nulls(strings: Any) -> Any:
-    """Return the text of numbers or dates with null for missing values, and without spaces around the others."""
+    """Strip the spaces around the text of numbers or dates, and replace missing values with null."""
     cells = pc.utf8_trim_whitespace(strings)
     return pc.if_else(pc.is_in(cells, _NA_VALUES), _EMPTY, cells)
 
 
 def typed(strings: Any, decimal: str = ".") -> Any:
-    """Return text as an Arrow array of numbers, booleans or dates if all cells are such; otherwise unchanged."""
+    """Parse text as an Arrow array of numbers, booleans or dates; return it unchanged unless every cell parses."""
     cells = with_nulls(strings)
     if decimal == ",":
         cells = pc.replace_substring_regex(cells, r"^([-+]?\d*),(\d+)$", r"\1.\2")
     with suppress(pa.ArrowInvalid):
         found = cells.cast(pa.float64())
         with suppress(pa.ArrowInvalid):
-            # Trying this for fractions would take long.
+            # Cast only whole numbers: a cast that fails on fractions is slow.
             return cells.cast(pa.int64()) if pc.all(pc.equal(pc.floor(found), found)).as_py() else found
         return found
     for type_ in OTHER_TYPES:
@@ -128,7 +128,7 @@ def plain(cells: Any) -> Any:
     if not isinstance(cells, pa.DictionaryArray):
         return cells
     values = cells.dictionary
-    # polars has a type of text that pyarrow cannot take from.
+    # pyarrow's `take` does not support the string type that polars uses.
     return (values.cast(pa.string()) if is_text(values.type) else values).take(cells.indices)
 
 

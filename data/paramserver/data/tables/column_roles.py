@@ -15,7 +15,7 @@ from paramserver.wire.printable import printable
 #: Names that pandas and pyarrow give to row numbers and other columns without a name.
 UNNAMED = re.compile(r"Unnamed: \d+(\.\d+)*|__index_level_\d+__")
 
-#: In a table without a header, the label is called by this prefix and its column number.
+#: In a table without a header, the label's name is this prefix followed by its column number.
 UNNAMED_LABEL = "column "
 
 #: Stands for all features in `Choice.hash`.
@@ -32,7 +32,7 @@ class Choice:
     #: The columns to use as features; empty: all others.
     features: Sequence[str] = ()
     ignore: Sequence[str] = ()
-    #: Columns that are categories, although they hold numbers, and the other way round.
+    #: Numeric columns to treat as categories, and text columns to parse as numbers.
     categories: Sequence[str] = ()
     numbers: Sequence[str] = ()
     #: The column of row weights.
@@ -41,7 +41,7 @@ class Choice:
     allow_missing: bool = False
     #: False for new rows, which need no label.
     has_label: bool = True
-    #: If this is not the training data: what the columns of the training data are.
+    #: The columns of the training data; None when reading the training data itself.
     known: TrainingColumns | None = None
 
 
@@ -112,7 +112,7 @@ class Columns:
         if known is not None and known.columns and self.has_header:
             found = self._as_known(known)
         elif known is not None and not choice.has_label and len(self.names) == known.features:
-            # New rows in an array have the columns of the training data, without those that it left out.
+            # New rows in an array have the columns of the training data, except those that training left out.
             found = Roles(tuple(self.names), None)
         else:
             found = self._chosen()
@@ -134,7 +134,7 @@ class Columns:
         if known is not None and known.label.startswith(UNNAMED_LABEL):
             number = known.label.removeprefix(UNNAMED_LABEL)
         label = None
-        # New rows may have the label of the training data, which is not used.
+        # New rows may still include the label column, which is then ignored.
         if choice.has_label or (number and known is not None and len(left) == known.features + 1):
             free = [name for name in left if name not in chosen] or self.names
             wanted = choice.label or number
@@ -148,7 +148,7 @@ class Columns:
         return Roles(features, label if choice.has_label else None, weight)
 
     def _as_known(self, known: TrainingColumns) -> Roles:
-        """Return the columns that have the names of the training data."""
+        """Find the columns by their names in the training data."""
         choice = self.choice
         features = tuple(known.columns)
         for name in features:
@@ -184,7 +184,7 @@ def refuse_both(origin: str, uses: Mapping[str, Collection[str | None]]) -> None
 
 
 def cleaned(names: Sequence[str]) -> list[str]:
-    """Return names without spaces around them. A column without a name gets the same one as in pandas."""
+    """Return names without spaces around them. A column without a name is named as pandas would name it."""
     return [_clean(name) or f"Unnamed: {index}" for index, name in enumerate(names)]
 
 

@@ -38,14 +38,14 @@ LOOKS: dict[Kind, str] = {
 
 
 class Column:
-    """A column that is used. Its first rows determine its kind, unless the job or the training data do.
+    """Converts one column to numbers. Its kind comes from the job or the training data, or else from its first rows.
 
     Args:
         origin: the source, for error messages.
         name: the name of the column.
         kind: its kind, if known.
         is_formatted: whether it may hold numbers as text, such as `12%`.
-        decimal: the decimal mark of a csv file, whose text can be anything; empty if text is text.
+        decimal: the decimal mark of a csv file; empty for typed tables, where the kind is never inferred from text.
     """
 
     def __init__(
@@ -53,13 +53,13 @@ class Column:
     ) -> None:
         self.name, self.kind = name, kind
         self._origin, self._is_typed = origin, not decimal
-        #: Turns text into what the column holds.
+        #: Parses text into typed values.
         self._typed = partial(formatted_numbers if is_formatted else typed, decimal=decimal or ".")
         #: The code of each category. Codes count up in the order in which the categories were read.
         self.categories: dict[str, int] = {}
-        #: Of a hashed column: whether all cells are whole numbers.
+        #: Whether all cells are whole numbers. Only for hashed columns.
         self.is_whole = True
-        #: What labels are, see `Source.label_type`.
+        #: The label types seen so far, see `Source.label_type`.
         self.label_types: set[str] = set()
 
     def read(self, cells: Any, place: Callable[[int], str]) -> NDArray[np.float64]:
@@ -71,7 +71,7 @@ class Column:
         return self._numbers(self._converted(cells, place))
 
     def holds_whole_numbers(self, cells: Any) -> bool:
-        """Return whether an Arrow array has whole numbers, or text of a csv file that is one in every cell."""
+        """Return whether an Arrow array holds integers, or csv text in which every cell is an integer."""
         cells = plain(cells)
         if pa.types.is_integer(cells.type):
             return True
@@ -79,9 +79,9 @@ class Column:
         return is_free and bool(pc.all(pc.match_substring_regex(cells, r"^(0|-?[1-9]\d*)$")).as_py())
 
     def read_labels(self, cells: Any, place: Callable[[int], str]) -> NDArray[Any]:
-        """Return labels like `read`, but whole numbers as such: they may be too large for a float."""
+        """Read labels like `read`, but keep integers as integers, because a float may lose digits."""
         if pa.types.is_dictionary(cells.type) and not is_text(cells.type.value_type):
-            # The labels of a category that was made of numbers are these numbers.
+            # For a categorical of numbers, the labels are the numbers themselves.
             cells = plain(cells)
         cells, types = plain(self._converted(cells, place)), pa.types
         if self.kind == "date":
@@ -112,7 +112,7 @@ class Column:
         return np.asarray(codes[to_numpy(encoded.indices, -1)])
 
     def _converted(self, cells: Any, place: Callable[[int], str]) -> Any:
-        """Return cells with a type that the column can have."""
+        """Convert cells to a type that fits the column's kind."""
         if kind_of(cells.type) is None:
             way = "decode" if pa.types.is_binary(cells.type) else "convert"
             raise DataError(
@@ -136,7 +136,7 @@ class Column:
         """Return text from a csv file with its inferred type."""
         cells = self._typed(strings)
         if pa.types.is_integer(cells.type) and pc.any(pc.match_substring_regex(strings, r"^\s*0\d")).as_py():
-            # Such as zip codes.
+            # Keep integers with leading zeros, such as zip codes, as text.
             return strings
         for kind, pattern in LOOKS.items() if is_text(cells.type) else ():
             if pc.mean(pc.match_substring_regex(with_nulls(strings), pattern).cast(pa.int8())).as_py() > 0.5:
@@ -148,7 +148,7 @@ class Column:
         return kind_of(cells.type) == self.kind or cells.null_count == len(cells)
 
     def _wrong_cell(self, strings: Any, place: Callable[[int], str]) -> DataError:
-        """Return the error about the first text that is not what the column holds."""
+        """Return an error about the first cell that does not fit the column's kind."""
         start, stop = 0, len(strings)
         while stop - start > 1:
             middle = (start + stop) // 2

@@ -9,12 +9,12 @@ from collections.abc import Collection, Sequence
 from itertools import islice
 from typing import NamedTuple
 
-#: The first that fits is taken: text often has commas, but seldom the others.
+#: Ties go to the earlier delimiter: text often contains commas, but seldom the others.
 DELIMITERS = "\t;|,"
-#: Lines that some programs write above the header: comments, and the one by which Excel knows the delimiter.
+#: Lines that some programs write above the header: comments, and the `sep=` line that tells Excel the delimiter.
 ABOVE = re.compile(r"\s*(#.*|sep=.?)?\s*")
 NUMBER = re.compile(r"\s*[-+]?(\d+[.,]?\d*|[.,]\d+)([eE][-+]?\d+)?\s*")
-#: A decimal comma. Before three digits, it may separate thousands, unless commas are not delimiters.
+#: A decimal comma. In a comma-delimited file, a comma before exactly three digits may separate thousands instead.
 DECIMAL_COMMA = re.compile(r"\s*[-+]?\d*,\d+\s*")
 QUOTED_COMMA = re.compile(r"\s*[-+]?\d*,(\d\d?|\d{4,})\s*")
 #: Number of rows that determine the dialect.
@@ -28,11 +28,11 @@ class Dialect(NamedTuple):
     delimiter: str
     #: The decimal mark: a point or a comma.
     decimal: str
-    #: Names of the columns, or none.
+    #: Names of the columns; empty if there is no header.
     names: tuple[str, ...]
     #: Number of columns.
     width: int
-    #: Number of lines above the first row, with the header.
+    #: Number of lines above the first row, including the header.
     lines_above: int
 
 
@@ -41,7 +41,7 @@ def sniff(text: str, named: Collection[str] | None = ()) -> Dialect | None:
 
     Args:
         text: the beginning of the file.
-        named: names that the user, another file or the training data has given; None if the training data have none.
+        named: column names known from the user, another file or the training data; None if these have no header.
     """
     lines = [*io.StringIO(text, newline="")]
     above = next((number for number, line in enumerate(lines) if not ABOVE.fullmatch(line)), len(lines))
@@ -72,7 +72,7 @@ def _split(lines: Sequence[str], delimiter: str) -> list[tuple[int, list[str]]]:
 
 
 def _fit(rows: Sequence[Sequence[str]]) -> int:
-    """Return how many rows have as many cells as the first, if these are several."""
+    """Return how many rows have as many cells as the first; 0 if the first has only one."""
     width = len(rows[0]) if rows else 0
     return sum(len(row) == width for row in rows) if width > 1 else 0
 
@@ -80,8 +80,8 @@ def _fit(rows: Sequence[Sequence[str]]) -> int:
 def _has_header(first: Sequence[str], below: Sequence[Sequence[str]], named: Collection[str] | None) -> bool:
     """Return whether the first row is a header.
 
-    It is if a word is above numbers, or if the file has only text and a cell of the first row does not occur
-    again. Numbers are names if they are years above other values, or 0, 1, 2, …, as pandas writes them for an array.
+    It is a header if a word has numbers below it, or if the row has only text and one of its cells does not recur in
+    its column. Numbers count as names if they are years above non-years, or pandas' default names 0, 1, 2, …
     """
     if {*map(str.strip, first)} & {*(named or ())}:
         return True

@@ -22,7 +22,7 @@ from paramserver.data.tables.csv_dialect import NUMBER, is_year, sniff
 from paramserver.data.tables.reader import TableReader
 from paramserver.wire.errors import DataError
 
-#: The beginning of a file that determines its dialect.
+#: Number of bytes at the start of a file that determine its dialect.
 SNIFF_BYTES = 1 << 18
 #: Number of bytes that are parsed at once. The first block determines the types of the columns.
 BLOCK_BYTES = 1 << 24
@@ -95,7 +95,7 @@ class CsvFile(Part):
             raise self._explained(error) from None
 
     def _opened(self) -> Any:
-        """Open the file. A small one ends without the empty rows that spreadsheets write."""
+        """Open the file. If it is small, drop the trailing empty rows that spreadsheets write."""
         with open_decompressed(self.path) as file:
             content = read_from(file, BLOCK_BYTES, self.path)
         if len(content) == BLOCK_BYTES:
@@ -104,7 +104,7 @@ class CsvFile(Part):
         return io.BytesIO(content[: content.find(b"\n", filled) + 1 or None])
 
     def rows(self) -> Iterator[tuple[str, list[str]]]:
-        """Yield file and line of every row, for error messages, and its cells."""
+        """Yield each row's `file:line`, for error messages, and its cells."""
         above = self._dialect.lines_above
         with (
             open_decompressed(self.path) as file,
@@ -118,7 +118,7 @@ class CsvFile(Part):
                     yield f"{self.path}:{above + reader.line_num}", cells
 
     def _explained(self, error: Exception) -> DataError:
-        """Return an error of pyarrow with the line, which it does not know."""
+        """Turn a pyarrow error into one with the line number, which pyarrow does not report."""
         for place, cells in self.rows():
             count, expected = len(cells), self._dialect.width
             if count != expected:

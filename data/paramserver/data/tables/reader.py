@@ -21,9 +21,9 @@ from paramserver.wire.labels import MAX_CATEGORIES, common_type
 
 #: Usual names of columns that only identify the rows; `df.reset_index()` creates "index".
 NAMING = re.compile(r"index|level_0|(.*[_ ])?id|row|(row[_ ]?)?(number|num|no|nr)", re.IGNORECASE)
-#: A column is useless if more than this share of its values are distinct. This is only checked from `_FEW_ROWS` rows.
+#: A column is useless if more than this share of its values are distinct. The check needs `_FEW_ROWS` rows or more.
 _MOSTLY, _FEW_ROWS = 0.9, 50
-#: A number that was measured. With fewer different ones, they may be the names of sizes.
+#: A decimal that looks like a measurement. Fewer than `_FEW_NUMBERS` distinct ones may just be names of sizes.
 _DECIMAL, _FEW_NUMBERS = re.compile(r"-?\d+[.,]\d+"), 10
 
 
@@ -110,7 +110,7 @@ class TableReader:
         return Rows(x, y, None if self._weight is None else self._weight.read(table[self._weight.name], place))
 
     def source(self, rows: Rows) -> ArraySource:
-        """Return rows that were read as a source."""
+        """Wrap the result of `read` in a source."""
         options: dict[str, Any] = {"weights": rows.weights, "allow_missing": self._allow_missing, "place": self._place}
         source = ArraySource(self._origin, rows.x, rows.y, self.columns, self.label, **options)
         kinds = [column.kind for column in self._features]
@@ -151,7 +151,7 @@ class TableReader:
         return mapped_csr(x[:, order].ravel(), keys[:, order].ravel(), starts, HASHED_FEATURES)
 
     def _notes(self, rows: int) -> Iterator[str]:
-        """Yield what the user should check, after this number of rows."""
+        """Yield notes on what the user should check; `rows` is the number of rows read."""
         origin = Path(self._origin).name
         if self._left_out:
             yield (

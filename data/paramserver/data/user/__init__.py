@@ -1,1 +1,1 @@
-"""Code and objects of the user, and what a job may use of them on this machine."""
+"""Loads the user's code and objects, and limits what a job may use on this machine."""

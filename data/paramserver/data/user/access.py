@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 #: The package of the built-in models. A job may use them even if a file only imports them.
 _MODELS = "paramserver.worker.models"
 
-#: Folders of installed code: Python's own, that of packages, and that of this package.
+#: Folders of installed code: the standard library, third-party packages and paramserver itself.
 _INSTALLED = tuple(
     Path(folder).resolve()
     for folder in (
@@ -40,11 +40,11 @@ _INSTALLED = tuple(
     )
 )
 
-#: Folders of packages, also those of another Python.
+#: Names of package folders, in this or any other Python installation.
 _PACKAGES = frozenset({"site-packages", "dist-packages"})
 
 #: Folders below the base that belong to another Python or to a package manager, or that are hidden, such as .venv.
-#: Folders with two dots do not count as hidden, because Kubernetes mounts the owner's files through ..data.
+#: Names starting with two dots do not count as hidden, because Kubernetes mounts the owner's files through ..data.
 _FOREIGN = re.compile(r"/(lib(64)?/(python|pypy)\d[^/]*|node_modules|\.[^./][^/]*)/")
 
 
@@ -94,7 +94,7 @@ class Access:
     def check_data_url(self, url: str) -> None:
         """Raise `DataError` if the job may not read a URL.
 
-        It must be below an allowed one. Parameters in it could name another server, so they are refused.
+        The URL must be below an allowed URL. Query parameters could name another server, so they are refused.
         """
         wanted = PurePosixPath(url)
         is_plain = not {*"?#%@"} & {*url} and ".." not in wanted.parts
@@ -128,8 +128,7 @@ class Access:
             )
 
     def check_source(self, name: str, spec: ModuleSpec, attribute: str, error: type[RequestError]) -> None:
-        """Raise an error of the given type if the job may not run a module, or if the module's text shows that it does
-        not define the attribute that the job names."""
+        """Raise `error` if the job may not run a module, or if its source shows that it does not define `attribute`."""
         if self._is_listed(spec.name) or spec.origin is None:
             return
         self.check_code_file(Path(spec.origin), error)
@@ -142,11 +141,11 @@ class Access:
             self._check_home(name, home, error)
 
     def _or_allow(self, module: str) -> str:
-        """Return how to allow an installed module, to append to another way. A server has no such option."""
+        """Return a hint about `--allow` to append to other advice; empty for a server, which has no such option."""
         return f", or start the worker with --allow {module}" if self.process == "worker" else ""
 
     def check_object(self, name: str, found: Any, error: type[RequestError]) -> None:
-        """Raise an error of the given type if a function or class was only imported where the job names it."""
+        """Raise an error of the given type if a function or class is imported from a module that is not allowed."""
         if inspect.isclass(found) or inspect.isroutine(found):
             self._check_home(name, getattr(found, "__module__", None) or "builtins", error)
 
@@ -200,7 +199,7 @@ class Access:
 
 
 def _folder_of(path: Path) -> str:
-    """Return the folder that the worker's owner must allow. If a link points there, only the worker's log names it."""
+    """Return the folder that the worker's owner must allow. A link's target is named only in the worker's log."""
     plain, real = Path(os.path.abspath(path)), path.resolve()
     if plain == real:
         return str(real.parent)
@@ -214,7 +213,7 @@ _access: ContextVar[Access | None] = ContextVar("access", default=None)
 
 @contextmanager
 def restricted(access: Access) -> Iterator[None]:
-    """Restrict what a job that is opened in this block may use."""
+    """Apply `access` to every job that is opened in this block."""
     token = _access.set(access)
     try:
         yield

@@ -13,7 +13,7 @@ def tree_of(source: bytes) -> ast.Module:
         SyntaxError, ValueError, RecursionError: if it is not valid Python.
     """
     for _ in range(10):
-        # Python 3.11 raises it if another thread builds a tree at the same time.
+        # Python 3.11 raises SystemError if another thread builds a tree at the same time.
         with suppress(SystemError):
             return ast.parse(source)
     return ast.parse(source)
@@ -34,12 +34,12 @@ def defined_names(source: bytes) -> dict[str, str] | None:
         match node:
             case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name) | ast.ClassDef(name=name):
                 found[name] = ""
-                # The names inside are its own.
+                # Names inside a function or class are not at the top level.
                 continue
             case ast.Name(id=name, ctx=ast.Store()):
                 found[name] = ""
             case ast.Import(names=names):
-                # A name can also be defined where an import fails.
+                # A definition takes precedence: it may be the fallback for a failed import.
                 found = {each.asname or each.name.partition(".")[0]: each.name for each in names} | found
             case ast.ImportFrom(names=names, module=module, level=level):
                 # A relative import is from the module's own package.

@@ -30,19 +30,19 @@ class CodeFile(NamedTuple):
     imports: set[str]
 
 
-#: The import statements of each content, by its digest: a large library takes seconds to parse.
+#: Cache of each file's import statements, by digest: a large library takes seconds to parse.
 _parsed: dict[str, list[tuple[int, str]]] = {}
 
 
 def sources_of(origin: str, folder: Path) -> dict[str, CodeFile]:
-    """Return the user's files that loading a module runs: its own, and those that it imports.
+    """Return the user's files that run when a module is loaded: the module's own file, and the files it imports.
 
     Args:
         origin: a module such as `models.net`, or a file such as `net.py`.
         folder: the folder of the file; modules are searched there after Python's path.
 
     Returns:
-        The files by names that are the same on every machine: `origin` for a file, `models/net.py` for a module.
+        The files, keyed by names that are the same on every machine: `origin` for a file, `models/net.py` for a module.
 
     Raises:
         OSError: if a file cannot be read.
@@ -82,7 +82,7 @@ def _add(key: str, file: Path, package: str, folder: Path, found: dict[str, Code
 
 
 def _import(name: str, folder: Path, found: dict[str, CodeFile]) -> list[str]:
-    """Add the files of the user that an import of a dotted name runs, and return their names."""
+    """Add the user's files that run when a dotted name is imported, and return their names."""
     if name.partition(".")[0] in sys.stdlib_module_names:
         return []
     keys: list[str] = []
@@ -101,10 +101,10 @@ def _import(name: str, folder: Path, found: dict[str, CodeFile]) -> list[str]:
 
 
 def _top_level(name: str, folder: Path) -> tuple[Path | None, list[Path]]:
-    """Return the file of a module, and the folders of what is inside; `folder` comes after Python's path."""
+    """Return the file of a module, and the folders of its submodules; `folder` is searched after Python's path."""
     spec = None
     with suppress(ImportError, ValueError, AttributeError):
-        # Of a module without a package, this only looks for the file.
+        # For a top-level module, this only looks for the file and imports nothing.
         spec = importlib.util.find_spec(name)
     if spec is not None and spec.has_location and spec.origin:
         return Path(spec.origin), [*map(Path, spec.submodule_search_locations or ())]
@@ -116,7 +116,7 @@ def _top_level(name: str, folder: Path) -> tuple[Path | None, list[Path]]:
 
 
 def _inside(name: str, places: list[Path]) -> tuple[Path | None, list[Path]]:
-    """Return the same for a module in one of some folders. If there is none, the import itself will report it."""
+    """Search `places` for a module, with results as in `_top_level`. The import itself reports a missing one."""
     for place in places:
         if (package := place / name / "__init__.py").is_file():
             return package, [package.parent]
@@ -126,7 +126,7 @@ def _inside(name: str, places: list[Path]) -> tuple[Path | None, list[Path]]:
 
 
 def _imports(content: bytes) -> Iterator[tuple[int, str]]:
-    """Yield the modules that a file imports, each after the number of its leading dots."""
+    """Yield (number of leading dots, module name) for each import in a file."""
     try:
         tree = tree_of(content)
     except (SyntaxError, ValueError, RecursionError):

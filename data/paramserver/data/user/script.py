@@ -1,8 +1,8 @@
-"""What a script gives to its first call of `train`, for workers on other machines.
+"""Captures the arguments of a script's first call to `train`, for workers on other machines.
 
 A job names code and never contains any, so it names the script, as in `train.py:train(model)`. Every machine has a copy
-of the script's folder, as with `torchrun`. A worker runs the script in a process of its own, in the same way as the
-user. The first call of `train` writes its arguments to a file there instead of training, and ends the process.
+of the script's folder, as with `torchrun`. A worker runs the script in a process of its own, just as the user ran it.
+In that process, the first call to `train` writes its arguments to a file instead of training, and ends the process.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ from paramserver.data.user.user_code import forget_edited, load_written
 from paramserver.wire import parent_death
 from paramserver.wire.errors import ModelError
 
-#: The file that says why a script gave nothing.
+#: The file that explains why a script did not reach `train`.
 REASON = "reason.txt"
 
 _NAME = re.compile(r"(?P<program>.+):train\((model|data|validation|test)\)")
 
-#: In a process that runs a script only for the arguments of `train`: the folder for them.
+#: The folder to write the arguments of `train` to; None unless this process runs a script only to capture them.
 target: Path | None = None
 
 
 def name_of(program: str, part: str) -> str:
-    """Return the name of what a script gives to `train`: its `model`, `data`, `validation` or `test`."""
+    """Return the name of an argument that a script passes to `train`: its `model`, `data`, `validation` or `test`."""
     return f"{program}:train({part})"
 
 
@@ -50,23 +50,23 @@ def is_for_worker() -> bool:
 
 
 def give(objects: Mapping[str, Any]) -> NoReturn:
-    """Write the arguments of `train` by their part, and end this process."""
+    """Write the arguments of `train`, keyed by part (see `name_of`), and end this process."""
     assert target is not None
     session_objects.write_with_modules(target, "given", dict(objects))
     sys.stdout.flush()
-    # Neither `except` nor `finally` of the script runs: what comes after the training is not for workers, and the data
-    # may lie in a temporary folder of the script.
+    # Skip the script's `except` and `finally` blocks: code after the training is not meant for workers, and it might
+    # delete a temporary folder that holds the data.
     os._exit(0)
 
 
 def given_by(program: str, arguments: list[str], seed: int | None, base: Path | None) -> dict[str, Any]:
-    """Run a script, and return what it gives to `train` by its part.
+    """Run a script, and return the arguments that it passes to `train`, keyed by part.
 
     Args:
         program: see `program_of`.
-        arguments: those of the command line.
-        seed: where the random numbers of PyTorch begin.
-        base: the folder of which every machine has a copy; the working directory of the script.
+        arguments: the script's command-line arguments.
+        seed: the seed for PyTorch's random numbers.
+        base: the script's working directory. Every machine has a copy of it.
 
     Raises:
         ModelError: if the script may not run here, or does not call `train`.
@@ -83,7 +83,7 @@ def given_by(program: str, arguments: list[str], seed: int | None, base: Path | 
             "is_restricted": restriction() is not None,
         }
         command = [sys.executable, "-P", parent_death.__file__, str(os.getpid()), "paramserver.data.user.run_script"]
-        # In a session of its own, Ctrl-C reaches only the worker.
+        # The script gets its own session, so that Ctrl-C reaches only the worker.
         done = subprocess.run(command, input=json.dumps(order).encode(), start_new_session=True, check=False)
         written, reason = [*Path(name).glob(f"*{session_objects.SUFFIX}")], Path(name, REASON)
         if done.returncode == 0 and written:

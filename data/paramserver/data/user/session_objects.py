@@ -37,12 +37,12 @@ PREFIX = "session:"
 
 #: Larger arrays are stored apart, so that several processes share their memory.
 _LARGE_BYTES = 1 << 16
-#: Begins a file with such arrays, before the length of the code.
+#: The first bytes of a file with separately stored arrays. The length of the pickle follows.
 _WITH_ARRAYS = b"\x93ARRAYS\0"
 _HEADER_BYTES = len(_WITH_ARRAYS) + 8
 _ALIGNMENT = 64
 
-#: Saved models and runs may name classes by the modules that had them before.
+#: Saved models and runs may refer to classes by their former modules.
 _MOVED = {
     f"paramserver.worker.models.{name}": f"paramserver.worker.models.frameworks.{name}"
     for name in ("torch_module", "torch_examples", "jax_function", "array_examples")
@@ -68,7 +68,7 @@ def named(title: str, value: Any) -> Iterator[str]:
 
 @contextmanager
 def known_as(name: str, value: Any) -> Iterator[None]:
-    """Let a name that other processes know too stand for an object of this one, until the block ends."""
+    """Bind a name that other processes also use to an object in this process, until the block ends."""
     _objects[name] = [value]
     try:
         yield
@@ -147,7 +147,7 @@ def pickled(value: Any, with_own_modules: bool = False) -> tuple[bytes, list[mem
 
 
 def _dumps(value: Any, arrays: list[memoryview]) -> bytes:
-    """Return an object as bytes, and add its large arrays and tensors to a list instead."""
+    """Pickle an object, but append its large arrays and tensors to `arrays` instead of including them."""
     torch = sys.modules.get("torch")
 
     class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -155,12 +155,12 @@ def _dumps(value: Any, arrays: list[memoryview]) -> bytes:
             if torch is not None and type(each) is torch.Tensor and _is_plain(each):
                 return torch.from_numpy, (each.numpy(),)
             if isinstance(each, ModuleType) and type(each) is not ModuleType and sys.modules.get(each.__name__) is each:
-                # Such as `torch.classes`. It is found if a method uses torch and an attribute named `classes`.
+                # Such as `torch.classes`, which is pickled if a method uses torch and an attribute named `classes`.
                 return import_module, (each.__name__,)
             return super().reducer_override(each)
 
     def keep(buffer: pickle.PickleBuffer) -> bool:
-        """Add a large buffer to the list, or return that it belongs to the other bytes."""
+        """Append a large buffer to `arrays`; return True for a small one, which stays in the pickle."""
         if (raw := buffer.raw()).nbytes < _LARGE_BYTES:
             return True
         arrays.append(raw)
@@ -172,7 +172,7 @@ def _dumps(value: Any, arrays: list[memoryview]) -> bytes:
 
 
 def _is_plain(tensor: Any) -> bool:
-    """Return whether a tensor is large and has the same memory as an array of numpy would."""
+    """Return whether a tensor is large and is laid out in memory like a numpy array."""
     if tensor.device.type != "cpu" or tensor.requires_grad or tensor.is_sparse or tensor.nbytes < _LARGE_BYTES:
         return False
     is_whole = tensor.is_contiguous() and tensor.untyped_storage().nbytes() == tensor.nbytes

@@ -1,8 +1,8 @@
 """Loads the user's code by name. A job only names code, and never contains any.
 
 A file may define a model and also call `train`. Loading this file for its model must not start another training, whose
-workers would load the file again. So `train` and the like call `check_may_start` first. While a file is being loaded,
-that ends its execution, and the worker uses what the file has defined so far.
+workers would load the file again. So `train` and the like call `check_may_start` first. If a file is being loaded, the
+check stops its execution, and the worker uses what the file has defined so far.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _GUARD = 'put code that starts something under `if __name__ == "__main__":`'
 
 #: For each of the user's files that is being loaded: the thread, and the calls that were refused since then.
 _loads: list[tuple[int, list[str]]] = []
-#: For each of the user's files that were loaded: the digests that it and the files that it imports had then.
+#: For each of the user's files that were loaded: the digests of the file and its imports at load time.
 _executed: dict[str, list[str]] = {}
 #: Number of open `only_the_main_thread_starts` blocks.
 _ours = 0
@@ -55,11 +55,10 @@ class _OnlyLoaded(SystemExit):
 
 
 def check_may_start(call: str) -> None:
-    """Check that a file that is only being loaded does not start anything; `call` names the function, such as
-    "train()".
+    """Stop a file that is only being loaded from starting anything; `call` names the function, such as "train()".
 
     Raises:
-        RequestError: if a thread of such a file calls it later.
+        RequestError: if a thread started by such a file makes the call after loading has ended.
     """
     is_stray = _ours and threading.current_thread() is not threading.main_thread()
     if is_stray or any(thread == threading.get_ident() for thread, _ in _loads):
@@ -72,7 +71,7 @@ def check_may_start(call: str) -> None:
 
 @contextmanager
 def only_the_main_thread_starts() -> Iterator[None]:
-    """Refuse calls from other threads in this block: in a worker process only a loaded file can have started them."""
+    """Refuse calls from non-main threads in this block: in a worker, such calls can only come from a loaded file."""
     global _ours
     _ours += 1
     try:
@@ -83,13 +82,13 @@ def only_the_main_thread_starts() -> Iterator[None]:
 
 @contextmanager
 def loading() -> Iterator[list[str]]:
-    """Load a file in this block, which may start nothing. Yield the calls that are refused."""
+    """Mark a block that loads a file, which must not start anything. Yield the list of refused calls."""
     load = threading.get_ident(), list[str]()
     _loads.append(load)
     try:
         yield load[1]
     finally:
-        # Another one may be equal.
+        # Remove by identity, because another entry may be equal.
         _loads[:] = [each for each in _loads if each is not load]
 
 
@@ -155,7 +154,7 @@ def line_of(error: Exception) -> str:
 
 
 def explain(error: Exception) -> str:
-    """Return kind, text and line of an error in user code; a restricted worker keeps the text, which may hold data."""
+    """Return type, text and line of an error in user code. A restricted worker only logs the text: it may hold data."""
     name, line = type(error).__name__, line_of(error)
     if restriction() is None:
         return f"{name}: {error}{line}"
@@ -185,7 +184,7 @@ def forget_edited(origin: str, folder: Path) -> None:
         reached = [sources[each] for each in reached_from(name, sources)]
         now[str(source.file)] = [each.digest for each in reached]
         if str(source.file) not in _executed:
-            # If the program itself has imported it, that was at an unknown time.
+            # The program itself may have imported the file, at any time since it started.
             is_older = all(each.file.stat().st_mtime < _started_at() for each in reached)
             _executed[str(source.file)] = now[str(source.file)] if is_older else []
     for name, module in [*sys.modules.items()]:

@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 class GradientId(NamedTuple):
-    """The name of one computation of a step. Two with the same name have the same values."""
+    """Identifies one computation of a step. Gradients with the same id have the same values."""
 
     shard: int
     term: int
@@ -23,7 +23,7 @@ class GradientId(NamedTuple):
 
     @classmethod
     def of(cls, c: GradientHeader) -> GradientId:
-        """Return the name of a gradient."""
+        """Return the id of a gradient."""
         return cls(c.shard, c.term, c.step, c.version)
 
 
@@ -36,11 +36,11 @@ class Arrivals(Generic[T]):
         self._where: dict[int, dict[GradientId, set[int]]] = {}
         #: Worker and values of the gradients that are here and not yet everywhere. Disjoint from `_complete`.
         self._here: dict[GradientId, tuple[str, T]] = {}
-        #: Number of gradients in `_here` by worker, without zeros.
+        #: Number of gradients in `_here`, by worker. Workers with none have no entry.
         self._missing: Counter[str] = Counter()
         #: Workers whose last gradient was removed from `_here`, see `take_released`.
         self._released: set[str] = set()
-        #: Gradients that have arrived everywhere and are not decided on. Late duplicates of them are ignored.
+        #: Gradients that have arrived everywhere and await the engine's decision. Late duplicates are ignored.
         self._complete: set[GradientId] = set()
 
     def arrived(self, header: GradientHeader, values: T) -> T | None:
@@ -61,11 +61,11 @@ class Arrivals(Generic[T]):
         return name in self._here
 
     def is_complete(self, name: GradientId) -> bool:
-        """Return whether a gradient has arrived everywhere and is not decided on."""
+        """Return whether a gradient has arrived everywhere and awaits the engine's decision."""
         return name in self._complete
 
     def decided(self, header: GradientHeader) -> None:
-        """Note that the engine has decided. If it has refused the gradient, the same name may arrive again."""
+        """Note that the engine has decided on a gradient. If it was refused, the same id may arrive again."""
         self._complete.discard(GradientId.of(header))
 
     def is_waited_for(self, worker: str) -> bool:
@@ -78,7 +78,7 @@ class Arrivals(Generic[T]):
         return {worker for worker in released if worker not in self._missing}
 
     def forget(self, shard: int, term: int, step: int | None = None) -> None:
-        """Forget a shard's gradients of leases up to this term, or one step of them."""
+        """Forget a shard's gradients with lease terms up to `term`; if `step` is given, only those of that step."""
         for name in [n for n in self._where.get(shard, ()) if n.term <= term and step in (None, n.step)]:
             self._drop(name)
 

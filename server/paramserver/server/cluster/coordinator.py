@@ -1,7 +1,7 @@
 """The coordinator of several servers: connects to the followers, and brings all servers to one version.
 
-If a server is lost, the coordinator disconnects the workers and starts here again: all servers return to the newest
-version that each can restore. So there is one way of recovery, whichever server died.
+If a server is lost, the coordinator disconnects the workers and starts over: all servers roll back to the newest
+version that they can all restore. So recovery works the same way, whichever server died.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ LONGEST_PAUSE_S = 1.0
 
 
 class CoordinatorCheckpointer(Checkpointer):
-    """Takes snapshots of one version on all servers, one after the other."""
+    """Takes snapshots of the same version on all servers, one snapshot at a time."""
 
     _run: CoordinatorRun
 
@@ -63,7 +63,7 @@ class CoordinatorCheckpointer(Checkpointer):
     async def _save_everywhere(self) -> Saved:
         async def begin() -> tuple[Snapshot, list[asyncio.Future[pb.FollowResponse]]] | None:
             if self._run.engine.phase == "failed":
-                # A snapshot of a failed job has no parameters. It would replace snapshots that have some.
+                # A snapshot of a failed job has no parameters, and would replace snapshots that do.
                 return None
             there = await self._run.save_on_followers()
             self._taken = (self._run.engine.version, self._run.engine.phase)
@@ -96,7 +96,7 @@ class CoordinatorCheckpointer(Checkpointer):
 def newest_common(reaches: Sequence[Sequence[tuple[int, int]]]) -> int | None:
     """Return the newest version that every server can restore; None if there is none.
 
-    `reaches` has, for each server, the ranges of versions that its snapshots and their logs lead to.
+    `reaches` lists, for each server, the ranges of versions that it can restore from its snapshots and logs.
     """
     ends = {end for ranges in reaches for pair in ranges for end in pair}
     common = (v for v in ends if all(any(first <= v <= last for first, last in ranges) for ranges in reaches))
@@ -119,7 +119,7 @@ class Coordinator(JobManager):
         self._left_over = ""
         self._phase = ""
         self._working: asyncio.Task[None] | None = None
-        #: Gets the error that ends the work of the run.
+        #: Receives the error that ends the run's `work` task.
         self._trouble: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         super().__init__(directory, Place(0, len(peers) + 1))
 
@@ -188,8 +188,8 @@ class Coordinator(JobManager):
             is_same = following.job_id == before.job_id
             reaches.append(list(zip(following.versions, following.reaches, strict=True)) if is_same else [])
         version = newest_common(reaches)
-        # The coordinator writes last, so any snapshot it has existed on all servers. An end that was not announced may
-        # not have been written anywhere.
+        # The coordinator writes last, so each of its snapshots once existed on all servers. If the end of the job was
+        # not announced, it may not have been saved anywhere.
         is_kept = before.engine.phase == "failed" or any(found.phase != "train" for found in own[:1])
         if version is None and before.engine.ended and is_kept:
             reason = self._describe_missing(before.job_id, reaches)
@@ -208,7 +208,7 @@ class Coordinator(JobManager):
                 raise StateError(self._describe_missing(before.job_id, reaches))
             log.warning("job %s starts again: no snapshot of it was on the disks of all servers yet", before.job_id)
         run = self._new_run(before.job_id, before.submitted)
-        # A policy switched before the first θ stays.
+        # Keep a policy change that was made before the first θ.
         beginning = Snapshot(before.job_id, before.submitted, train=before.job.train, submitted_by=before.submitted_by)
         if version is None:
             run.restore(beginning)
@@ -296,7 +296,7 @@ class Coordinator(JobManager):
     def _resume(self, directory: StateDirectory, snapshot: Snapshot) -> None:  # noqa: ARG002
         run = self._new_run(snapshot.job_id, snapshot.job)
         run.restore(snapshot)
-        # Only for the status. The job continues once all servers are connected, perhaps from an earlier version.
+        # Restored only for the status. The job continues once all servers connect, perhaps from an earlier version.
         run.abandon(Unreachable(self._why_not))
         self.run = run
 
@@ -311,7 +311,7 @@ class Coordinator(JobManager):
 
     async def _prepare(self, job_id: str, job: Job) -> None:
         if self.run is not None and not self.run.is_given_up:
-            # A reader of the previous job would get the θ of this one from the followers.
+            # Otherwise a reader of the previous job would get the new job's θ from the followers.
             await self.run.make_room()
         await self._new_run(job_id, job).begin_on_followers()
         self._check_open()
@@ -324,14 +324,14 @@ class Coordinator(JobManager):
         """
         run = self.run
         if run is not None and not run.is_given_up:
-            # The last event may be handled only in part.
+            # The last event may be only partly handled.
             await run.until_handled()
         await super().until_idle()
         if run is not None and not run.is_given_up:
             run.check()
 
     def check(self, join: pb.Join) -> None:
-        """Refuse a worker that is meant for another server, or comes while a follower is missing."""
+        """Refuse a worker that is meant for another server, or that joins while a follower is missing."""
         super().check(join)
         self._check_open()
 
@@ -341,7 +341,7 @@ class Coordinator(JobManager):
 
     @property
     def waits_for(self) -> str:
-        """The follower that is missing."""
+        """A description of the missing follower, or of a job that only the followers have; usually empty."""
         if not self._is_open:
             return self._why_not
         return self._left_over if self.run is None else ""

@@ -1,7 +1,7 @@
 """The job on the coordinator of several servers: its engine decides for all, and its commands go to the followers.
 
-The engine is that of a single server. Its effects can take time here, since followers take part in them. An event is
-handled once all effects of the event before it are carried out.
+The engine is the same as on a single server, but its effects can take time because they involve the followers. An event
+is handled only after all effects of the previous event are carried out.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from paramserver.wire.layout import Array
 
 T = TypeVar("T")
 
-#: Numbers of captures. No two jobs share one, so that a late reader never gets the θ of another job.
+#: Capture numbers. They are unique across jobs, so that a late reader never gets the θ of another job.
 _captures = itertools.count(1)
 
 
@@ -61,12 +61,12 @@ class CoordinatorRun(Run):
         self._arrivals = Arrivals[Received](job.server.partitions)
         #: Workers whose pull waits until their earlier pushes have arrived everywhere.
         self._pulls: set[str] = set()
-        #: The first parameters have arrived: here, and on these partitions.
+        #: Track the arrival of the first parameters: the event on this server, and the followers that have theirs.
         self._initial: ev.Initialised | None = None
         self._initialised: set[int] = set()
-        #: The engine has decided that the job is done, and the servers still check the result.
+        #: The engine has decided that the job is done, but the servers are still checking the result.
         self._is_ending = False
-        #: The next deadline is unknown until this tick is handled.
+        #: Whether a tick is queued. The next deadline is unknown until it is handled.
         self.has_queued_tick = False
         #: The newest version of θ that every server can restore.
         self.common: int | None = None
@@ -83,7 +83,7 @@ class CoordinatorRun(Run):
             self._after_event()
 
     def abandon(self, error: ParamserverError) -> None:
-        """Do nothing more, and fail every caller that waits."""
+        """Stop the run, and fail every waiting caller."""
         self._lost = error
         for waiting in self._waiting:
             fail(waiting, error)
@@ -105,7 +105,7 @@ class CoordinatorRun(Run):
 
         async def run() -> None:
             if done.done():
-                # The caller has left, or has got an error.
+                # The caller was cancelled, or has already received an error.
                 return
             result = await action()
             if not done.done():
@@ -143,7 +143,7 @@ class CoordinatorRun(Run):
         """Check the connections to the followers.
 
         Raises:
-            ParamserverError: if one is lost. All servers then return to a version that all have.
+            ParamserverError: if a connection is lost. All servers then roll back to a common version.
         """
         if self._lost is not None:
             raise self._lost
@@ -182,7 +182,7 @@ class CoordinatorRun(Run):
 
     @property
     def table_rows(self) -> dict[str, int]:
-        """Number of rows of each table on all servers. The followers' numbers are up to a beat old."""
+        """Number of rows of each table, summed over all servers. The followers' counts date from their last beat."""
         rows = Counter(super().table_rows)
         for client in self._clients:
             rows.update(dict(zip(rows, client.beat.table_rows, strict=False)))
@@ -192,10 +192,10 @@ class CoordinatorRun(Run):
         """Queue an event."""
         match event:
             case ev.Left(worker):
-                # A worker that comes back under its name pulls again.
+                # A worker that rejoins under the same name will pull again.
                 self._pulls.discard(worker)
             case ev.Pulled(worker) if self._waits_for(worker):
-                # A pull gives up everything that was not pushed before it, so earlier pushes must count first.
+                # A pull abandons all assignments that were not pushed before it, so earlier pushes must count first.
                 self._pulls.add(worker)
                 return
             case ev.Initialised():
@@ -220,7 +220,7 @@ class CoordinatorRun(Run):
             for effect in effects:
                 follow_up = await self._carry_out_everywhere(effect) or follow_up
                 if isinstance(follow_up, ev.Broken):
-                    # Nothing may be sent that needs what failed.
+                    # Skip the remaining effects, which may depend on the one that failed.
                     break
         except ParamserverError:
             # A follower's error.
@@ -285,8 +285,8 @@ class CoordinatorRun(Run):
         return is_initial or self._arrivals.is_waited_for(worker)
 
     def _release_pulls(self, *workers: str) -> None:
-        """Handle the pulls of workers whose pushes have arrived everywhere, and of `workers`."""
-        # Checking all waiting pulls would take longer than everything else in a round if there are many workers.
+        """Queue the waiting pulls of `workers`, and of all workers whose pushes have arrived everywhere."""
+        # With many workers, checking all waiting pulls would take longer than the rest of the round.
         for worker in sorted(self._pulls & {*workers, *self._arrivals.take_released()}):
             if not self._waits_for(worker):
                 self._pulls.discard(worker)
@@ -302,7 +302,7 @@ class CoordinatorRun(Run):
         """Handle a report of a follower.
 
         Raises:
-            ProtocolError: if there is no such report.
+            ProtocolError: if the kind of report is not allowed.
         """
         match report.WhichOneof("kind"):
             case "held":
@@ -311,11 +311,11 @@ class CoordinatorRun(Run):
                 name = GradientId(held.shard, held.term, held.step, held.version)
                 if held.shard >= len(shards) or held.term != shards[held.shard].term:
                     return
-                # A gradient that was refused here, for example by a round that closed without it, does not count.
+                # Ignore a gradient that was refused here, for example because its round closed without it.
                 if held.step >= self.engine.clocks[held.shard] or self._arrivals.is_here(name):
                     self._decide_if_complete(self._arrivals.reported(name, client.partition))
             case "logged":
-                # None while all servers return to an earlier version.
+                # There is no log while the servers roll back to an earlier version.
                 if self.wal is not None:
                     self.wal.reported(client.partition, report.logged.safe, report.logged.error)
             case "initialised":
@@ -332,7 +332,7 @@ class CoordinatorRun(Run):
                 raise ProtocolError(f"{client.name} sent {other or 'an empty report'}, which is not allowed here")
 
     def _forget(self, shard: int, term: int, step: int | None = None) -> None:
-        """Stop waiting for a shard's gradients of leases up to `term`, or for one step of them."""
+        """Stop waiting for a shard's gradients with lease terms up to `term`; with `step`, only for that step."""
         self._arrivals.forget(shard, term, step)
         self._release_pulls()
 
@@ -374,7 +374,7 @@ class CoordinatorRun(Run):
             await client.send(command)
 
     async def _apply_on_followers(self, update: ev.Apply) -> ev.Apply:
-        """Command an update; return it with the norm that this server needs to apply it too."""
+        """Send an update to the followers; return it with the squared norm, if this server needs that to apply it."""
         command = pb.Apply(version=update.version, step=update.step)
         for c in update.gradients:
             command.gradients.add(shard=c.shard, term=c.term, step=c.step, version=c.version, samples=c.samples)
@@ -385,7 +385,7 @@ class CoordinatorRun(Run):
         return update
 
     async def _sum_of_squares(self, command: pb.Apply, gradients: Sequence[ev.GradientHeader]) -> float:
-        """Return the squared norm of an update's gradient over all servers, with the bits of a single server."""
+        """Return the squared norm of an update's gradient over all servers, bit-identical to a single server's."""
         assert self.store is not None
         request = pb.FollowRequest(sum_up=pb.SumUp(apply=command))
         answers = [await client.begin_to_ask("sums", request) for client in self._clients]
@@ -398,10 +398,10 @@ class CoordinatorRun(Run):
         return sum_of_squares(self.store.layout, parts, rows, self.store.updater.averaged)
 
     async def begin_on_followers(self, version: int | None = None) -> None:
-        """Begin the job on the followers, or return to a version of it.
+        """Begin the job on the followers, or roll them back to `version`.
 
         Raises:
-            StateError: if one cannot.
+            StateError: if a follower cannot do so.
         """
         # The followers' snapshots may have an older policy, and do not know whether the job is over.
         begin = pb.Begin(
@@ -419,14 +419,14 @@ class CoordinatorRun(Run):
             return
         self.common = version
         if any(report.begun.best != self.engine.validation.state.best_version for report in reports):
-            # The servers restored snapshots of different versions, so they keep parts of different θ.
+            # The servers restored snapshots of different versions, so their parts of the best θ do not match.
             self.engine.validation.forget_best()
         if self.engine.ended:
             await self._command(pb.FollowRequest(over=pb.Over(reason=self.engine.reason)))
         self._initialised = {client.partition for client in self._clients}
 
     async def save_on_followers(self) -> list[asyncio.Future[pb.FollowResponse]]:
-        """Command the followers to write a snapshot of the current θ; return their future answers."""
+        """Tell the followers to write a snapshot of the current θ; return futures for their answers."""
         command = pb.FollowRequest(save=pb.Save(common=self.common))
         return [await client.begin_to_ask("saved", command) for client in self._clients]
 

@@ -27,8 +27,8 @@ log = logging.getLogger(__name__)
 class Follower(WorkerHost):
     """The state that a follower's services share. Belongs to the event loop.
 
-    Workers may join only while a coordinator leads this server. When it is gone, they reconnect, to the coordinator
-    first.
+    Workers may join only while a coordinator leads this server. If the coordinator is lost, they reconnect, starting
+    with the coordinator.
     """
 
     def __init__(self, place: Place, directory: StateDirectory | None = None) -> None:
@@ -40,7 +40,7 @@ class Follower(WorkerHost):
         #: None if gradients are not logged.
         self._wal: WriteAheadLog | None = None
         if directory is not None:
-            # The coordinator says which snapshot is needed. Until then none stays in memory.
+            # The coordinator will say which snapshot is needed, so do not keep one in memory.
             directory.take_newest()
         # One thread, so that snapshots reach the disk in order.
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="snapshot")
@@ -49,11 +49,11 @@ class Follower(WorkerHost):
         """Follow a coordinator, which replaces an earlier one.
 
         Args:
-            send: sends it a message.
-            end: called when it no longer leads.
+            send: sends a message to the coordinator.
+            end: called when the coordinator no longer leads this server.
 
         Raises:
-            ProtocolError: if it expects another partition here.
+            ProtocolError: if the coordinator expects another partition here.
             StateError: if acknowledged gradients can no longer be read.
         """
         if Place(lead.partition, lead.partitions) != self.place:
@@ -81,7 +81,7 @@ class Follower(WorkerHost):
             await wal.close()
 
     def leave_lead(self, cluster: bytes) -> None:
-        """Stop following the coordinator with this name, if it still leads; its workers have to reconnect."""
+        """Stop following the coordinator of `cluster`, if it still leads. Workers then have to reconnect."""
         if self.cluster != cluster:
             return
         self._end_lead()
@@ -89,17 +89,17 @@ class Follower(WorkerHost):
         self.end_streams()
 
     async def begin(self, begin: pb.Begin) -> None:
-        """Begin a job. Unlike all other commands this takes time, and the ones after it wait."""
+        """Begin a job. This is the only command that takes time, so later commands wait for it."""
         error, best, send = "", 0, self._send
         try:
             best = await self._begin(begin)
         except ParamserverError as failure:
             error = str(failure)
-        # Not to another coordinator that may have taken over meanwhile.
+        # Reply to the coordinator that asked, even if another has taken over meanwhile.
         send(pb.FollowResponse(begun=pb.Begun(error=error, best=best)))
 
     def carry_out(self, command: pb.FollowRequest) -> None:
-        """Carry out any other command, after those before it.
+        """Carry out any command except `begin`, in order of arrival.
 
         Raises:
             ProtocolError: if there is no job, or no such command.
@@ -153,7 +153,7 @@ class Follower(WorkerHost):
         return 0 if run.store is None or run.store.best is None else run.store.best.version
 
     async def _start_wal(self, run: FollowerRun, directory: StateDirectory) -> None:
-        """Log gradients from now on, without delay: only the coordinator knows whether a worker waits for them."""
+        """Start the log. It writes without delay, because only the coordinator knows whether a worker is waiting."""
         send, wal = self._send, WriteAheadLog(run, directory, linger_s=0.0)
         self._wal = run.wal = wal
         wal.on_progress = lambda: send(pb.FollowResponse(logged=pb.Logged(safe=wal.durable, error=wal.error)))
@@ -168,7 +168,7 @@ class Follower(WorkerHost):
             self._directory.save(snapshot, common)
 
         def report(done: asyncio.Future[None]) -> None:
-            # The coordinator waits for the report, so any error must lead to one.
+            # The coordinator waits for the report, so send one whatever the error.
             error = "" if (failure := done.exception()) is None else why_no_snapshot(failure)
             if wal is not None and error:
                 wal.snapshot_failed(error)

@@ -54,10 +54,10 @@ class FollowerClient:
         self._writing = asyncio.Lock()
         #: Carries messages instead of the gRPC call, if it can be opened.
         self._data_channel: DataChannel | None = None
-        #: Commands that wait for an answer, in order, by its kind. Any other message is a report.
+        #: Futures of unanswered commands, in order, by the kind of answer. Any other message is a report.
         self._asked: dict[str, deque[asyncio.Future[pb.FollowResponse]]] = defaultdict(deque)
         self._reader: asyncio.Task[None] | None = None
-        #: Gets the error that breaks the connection.
+        #: Receives the error that breaks the connection.
         self.broken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.is_following = False
         self.beat = pb.Beat()
@@ -69,7 +69,7 @@ class FollowerClient:
 
     @property
     def state(self) -> str:
-        """Whether it is connected, in words."""
+        """A description of the connection's state."""
         if self.broken.done() and (error := self.broken.exception()) is not None:
             return str(error)
         return "waiting for the others" if self.is_following else "not reached yet"
@@ -78,7 +78,7 @@ class FollowerClient:
         """Connect, and begin to lead the follower.
 
         Raises:
-            ParamserverError: if it does not answer, or is another server.
+            ParamserverError: if the follower does not answer, or is not the expected server.
         """
         self._call = self._stub.Follow()
         self._reader = asyncio.create_task(self._read())
@@ -118,11 +118,11 @@ class FollowerClient:
             try:
                 await self._call.write(command)
             except (grpc.RpcError, asyncio.InvalidStateError):
-                # The reader gets the reason.
+                # The reader task learns why the connection broke.
                 await asyncio.shield(self.broken)
 
     async def begin_to_ask(self, kind: str, command: pb.FollowRequest) -> asyncio.Future[pb.FollowResponse]:
-        """Send a command, and return its future answer.
+        """Send a command, and return a future for its answer.
 
         Raises:
             ParamserverError: if the connection is broken.

@@ -1,8 +1,8 @@
 """The engine of a follower: holds gradients until the coordinator commands the update that they belong to.
 
-The coordinator's engine alone gives leases, counts and decides. A follower knows a lease by the term that a worker
-shows, and a higher term fences off a lower one. It carries out commands in their order, so every server goes through
-the same versions.
+Only the coordinator's engine issues leases, counts gradients and makes decisions. A follower learns of a lease from the
+term that a worker sends, and a higher term fences off a lower one. A follower carries out commands in order, so every
+server goes through the same versions.
 
 This module imports no grpc, no threading, no time and no random.
 """
@@ -61,7 +61,7 @@ class FollowerEngine:
         self.clocks = [0] * job.data.shards
         #: Lowest valid lease term of each shard.
         self._fences = [term + 1] * job.data.shards
-        #: The newest gradient of each shard that is not applied. No update names an older one.
+        #: The newest unapplied gradient of each shard. No update refers to an older one.
         self._held: dict[int, GradientHeader] = {}
         self._commands: deque[Command] = deque()
         #: Workers that wait for a later version.
@@ -155,7 +155,7 @@ class FollowerEngine:
         return ev.Refuse(c.worker, c.shard, c.step, Code.INVALID, reason)
 
     def _proceed(self) -> list[Effect]:
-        """Carry out commands up to the first update that misses a gradient, and answer the workers that waited."""
+        """Carry out commands until one lacks a gradient, then answer the workers whose version is ready."""
         effects: list[Effect] = []
         while self._commands and self._is_complete(self._commands[0]):
             command = self._commands.popleft()

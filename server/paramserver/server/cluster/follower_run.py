@@ -60,7 +60,7 @@ class FollowerRun:
         self._partition = partition
         self._send = send
         self._save = save
-        #: Copies of θ by the number of their capture, and how often each was handed out.
+        #: Copies of θ by capture number, and how many times each was handed out.
         self._captures: dict[int, asyncio.Future[Frozen]] = {}
         self._handed_out: Counter[int] = Counter()
 
@@ -95,9 +95,9 @@ class FollowerRun:
             raise NotReady(f"the log leads to version {self.engine.version} of job {self.job_id}, not to {version}")
 
     async def captured(self, number: int) -> Frozen | None:
-        """Hand out the copy of θ of a capture, once for the flat vector and once for each table.
+        """Return a capture's copy of θ. It is handed out once for the flat vector and once for each table.
 
-        None if the capture was too long ago, or does not happen in time.
+        Returns None if the capture has expired or does not happen in time.
         """
         try:
             async with asyncio.timeout(CAPTURED_S):
@@ -110,7 +110,7 @@ class FollowerRun:
         return copied
 
     def _capture(self, number: int) -> asyncio.Future[Frozen]:
-        """Return the future copy of a capture. Its reader may come before the command."""
+        """Return the future for a capture's copy of θ. The reader may arrive before the capture command."""
         if number not in self._captures:
             loop = asyncio.get_running_loop()
             self._captures[number] = loop.create_future()
@@ -201,7 +201,7 @@ class FollowerRun:
             self.store = received
             self._carry_out(self.engine.start_training())
         if self.engine.phase == "train":
-            # Repeated for a worker that took over from one that died before the coordinator had the parameters too.
+            # Report again if a new worker resends θ because the first died before the coordinator had its part.
             self._send(pb.FollowResponse(initialised=pb.Initialised()))
 
     def _feed(self, event: ev.Event | None) -> None:
@@ -226,7 +226,7 @@ class FollowerRun:
             delivery.send_refusal(session, refusal)
 
     def _carry_out(self, effects: Sequence[Effect], received: Received | None = None) -> None:
-        """Carry out the engine's effects, or report an error, which ends the job; `received` is what it accepts."""
+        """Carry out the engine's effects; `received` is the gradient to accept. Report errors, which end the job."""
         waiting = deque(effects)
         try:
             while waiting:

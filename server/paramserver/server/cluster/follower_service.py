@@ -82,9 +82,9 @@ class PartitionService(rpc.PartitionServiceServicer):
             await context.abort(status_code(error), str(error))
 
     async def _follow(self, lead: pb.Lead, context: Context) -> None:
-        # Distinguishes this coordinator from any other that leads at the same time.
+        # Distinguishes this coordinator from any other that tries to lead at the same time.
         lead.cluster = cluster = lead.cluster or os.urandom(8)
-        #: None ends the lead.
+        #: None in this queue means: stop following.
         commands: asyncio.Queue[pb.FollowRequest | None] = asyncio.Queue()
         reports = Reports(context)
         try:

@@ -1,4 +1,4 @@
-"""Says what each worker does now: it computes, it waits for others, or it has finished all its steps.
+"""Reports whether each worker is computing, waiting for others, or finished with all its steps.
 
 This module imports no grpc, no threading, no time and no random.
 """
@@ -12,7 +12,7 @@ from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.policies import slowest_shards, why_it_waits
 from paramserver.server.engine.waiting import late_shards, name_of_work
 
-#: Maximum number of workers that another one is said to wait for.
+#: Maximum number of workers listed in `Activity.waits_for`.
 _MOST_NAMED = 4
 
 
@@ -24,12 +24,12 @@ class Activity(NamedTuple):
     since: float
     #: What it computes, such as "step 7"; otherwise empty.
     work: str = ""
-    #: The workers that it waits for, the slowest first. If there are none, no worker has the missing shard.
+    #: The workers that it waits for, slowest first. Empty if no worker holds the missing shard.
     waits_for: tuple[str, ...] = ()
 
 
 def activities(engine: Engine) -> dict[str, Activity]:
-    """Return what the workers of a running job do, by name. Workers that get no work are left out."""
+    """Return the activity of each worker of a running job, by name. Workers that get no work are left out."""
     if engine.ended:
         return {}
     phase, workers, shards, clocks = engine.phase, engine.workers, engine.shards, engine.clocks
@@ -53,7 +53,7 @@ def activities(engine: Engine) -> dict[str, Activity]:
 
 
 def why_they_wait(engine: Engine) -> dict[str, str]:
-    """Return why the policy gives workers no work, by name. Only workers that wait for this reason are included."""
+    """Return why the policy holds each worker back, by name. Workers that it does not hold back are left out."""
     slowest, found = slowest_shards(engine.clocks), {}
     for name, worker in engine.workers.items():
         if engine.phase == "train" and worker.parked and worker.shards:

@@ -42,8 +42,8 @@ def check_step(
         reason = f"step {step} of shard {shard} was assigned before the policy became {policy.name}: compute it again"
         return Refuse(worker, shard, step, Code.STALE, reason)
     if not state.busy or step != state.assigned_step:
-        # An unassigned step would pass the barrier or the staleness bound. A round that closed without the shard has
-        # moved its clock but assigned nothing.
+        # An unassigned step would bypass the barrier or the staleness bound. When a round closes without a shard, the
+        # shard's clock advances, but its next step is not assigned yet.
         reason = f"step {step} of shard {shard} was not assigned, or was given up or refused since"
         return Refuse(worker, shard, step, Code.INVALID, reason, "not_assigned")
     return None
@@ -54,7 +54,7 @@ def check_numbers(c: GradientHeader, version: int, max_samples: int, policy: Pol
 
     Args:
         version: the current version of θ.
-        max_samples: most examples that one step of the shard has.
+        max_samples: the maximum number of examples in one step of the shard.
     """
     if not 1 <= c.samples <= max_samples or not math.isfinite(c.loss):
         reason = f"samples = {c.samples} and loss = {c.loss}; 1 to {max_samples} samples and a finite loss are needed"

@@ -1,8 +1,8 @@
-"""When a worker is given up, and when a job gives up waiting.
+"""Decides when a worker counts as dead or stuck, and when a job stops waiting.
 
-A worker loses its shards, and other workers continue them, when
+A worker loses its shards to other workers when
 
-1. its connection breaks, at once (`Left`; `app.OPTIONS` finds dead connections),
+1. its connection breaks, which takes effect at once (`Left`; `app.OPTIONS` detects dead connections),
 2. it was silent for longer than `Deadlines.silence_s`,
 3. it has computed for longer than `Deadlines.compute_s` and another worker can replace it,
 4. it failed, or broke the protocol `server.max_bad_pushes` times.
@@ -36,12 +36,12 @@ CHECK_EVERY_S = 1.0
 
 
 class Deadlines:
-    """The deadlines of one phase of a job, which follow from its measured step time."""
+    """The deadlines of one phase of a job, derived from the measured step time."""
 
     def __init__(self, server: ServerSection) -> None:
         self._lease_s = server.lease_s
         self._stuck_s = server.stuck_s
-        #: Heartbeat of a worker without a measured step.
+        #: Heartbeat interval of a worker whose step time is not measured yet.
         self.longest_heartbeat_s = server.lease_s / HEARTBEATS_PER_LEASE
         self.heartbeat_s = self.longest_heartbeat_s
         #: Step time of the slowest worker; NaN before the first step.
@@ -53,8 +53,8 @@ class Deadlines:
     def measure(self, workers: Iterable[WorkerState], now: float) -> None:
         """Adapt the heartbeat to the slowest worker's step.
 
-        A step can keep its process from sending, which must not look like silence. Heartbeats are powers of two, so
-        that they change rarely.
+        A step can keep a worker from sending, which must not be mistaken for silence. Heartbeat intervals are powers
+        of two, so that they rarely change.
         """
         self.checked_at = now
         steps = [worker.step_s for worker in workers if worker.alive and worker.step_s]
@@ -64,7 +64,7 @@ class Deadlines:
             self.heartbeat_s = min(self.longest_heartbeat_s, SHORTEST_HEARTBEAT_S * 2.0**doublings)
 
     def measure_turn(self, worker: WorkerState, now: float) -> None:
-        """Measure how long a worker took, when it pulls again, even if it counted as stuck."""
+        """Record how long a worker took for its assignments. Called at its next pull, even if it counted as stuck."""
         turn_s = now - worker.assigned_at
         if worker.validates:
             self.validation_s = max(self.validation_s, turn_s)
@@ -72,8 +72,8 @@ class Deadlines:
             worker.step_s = turn_s / worker.assigned
 
     def heartbeat_of(self, worker: WorkerState) -> float:
-        """Return the interval of a worker's heartbeats during its new work."""
-        # Without a measured step, it may still be loading data. A validation can take much longer than a step.
+        """Return the heartbeat interval for a worker's new assignments."""
+        # A worker without a measured step may still be loading data. A validation can take much longer than a step.
         return self.heartbeat_s if worker.step_s and not worker.validates else self.longest_heartbeat_s
 
     def silence_s(self, worker: WorkerState) -> float:
@@ -107,7 +107,7 @@ class Deadlines:
     def why_silent(self, name: str, worker: WorkerState, now: float) -> str:
         """Return why a worker counts as dead; empty if it does not."""
         limit_s = self.silence_s(worker)
-        # The same sum as in `Engine.next_deadline`: a difference could round down, and the tick would repeat at once.
+        # Use the same sum as `Engine.next_deadline`: a difference could round down, and the tick would repeat at once.
         if not worker.alive or now < worker.last_seen + limit_s:
             return ""
         return f"worker {name} was silent for {now - worker.last_seen:.1f} s; a lease ends after {limit_s:g} s"

@@ -3,13 +3,13 @@
 `handle` is the only method that changes state. It returns effects, which the caller carries out in order. The engine
 never sees arrays. It knows a gradient by its header: shard, step and a few other numbers.
 
-The step counters do three jobs. `clocks[s]`, the next step expected of shard s, finds duplicates, bounds how far
-shards drift apart (staleness), and is all that recovery needs.
+The step counters serve three purposes. `clocks[s]`, the next step expected of shard s, detects duplicates, bounds how
+far shards drift apart (staleness), and is all that recovery needs.
 
-This module imports no grpc, no threading, no time and no random. The rules themselves are functions beside it:
+This module imports no grpc, no threading, no time and no random. The rules themselves are in neighbouring modules:
 `admission` (what is accepted), `policies` (when a round closes, which shard may proceed), `deadlines` (when a worker is
-given up), `validation` (when θ is scored, and which θ is the best), `stopping` (when training ends), `no_progress`
-(when a job fails for lack of workers that complete its steps).
+dead or stuck), `validation` (when θ is scored, and which θ is the best), `stopping` (when training ends), `no_progress`
+(when a job fails because no worker completes its steps).
 """
 
 from __future__ import annotations
@@ -36,27 +36,27 @@ from paramserver.wire.job import Job, TrainSection
 #: Phases in which the job is over. A set, because every event checks it.
 _ENDED = frozenset({"done", "failed", "stopped"})
 
-#: Events after which only their worker can get work, unless the policy lets more shards proceed.
+#: Events that can unblock only the worker that sent them, unless the policy then lets more shards proceed.
 _OF_ONE_WORKER = (ev.Pushed, ev.Pulled, ev.Heartbeat)
 
 
 class Engine:
     """The state machine of one job.
 
-    `term` is the last lease term that the server has given, so that leases of earlier jobs are fenced too.
+    `term` is the last lease term that the server has issued. It fences off the leases of earlier jobs too.
     """
 
     def __init__(self, job: Job, term: int = 0) -> None:
         self._job = job
         self.policy = policies.make_policy(job.train, job.data.shards)
         self._stop_rule = StopRule(job.stop)
-        #: New in every phase, since steps of different phases take different times.
+        #: Replaced in every phase, because step times differ between phases.
         self._deadlines = Deadlines(job.server)
-        #: Interval of heartbeats for a worker that joins.
+        #: Heartbeat interval for a worker that has just joined.
         self.longest_heartbeat_s = self._deadlines.longest_heartbeat_s
         #: statistics, initialise, train, done, failed or stopped.
         self.phase = "statistics"
-        #: Why the job has ended, or, in phase train, why it will once the last θ is validated.
+        #: Why the job has ended. In phase train: why it will end once the last θ is validated.
         self.reason = ""
         #: Kind of the failure that ended the job, one of `paramserver.wire.errors.FAILURES`, or empty.
         self.failure = ""
@@ -75,7 +75,7 @@ class Engine:
         self.loss = math.nan
         self.train_started = math.nan
         self.ended_at = math.nan
-        #: sync: the gradients of the open round, by shard.
+        #: The gradients of the open round, by shard. Only in sync mode.
         self._round: dict[int, GradientHeader] = {}
         #: `min(clocks)` when pulls were last answered.
         self._slowest = -1
@@ -84,7 +84,7 @@ class Engine:
     def state(self, now: float) -> EngineState | None:
         """Return what a restart needs at the current version; None if the job may as well start from the beginning.
 
-        That is the case before the first θ, and after a failure, whose cause may be gone by then.
+        None is returned before the first θ, and after a failure, because its cause may be gone after a restart.
         """
         if self.phase not in ("train", "done", "stopped"):
             return None
@@ -113,7 +113,7 @@ class Engine:
     def restored(cls, job: Job, state: EngineState, term: int, now: float) -> Self:
         """Return an engine that continues from `state`, without workers.
 
-        `term` must not be below any lease term given before.
+        `term` must be at least as high as every lease term issued before.
         """
         engine = cls(job, term)
         engine.phase, engine.reason, engine.total_steps = state.phase, state.reason, state.total_steps
@@ -130,7 +130,7 @@ class Engine:
 
     @property
     def term(self) -> int:
-        """The last lease term that was given."""
+        """The last lease term that was issued."""
         return self.leases.term
 
     @property
@@ -206,7 +206,7 @@ class Engine:
             if self.leases.unbalanced:
                 self.leases.distribute(effects, now)
             elif self._slowest == before and not self.policy.compares_all and isinstance(event, _OF_ONE_WORKER):
-                # No other worker can proceed now that could not before.
+                # This event cannot have unblocked any other worker.
                 pulling = (worker,)
             for name in pulling:
                 self._answer_pull(name, effects, now)
@@ -248,7 +248,7 @@ class Engine:
         return min(deadlines)
 
     def waits(self, now: float) -> list[Wait]:
-        """Return the shards that hold the job up, at most `MAX_WAITS`, since when, and what happens next."""
+        """Describe at most `MAX_WAITS` shards that hold the job up: since when, and what happens next."""
         if self.ended:
             return []
         late, what = late_shards(self.phase, self.shards, self.clocks, self.is_finishing)
@@ -348,7 +348,7 @@ class Engine:
     def _change_policy(self, train: TrainSection, effects: list[Effect]) -> None:
         """Continue under another policy from the current θ.
 
-        Gradients of the open round and those being computed do not count. So a switch never changes θ itself, and
+        Gradients that are in the open round or still being computed do not count. So a switch never changes θ, and
         costs each shard at most one step.
         """
         self._job = self._job.model_copy(update={"train": train})
@@ -366,10 +366,10 @@ class Engine:
 
     def _apply(self, gradients: tuple[GradientHeader, ...], effects: list[Effect]) -> None:
         self.version += 1
-        # Not when a gradient arrives: if its round is taken back, the shard has still missed the steps before.
+        # Reset here, not on arrival: if the round is rolled back, the shard has still missed the earlier steps.
         for c in gradients:
             self.shards[c.shard].missed = 0
-        # With rounds this is the version. Without, as many updates as there are shards make one step.
+        # With rounds, the step equals the version. Without rounds, one step is as many updates as there are shards.
         step = 1 + (sum(self.clocks) - 1) // len(self.shards)
         effects.append(ev.Apply(self.version, step, gradients))
 
@@ -387,7 +387,7 @@ class Engine:
             self._finish(reason, effects, now)
 
     def _score(self, scored: ev.Scored, effects: list[Effect], now: float) -> None:
-        """Record the scores of θ, unless they are late or a repetition."""
+        """Record the scores of θ, unless they are late or duplicates."""
         is_late = self.check(*scored[:4]) is not None
         if is_late or not self.validation.expects(scored, self.version, self.is_finishing):
             return
@@ -422,7 +422,7 @@ class Engine:
             self._fail(refusal.worker, f"{state.faults} bad pushes, the last: {refusal.reason}", kind, effects, now)
 
     def _fail(self, worker: str, reason: str, kind: str, effects: list[Effect], now: float) -> None:
-        """Give a worker up for this job; the job fails if the others cannot complete it."""
+        """Bar a worker from this job; the job fails if the other workers cannot complete it."""
         state = self.workers.get(worker)
         if state is None:
             return
@@ -444,7 +444,7 @@ class Engine:
 
     def _tick(self, effects: list[Effect], now: float) -> None:
         limit_s = self._job.stop.max_seconds
-        # The same sum as in `next_deadline`: a difference could round down, and the tick would repeat at once.
+        # Use the same sum as `next_deadline`: a difference could round down, and the tick would repeat at once.
         if self.phase == "train" and not self.is_finishing and limit_s and now >= self.train_started + limit_s:
             self._finish(f"the time limit of {limit_s:g} s is reached", effects, now)
             if self.ended:
@@ -459,7 +459,7 @@ class Engine:
                 self.leases.revoke_all(name, reason, effects, now)
                 worker.alive = worker.stuck = True
         for shard in self.shards:
-            # The first tick starts the clock of shards without a worker.
+            # The first tick starts the timeout for shards without a worker.
             shard.since = shard.since or now
         if not self.ended and (reason := self._why_give_up(now)):
             self._end("failed", reason, effects, now)
@@ -486,7 +486,7 @@ class Engine:
                 self._end("failed", explain_deaths(what, shard, worker, reason), effects, now)
 
     def _finish(self, reason: str, effects: list[Effect], now: float) -> None:
-        """End training. The job ends too, or, if it has validation data, once the last θ is scored."""
+        """End training. The job ends at once or, if it has validation data, after the last θ is scored."""
         self._settle(effects)
         if not self.validation.is_unscored(self.version):
             self._end("done", reason, effects, now)
@@ -494,7 +494,7 @@ class Engine:
             self.reason = reason
 
     def _settle(self, effects: list[Effect]) -> None:
-        """At the end of training, leave the trials of an optimizer that searches."""
+        """At the end of training, return to the best θ of a searching optimizer, whose last θ may be a trial."""
         if self._job.optimizer.searches and self.version and self.phase == "train" and not self.is_finishing:
             self.version += 1
             effects.append(ev.Settle(self.version))
@@ -526,7 +526,7 @@ class Engine:
         effects.append(ev.Grant(name, self.version, tuple(assignments), changed))
 
     def _next_work(self, worker: WorkerState) -> list[Assignment]:
-        """Return the next work of a worker, one assignment or more; empty if it has to wait."""
+        """Return a worker's next assignments; empty if it has to wait."""
         shards = self.shards
         if self.phase == "statistics":
             unknown = [s for s in sorted(worker.shards) if not shards[s].rows]
@@ -549,7 +549,7 @@ class Engine:
         """Return whether a worker scores θ before these assignments."""
         if self.is_finishing:
             return VALIDATING_SHARD in worker.shards
-        # Not before the shard may proceed: in rounds, θ then is that of the step.
+        # Validate only once the shard may proceed. In rounds, θ is then the version that this step uses.
         has_shard = any((a.kind, a.shard) == (Kind.GRADIENT, VALIDATING_SHARD) for a in assignments)
         return has_shard and self.validation.is_due(self.clocks[VALIDATING_SHARD])
 

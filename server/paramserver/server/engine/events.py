@@ -9,7 +9,7 @@ from paramserver.wire.job import TrainSection
 
 
 class Kind(enum.IntEnum):
-    """What a worker computes for a shard. Integers, because the hash of other enumerations is slow."""
+    """What a worker computes for a shard. An `IntEnum`, because other enums are slow to hash."""
 
     GRADIENT = 1
     STATISTICS = 2
@@ -54,12 +54,12 @@ class GradientHeader(NamedTuple):
 
 
 class Joined(NamedTuple):
-    """A worker has joined. It can read the shards `accepts` (None: all), and is the only one to read `pinned`."""
+    """A worker has joined. It can read the shards in `accepts` (None: all); no other worker may read `pinned`."""
 
     worker: str
     accepts: frozenset[int] | None = None
     pinned: frozenset[int] = frozenset()
-    #: Why it gets no work of this job; empty if it does.
+    #: Why it is barred from this job; empty if it is not.
     failure: str = ""
 
 
@@ -116,14 +116,14 @@ class Scored(NamedTuple):
 
 
 class Pushed(NamedTuple):
-    """Gradients of one worker have arrived completely; with `pull` it asks for work at the same time."""
+    """One worker's gradients have arrived in full. With `pull`, the worker also asks for work."""
 
     gradients: tuple[GradientHeader, ...]
     pull: bool = False
 
 
 class Replayed(NamedTuple):
-    """After a restart, a gradient from the write-ahead log is counted again, in its old place."""
+    """After a restart, a gradient from the write-ahead log is counted again, in the original order."""
 
     header: GradientHeader
 
@@ -181,7 +181,7 @@ class Broken(NamedTuple):
 
 
 class Unusable(NamedTuple):
-    """θ cannot be the result of a job that is done. The job fails instead; its end was not announced yet."""
+    """The final θ is unusable, so a job that was done fails instead. Its end has not been announced yet."""
 
     reason: str
     #: As in `Failed`.
@@ -224,8 +224,8 @@ class Accept(NamedTuple):
 class Apply(NamedTuple):
     """Sum these gradients in this order and update θ to `version`.
 
-    `step` numbers the update in the learning-rate schedule, from 1. With backup workers, timing decides which
-    gradients take part, and this is the only record of them.
+    `step` is the update's position in the learning-rate schedule, counted from 1. With backup workers, timing decides
+    which gradients take part, and this effect is the only record of that.
     """
 
     version: int
@@ -236,7 +236,7 @@ class Apply(NamedTuple):
 
 
 class Settle(NamedTuple):
-    """Return to the best θ that the optimizer has found, which becomes `version`: the last θ may have been a trial."""
+    """Restore the optimizer's best θ as `version`, because the last θ may have been a trial."""
 
     version: int
 
@@ -247,7 +247,7 @@ class Grant(NamedTuple):
     worker: str
     version: int
     assignments: tuple[Assignment, ...]
-    #: New interval of heartbeats; None: unchanged.
+    #: The new heartbeat interval; None if it is unchanged.
     heartbeat_s: float | None = None
 
 
@@ -275,7 +275,7 @@ class Revoke(NamedTuple):
 class Progress(NamedTuple):
     """Every shard has completed `step` steps; `loss` is the sample-weighted mean of their last losses.
 
-    If the optimizer searches, it is the lowest one so far, since its trials may go wrong.
+    With a searching optimizer, `loss` is the lowest so far, because a trial step may raise it.
     """
 
     step: int
@@ -300,7 +300,7 @@ class Validated(NamedTuple):
 
 
 class SwitchPolicy(NamedTuple):
-    """The policy has changed. Discard all gradients that are not applied; their steps are computed again."""
+    """The policy has changed. Discard all gradients that are not applied yet; their steps are computed again."""
 
     train: TrainSection
 

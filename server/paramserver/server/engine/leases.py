@@ -45,7 +45,7 @@ class ShardState:
     missed: int = 0
     #: When its clock last moved or its lease last changed hands.
     since: float = 0.0
-    #: Number of workers in a row that died while they computed its current step.
+    #: Number of consecutive workers that died while computing its current step.
     deaths: int = 0
 
 
@@ -60,15 +60,15 @@ class WorkerState:
     last_seen: float
     #: Current interval of its heartbeats.
     heartbeat_s: float
-    #: When it was last given work, or joined. Unless it is `parked`, it owes a pull since then.
+    #: When it joined or was last given work. Unless it is `parked`, the server has awaited its pull since then.
     assigned_at: float
     #: Connected and not silent.
     alive: bool = True
     #: It computed for too long and was replaced. Its next pull makes it usable again.
     stuck: bool = False
-    #: Why it gets no more work for this job; empty if it does.
+    #: Why it is barred from this job; empty if it is not.
     failure: str = ""
-    #: Its pull waits for an answer, even while the worker is silent.
+    #: It has asked for work and has no answer yet. This stays true if it goes silent.
     parked: bool = False
     #: When it last asked for work.
     parked_at: float = 0.0
@@ -78,18 +78,18 @@ class WorkerState:
     loads_data: bool = False
     #: Its last assignments include a validation, which can take much longer than a step.
     validates: bool = False
-    #: Seconds per assignment, from work to the next pull; 0 before the first in a phase.
+    #: Seconds per assignment, measured until the next pull; 0 before the first measurement in a phase.
     step_s: float = 0.0
     #: Disjoint from the shards of every other worker.
     shards: set[int] = field(default_factory=set)
     pushes: int = 0
     #: Refused messages, by reason.
     rejected: Counter[str] = field(default_factory=Counter)
-    #: Messages that broke the protocol since it joined.
+    #: Number of its messages that have broken the protocol since it joined.
     faults: int = 0
     #: What it was computing when its process died or its connection broke; empty if that has not happened.
     lost_at: str = ""
-    #: Its process died or its connection broke, so it has not sent `Leave`.
+    #: It left without sending `Leave`: its process died or its connection broke.
     died: bool = False
     #: When it left; 0 while it is connected.
     left_at: float = 0.0
@@ -101,7 +101,7 @@ class WorkerState:
 
 
 class Leases:
-    """The shards and workers of a job; `term` is the last lease term that the server has ever given."""
+    """The shards and workers of a job; `term` is the last lease term that the server has issued for any job."""
 
     def __init__(self, shards: int, term: int) -> None:
         self.term = term
@@ -110,19 +110,19 @@ class Leases:
         self.workers: dict[str, WorkerState] = {}
         #: Departed workers, for the status: at most `MAX_LEFT`, the earliest first.
         self.left: dict[str, WorkerState] = {}
-        #: Refused messages of workers that left before them, by reason.
+        #: Counts of refused messages, by reason, of the workers that were dropped from `left`.
         self.forgotten: Counter[str] = Counter()
         #: Number of workers that have joined so far.
         self._joined = 0
-        #: `distribute` may have something to do: shards or workers have changed, or a busy shard is to move.
+        #: `distribute` may have something to do: shards or workers have changed, or a busy shard has to move.
         self.unbalanced = True
-        #: Free shards for which `distribute` has not looked for a worker yet, and workers to which it has not offered
-        #: the free shards yet. No present worker can read any of the other free shards.
+        #: Shards that became free, and workers that became available, since `distribute` last ran. No other available
+        #: worker can read any of the other free shards.
         self._freed = set(range(shards))
         self._arrived: set[str] = set()
 
     def join(self, event: ev.Joined, heartbeat_s: float, effects: list[Effect], now: float) -> None:
-        """Add a worker. Counters under its name continue, and shards that are pinned to it become free."""
+        """Add a worker. A returning worker keeps its counters. Shards pinned to it are taken from their holders."""
         name = event.worker
         self.revoke_all(name, "joined again", effects, now)
         self._joined += 1
@@ -144,12 +144,12 @@ class Leases:
         if state is not None:
             state.last_seen = now
             if not state.alive:
-                # A silent worker that speaks again has no shards, and may get new ones.
+                # A worker that returns from silence has lost its shards, and may get new ones.
                 state.alive = True
                 self.offer(name)
 
     def offer(self, name: str) -> None:
-        """Let `distribute` give shards to a worker that can take some again."""
+        """Mark a worker as available, so that `distribute` can give it shards."""
         self._arrived.add(name)
         self.unbalanced = True
 
@@ -168,7 +168,7 @@ class Leases:
         return sum((worker.rejected for worker in known), Counter(self.forgotten))
 
     def unreadable(self) -> list[int]:
-        """Return the shards for which every worker that can read them, present or departed, has failed."""
+        """Return the shards whose possible readers, present or departed, have all failed."""
         known = {**self.left, **self.workers}
         found = []
         for shard, state in enumerate(self.shards):
@@ -178,7 +178,7 @@ class Leases:
         return found
 
     def distribute(self, effects: list[Effect], now: float) -> None:
-        """Lease free shards to the workers with the fewest, then balance. A busy shard moves after its push."""
+        """Lease free shards to the least loaded workers, then rebalance. A busy shard moves only after its push."""
         if not any(w.usable for w in self.workers.values()):
             return
         everything, offered = range(len(self.shards)), set(self._freed)
@@ -212,7 +212,7 @@ class Leases:
     def mean_loss(self) -> float:
         """Return the mean of the last losses of all shards, weighted by samples."""
         samples, summed = 0, 0.0
-        # Not `sum`, whose last bits depend on the version of Python.
+        # Avoid `sum`: the last bits of its result depend on the Python version.
         for shard in self.shards:
             if shard.samples:
                 samples += shard.samples
@@ -220,7 +220,7 @@ class Leases:
         return summed / samples
 
     def revoke_all(self, name: str, reason: str, effects: list[Effect], now: float) -> None:
-        """Give a worker up: end all its leases. `distribute` gives its shards to others."""
+        """Mark a worker as dead and end all its leases. `distribute` gives its shards to other workers."""
         state = self.workers.get(name)
         if state is None:
             return
@@ -229,7 +229,7 @@ class Leases:
             self.revoke(shard, reason, effects, now)
 
     def candidates(self, shard: int, names: Iterable[str] | None = None) -> Iterable[str]:
-        """Yield the workers that could be given a shard now, of all or of `names`."""
+        """Yield the workers that could take a shard now. If `names` is given, only those are considered."""
         for name in self.workers if names is None else names:
             worker = self.workers.get(name)
             if worker is not None and worker.usable and self.may_read(name, shard):
@@ -241,13 +241,13 @@ class Leases:
         return self.shards[shard].pinned_to in (None, name) and (worker.accepts is None or shard in worker.accepts)
 
     def _next_move(self, busy: bool) -> tuple[int, str] | None:
-        """Return a shard, idle or busy, whose holder has at least two shards more than another worker that can read it,
-        and that worker; None if there is none.
+        """Return an idle or busy shard to move, and the worker to take it; None if there is no such move.
 
-        Begins with the workers that have the most shards.
+        The taker can read the shard and has at least two shards fewer than the holder. The most loaded holders are
+        tried first.
         """
         loads = {name: len(worker.shards) for name, worker in self.workers.items() if worker.usable}
-        # Usually all workers have about the same number, and sorting them takes ten times as long as this check.
+        # Loads are usually about equal, and sorting takes ten times as long as this check.
         if max(loads.values()) - min(loads.values()) < 2:
             return None
         by_load = sorted(loads, key=self._load)

@@ -1,10 +1,10 @@
 """Decides when a job fails because a shard makes no progress.
 
-The shard has no worker, its worker hangs and no other worker can replace it, or its step kills every worker. A process
-that crashes or runs out of memory cannot report a failure. Restarted workers get the same step and die too, so without
-a limit the job would block the server forever.
+There are three causes: the shard has no worker, its worker hangs and cannot be replaced, or its step kills every
+worker. A process that crashes or runs out of memory cannot report a failure. Restarted workers get the same step and
+die too, so without a limit the job would block the server forever.
 
-Only deaths in a row at the same step of the same shard count. If workers die at random, for example because spot
+Only consecutive deaths at the same step of the same shard count. If workers die at random, for example because spot
 instances end, they reach the limit only if a step takes longer than most workers live. Such a job cannot progress.
 
 This module imports no grpc, no threading, no time and no random.
@@ -18,13 +18,13 @@ from paramserver.server.engine.deadlines import Deadlines
 from paramserver.server.engine.leases import Leases
 from paramserver.server.engine.waiting import missing_worker
 
-#: Number of workers that may die in a row at one step of a shard. Workers that die at random during half of their steps
-#: reach it at one step in a thousand.
+#: The job fails after this many consecutive deaths at one step of a shard. If workers die at random in half of their
+#: steps, one step in a thousand reaches this limit.
 MAX_DEATHS = 10
 
 
 def explain_deaths(what: str, shard: int, worker: str, reason: str) -> str:
-    """Explain why the job fails. `what` is what the workers were computing, and `reason` is that of the last death."""
+    """Explain why the job fails. `what` names the work that killed the workers; `reason` explains the last death."""
     return (
         f"{MAX_DEATHS} workers in a row died at {what} of shard {shard}, the last was worker {worker}: {reason}. The "
         "model or the data probably kills the process, for example because memory runs out or a C library crashes"
@@ -38,7 +38,7 @@ def why_give_up(
 
     Args:
         needed: the shards without which the job cannot end.
-        enough: number of shards that are enough; 0: all are needed.
+        enough: the number of shards that close a round; 0 if all are needed.
         absent_s: 0 for no limit.
     """
     if not absent_s:
@@ -61,6 +61,6 @@ def why_give_up(
 
 
 def _waited_s(leases: Leases, deadlines: Deadlines, shard: int, now: float) -> float:
-    """Return for how long a shard has had no worker, or a worker that is late; at most 0 if its worker is on time."""
+    """Return how long a shard has had no worker, or how late its worker is; at most 0 if the worker is on time."""
     state = leases.shards[shard]
     return now - state.since if state.holder is None else deadlines.late_s(leases.workers[state.holder], now)

@@ -20,13 +20,13 @@ class Policy(NamedTuple):
     may_start: Callable[[int, Sequence[int], int], bool]
     #: Whether the gradients of all shards for one step are applied together.
     rounds: bool
-    #: Number of gradients that close a round; later ones are superseded. 0: one of every shard.
+    #: Number of gradients that close a round; later ones are superseded. 0 means one from every shard.
     enough: int = 0
-    #: A gradient that is more versions old than this is refused; 0 is no bound.
+    #: A gradient is refused if it is more than this many versions old; 0 means no limit.
     max_delay: int = 0
-    #: Why a shard waits, in words; empty if only a round or nothing holds it up.
+    #: Describes the rule that makes a shard wait; empty if shards wait only for their round, or never.
     bound: str = ""
-    #: Whether `may_start` looks at more clocks than those of its shard and of the slowest one.
+    #: Whether `may_start` depends on clocks other than the shard's own and the slowest.
     compares_all: bool = False
 
 
@@ -34,7 +34,7 @@ def make_policy(train: TrainSection, shards: int) -> Policy:
     """Return the policy that a job asks for.
 
     sync: rounds of all shards (Valiant, "A Bridging Model for Parallel Computation", 1990). Warning: a round takes as
-    long as its slowest shard. Backup workers are not waited for (Chen et al., "Revisiting Distributed
+    long as its slowest shard. A round does not wait for backup workers (Chen et al., "Revisiting Distributed
     Synchronous SGD", 2016). Warning: timing decides which gradients count. A shard that is always late hardly ever
     counts, which biases θ if the shards differ.
 
@@ -46,7 +46,7 @@ def make_policy(train: TrainSection, shards: int) -> Policy:
     algorithm 4, with a threshold of max_delay + 1). Warning: old gradients need smaller learning rates. A bound below
     a shard's usual delay excludes the shard.
 
-    A class of the user decides when a shard may start, see `methods.Consistency`. The rest is as in async.
+    A user-defined class decides when a shard may start, see `methods.Consistency`. Otherwise it behaves like async.
     """
     if is_own(train.mode):
         bound = f"mode = {train.mode!r} does not let it start"
@@ -76,7 +76,7 @@ def slowest_shards(clocks: Sequence[int]) -> list[int]:
 
 
 def why_it_waits(policy: Policy, clocks: Sequence[int], shard: int, slowest: Sequence[int]) -> str:
-    """Return why a shard may not pull yet, with the numbers; empty if it may. `slowest` are the `slowest_shards`."""
+    """Explain in numbers why a shard may not pull yet; empty if it may. `slowest` comes from `slowest_shards`."""
     step = clocks[slowest[0]]
     if policy.may_start(shard, clocks, step):
         return ""
@@ -94,7 +94,7 @@ def _rule_of_user(train: TrainSection) -> Callable[[int, Sequence[int], int], bo
     policy = new(train.mode)
 
     def may_start(shard: int, clocks: Sequence[int], slowest: int) -> bool:
-        # If the slowest had to wait too, the job would never end.
+        # The slowest shard may always start, or the job would never end.
         return clocks[shard] == slowest or lets_start(policy, shard, clocks, train)
 
     return may_start

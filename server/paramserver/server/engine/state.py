@@ -1,4 +1,4 @@
-"""The part of the engine's state that outlives the process: plain numbers, in the snapshot with the θ they belong to.
+"""The part of the engine's state that outlives the process: plain numbers, saved in a snapshot together with θ.
 
 Workers and leases are not part of it. Workers join again, and a restarted server continues with higher lease terms.
 """
@@ -15,7 +15,7 @@ from paramserver.server.engine.validation import ValidationState
 
 
 class ShardRecord(BaseModel):
-    """One data shard; the fields are those of `leases.ShardState`, and its clock."""
+    """The saved state of one data shard: its clock and some fields of `leases.ShardState`."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="strings")
 
@@ -45,7 +45,7 @@ class EngineState(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="strings")
 
     phase: Literal["train", "done", "stopped"]
-    #: Why the job has ended, or, in phase train, why it will once the last θ is validated.
+    #: Why the job has ended. In phase train: why it will end once the last θ is validated.
     reason: str
     version: int
     shards: tuple[ShardRecord, ...]

@@ -12,7 +12,7 @@ from paramserver.wire.job import MAX_STEPS, Job, StopSection
 
 
 class StopRule:
-    """Counts the updates and steps that changed little, and says when training is over."""
+    """Counts consecutive updates and steps that changed little, and decides when training is over."""
 
     def __init__(self, stop: StopSection, flat_losses: int = 0, small_gradients: int = 0) -> None:
         self._stop = stop
@@ -44,15 +44,15 @@ class StopRule:
         return f"converged: gradient norm {gradient_norm:.3g} below {stop.tolerance:g} {stop.patience} times"
 
 
-#: Without `train.epochs` and `train.steps`, training takes at least this many epochs and batches of every shard.
+#: If neither `train.epochs` nor `train.steps` is set, every shard trains for at least this many epochs and batches.
 DEFAULT_EPOCHS, DEFAULT_STEPS = 10, 200
 
-#: Without them, an optimizer that ends by itself takes at most this many steps.
+#: Step limit for an optimizer that stops by itself, if neither `train.epochs` nor `train.steps` is set.
 MOST_STEPS = 1000
 
 
 def total_steps(job: Job, rows: Sequence[int]) -> int:
-    """Return the steps of every shard, given the rows of each. A step is `local_steps` batches."""
+    """Return the number of steps per shard, given each shard's row count. A step is `local_steps` batches."""
     if job.train.steps is not None:
         return job.train.steps
     if job.optimizer.searches and job.train.epochs is None:
@@ -60,18 +60,18 @@ def total_steps(job: Job, rows: Sequence[int]) -> int:
     epochs = DEFAULT_EPOCHS if job.train.epochs is None else job.train.epochs
     steps = math.ceil(epochs * _batches_per_epoch(job, rows) / job.train.local_steps)
     if job.train.epochs is None:
-        # Few epochs over little data are too few steps to learn anything.
+        # On a small dataset, the default epochs give too few steps to learn anything.
         steps = max(steps, math.ceil(DEFAULT_STEPS / job.train.local_steps))
     return min(MAX_STEPS, steps)
 
 
 def steps_per_epoch(job: Job, rows: Sequence[int]) -> float:
-    """Return the steps in an epoch, given the rows of every shard. With local steps it may be a fraction."""
+    """Return the number of steps per epoch, given each shard's row count. With local steps it may be a fraction."""
     return _batches_per_epoch(job, rows) / job.train.local_steps
 
 
 def _batches_per_epoch(job: Job, rows: Sequence[int]) -> int:
-    """Return the number of batches in an epoch: of all rows, or of the largest shard, as `batch_of` says."""
+    """Return the number of batches per epoch. `batch_of` decides whether all rows count, or the largest shard."""
     batch = job.data.batch_size
     largest = sum(rows) if job.data.batch_of == "step" else max(rows)
     return math.ceil(largest / batch) if batch else 1

@@ -1,7 +1,7 @@
 """When θ is scored on the validation data, which θ is the best, and when a lack of progress ends the training.
 
-The worker that is about to compute a step of shard 0 scores θ first. In rounds, θ does not change meanwhile, so the
-scores repeat to the bit. The last θ is scored before the job ends.
+The worker that holds shard 0 scores θ before it computes its step. In rounds, θ does not change meanwhile, so the
+scores are reproducible bit for bit. The last θ is scored before the job ends.
 
 This module imports no grpc, no threading, no time and no random.
 """
@@ -21,19 +21,19 @@ VALIDATING_SHARD = 0
 
 
 class ValidationState(BaseModel):
-    """The validations so far, as far as later decisions need them."""
+    """What later decisions need to know about the validations so far."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="strings")
 
     #: Next step of shard 0, and version of θ, at the last validation.
     step: int = 0
     version: int = 0
-    #: The validation with the best score; version 0: none.
+    #: Version and epoch of the validation with the best score; version 0 if there is none.
     best_version: int = 0
     best_epoch: float = 0.0
-    #: The score that the job watches, by default the loss. It is negated if higher is better.
+    #: Best value of the watched score, by default the loss. It is negated if higher is better.
     best_loss: float = math.inf
-    #: Number of validations since then.
+    #: Number of validations since the best one.
     worse: int = 0
 
 
@@ -53,12 +53,12 @@ class Validation:
         return self._is_wanted and self._intervals(step) > self._intervals(self.state.step)
 
     def expects(self, scored: Scored, version: int, is_finishing: bool) -> bool:
-        """Return whether scores count; `version` is the present one. Repeated scores do not."""
+        """Return whether these scores count; duplicates do not. `version` is the current version of θ."""
         is_expected = is_finishing or self.is_due(scored.step)
         return scored.shard == VALIDATING_SHARD and is_expected and self.state.version < scored.version <= version
 
     def is_unscored(self, version: int) -> bool:
-        """Return whether this version of θ, the last one, is still to be scored."""
+        """Return whether the final θ, at `version`, still has to be scored."""
         return self._is_wanted and version != self.state.version
 
     def epochs(self, step: int) -> float:
@@ -66,7 +66,7 @@ class Validation:
         return step / self._steps_per_epoch
 
     def why_incomplete(self, scored: Scored) -> str:
-        """Return an error if the scores lack the one that the job watches, which lists them; else an empty text."""
+        """Return an error that lists the available scores if the watched score is missing; empty otherwise."""
         if self._watched.value(scored.loss, dict(scored.metrics)) is not None:
             return ""
         names = ", ".join(["loss", *dict(scored.metrics)])
@@ -105,5 +105,5 @@ class Validation:
         return f"early stopping: {times} without a {better} {name}; the {best} was {found}"
 
     def _intervals(self, step: int) -> int:
-        # An interval of 0.1 · 30 steps is a little longer than 3.
+        # Allow for rounding: in floating point, an interval of 0.07 · 100 steps is slightly longer than 7.
         return math.floor(step / self._interval + 1e-9)

@@ -26,7 +26,7 @@ _MOST_NAMED = 4
 def late_shards(
     phase: str, shards: Sequence[ShardState], clocks: Sequence[int], is_finishing: bool
 ) -> tuple[list[int], str]:
-    """Return the shards that keep the job from proceeding, and what is missing of them."""
+    """Return the shards that hold the job up, and the name of the work that they still owe."""
     what = name_of_work(phase, min(clocks), is_finishing)
     if is_finishing:
         return [VALIDATING_SHARD], what
@@ -38,7 +38,7 @@ def late_shards(
 
 
 def name_of_work(phase: str, step: int, is_finishing: bool, validates: bool = False) -> str:
-    """Return the name of what a shard computes at `step`; `validates`: before it."""
+    """Name the work of a shard at `step`. With `validates`, name the validation before that step."""
     if is_finishing:
         return "the last validation"
     if phase == "train":
@@ -47,7 +47,7 @@ def name_of_work(phase: str, step: int, is_finishing: bool, validates: bool = Fa
 
 
 def longest_waits(leases: Leases, late: Sequence[int]) -> list[int]:
-    """Return at most `MAX_WAITS` of the late shards: first those without a worker, then those that take longest.
+    """Return at most `MAX_WAITS` late shards, preferring those without a worker, then those that take longest.
 
     At the beginning of a round all shards are late, and explaining each would take longer than the round.
     """
@@ -63,7 +63,7 @@ def longest_waits(leases: Leases, late: Sequence[int]) -> list[int]:
 
 
 def explain(leases: Leases, deadlines: Deadlines, shard: int, what: str, absent_s: float, now: float) -> Wait:
-    """Explain why `what` of a shard is missing; a shard without a worker fails the job after `absent_s`."""
+    """Explain why a shard has not delivered `what`. A shard without a worker fails the job after `absent_s`."""
     state = leases.shards[shard]
     since_s = now - state.since if state.since else 0.0
     if state.holder is None:
@@ -102,7 +102,7 @@ def missing_worker(leases: Leases, shard: int) -> str:
     failed = [f"{n} failed: {w.failure}" for n, w in leases.workers.items() if w.failure and leases.may_read(n, shard)]
     if failed:
         return f"{missing} (worker {failed[0]})"
-    # Earlier steps were completed by others, so those that died there do not matter.
+    # Deaths at earlier steps do not matter, because other workers completed those steps.
     lost = _lost(leases) if leases.shards[shard].deaths else ""
     return f"{missing} ({lost})" if lost else missing
 

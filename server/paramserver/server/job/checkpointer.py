@@ -14,7 +14,7 @@ from paramserver.wire.errors import NotReady, StateError
 
 log = logging.getLogger(__name__)
 
-#: Seconds between two attempts to write a disk that training waits for.
+#: Seconds between write attempts while training waits for the disk.
 RETRY_S = 1.0
 
 #: Phases that begin with a snapshot, of the first or the last θ.
@@ -36,12 +36,12 @@ class Checkpointer:
         if self._wal is not None:
             self._wal.request_snapshot = self._request
         self._requested: asyncio.TimerHandle | None = None
-        #: The log has requested a snapshot while another, which may be too old, was being written.
+        #: The log requested a snapshot while one was being written, which may be too old for the log.
         self._needs_another = False
         self._directory = directory
         # One thread, so that snapshots reach the disk in order.
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="snapshot")
-        #: The last snapshot that was begun, until its outcome is noted.
+        #: The snapshot that was started last, until its outcome is recorded.
         self._pending: asyncio.Future[Saved] | None = None
         self._asking = asyncio.Lock()
         self._phase = run.engine.phase
@@ -49,9 +49,9 @@ class Checkpointer:
         #: Version and phase of the last snapshot.
         self._taken = (run.engine.version, run.engine.phase)
         self._last: tuple[Saved, float] | None = None
-        #: The version on disk before the first snapshot of this object.
+        #: The version that was on disk before this checkpointer took a snapshot.
         self._first = directory.newest_version
-        #: Why the last snapshot failed, and since when they fail; empty if it did not.
+        #: Why the last snapshot failed; empty if it did not. `_failing_since` is when the failures began.
         self.error = ""
         self._failing_since = 0.0
         self._timer = self._start_timer()
@@ -96,15 +96,15 @@ class Checkpointer:
             await asyncio.wait([self._pending])
 
     async def close(self) -> None:
-        """Save what is new and end."""
+        """Save any unsaved state and shut down."""
         await self._pause()
         await self.drop()
 
     async def make_room(self) -> None:
-        """Save what is new, and take no more snapshots until `resume`, so that another job can begin.
+        """Save any unsaved state and pause snapshots until `resume`, so that another job can begin.
 
         Raises:
-            StateError: if it cannot be saved: the result of the job would be lost.
+            StateError: if the state cannot be saved, because the job's result would be lost.
         """
         await self._pause()
         if self._is_due():
@@ -113,7 +113,7 @@ class Checkpointer:
             )
 
     async def _pause(self) -> None:
-        """Save what is new, and take no more snapshots until `resume`."""
+        """Save any unsaved state and pause snapshots until `resume`."""
         await self.until_idle()
         if self._is_due():
             self._take()
@@ -135,7 +135,7 @@ class Checkpointer:
             self._requested = None
 
     async def drop(self) -> None:
-        """End without saving what is new, after the snapshot that is being written."""
+        """Wait for the snapshot in progress, then shut down without taking another."""
         self._timer.cancel()
         if self._wal is not None:
             self._wal.request_snapshot = lambda: None
@@ -182,7 +182,7 @@ class Checkpointer:
     def _take_requested(self) -> None:
         self._requested = None
         if self._run.engine.phase not in _MILESTONES:
-            # A snapshot of a failed job has no parameters. It would replace snapshots that have some.
+            # A snapshot of a failed job has no parameters, and would replace snapshots that do.
             return
         if self._pending is None:
             self._take()
@@ -211,7 +211,7 @@ class Checkpointer:
         return pending
 
     def _describe_effect(self) -> str:
-        """Describe what a failed snapshot means for training; empty if that has ended."""
+        """Describe what a failed snapshot means for training; empty if the job has ended."""
         if self._run.engine.ended:
             return ""
         return "; training waits for the disk" if self._wal is not None and self._wal.error else "; training continues"
@@ -237,17 +237,17 @@ class Checkpointer:
             is_news = reason != self.error
             self._failing_since = self._failing_since if self.error else time.monotonic()
             self.error = reason
-            # The version is still due, even if the job has ended.
+            # This version still has to be saved, even if the job has ended.
             self._taken = (-1, "")
             self._timer.cancel()
             self._timer = self._start_timer()
             if self._wal is not None:
                 self._wal.snapshot_failed(self.error)
-            # The status shows for how long snapshots have failed. A line for every attempt would fill the log.
+            # The status shows how long snapshots have been failing. A line for every attempt would fill the log.
             if is_news:
                 log.error("%s%s", reason, self._describe_effect())
         else:
-            # A line for each snapshot would hide the other lines.
+            # Logging every snapshot at INFO would drown out the other lines.
             level = logging.INFO if self.error else logging.DEBUG
             log.log(level, "saved version %d in %.3f s", done.result().version, time.monotonic() - taken_at)
             self.error, self._last = "", (done.result(), taken_at)

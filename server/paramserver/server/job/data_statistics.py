@@ -26,11 +26,11 @@ from paramserver.wire.message_size import check_statistics
 from paramserver.wire.moments import Moments, combine
 from paramserver.wire.notes import MAX_NOTES, MAX_WARNING, MAX_WARNINGS, kind_of
 
-#: Most rows of a shard. Sums over all shards still fit 64 bits.
+#: Maximum number of rows in a shard, so that sums over all shards fit in 64 bits.
 MAX_ROWS = 2**40
-#: Most features. The column numbers of sparse data may be ids or hashes.
+#: Maximum number of features. The column numbers of sparse data may be ids or hashes.
 MAX_FEATURES = 2**63 - 1
-#: Begins the example at the end of a note, which differs between shards.
+#: Marks the start of the example at the end of a note. The example differs between shards.
 EXAMPLE = " (for example "
 
 
@@ -71,7 +71,7 @@ class CollectedStats:
     def combine(
         self, needs_moments: bool, max_categories: int = FEW_CATEGORIES
     ) -> tuple[pb.DatasetStats, Moments | None]:
-        """Return the dataset statistics and moments, and forget those of the shards.
+        """Return the statistics and moments of the whole dataset, and discard the per-shard ones.
 
         Raises:
             DataError: if the shards are not parts of the same data, if moments are missing, or if the result is too
@@ -85,13 +85,13 @@ class CollectedStats:
             _check_alike(held[0], other)
         stats = _dataset_stats([each.stats for each in held], max_categories)
         moments = _moments(held, stats) if needs_moments else None
-        # The statistics of each shard may be small enough to send, but not those of all shards together.
+        # The combined statistics may be too large to send, even if each shard's were not.
         check_statistics(stats, 0 if moments is None else moments.to_flat().nbytes)
         return stats, moments
 
 
 def with_warnings(stats: pb.DatasetStats, warnings: Sequence[str]) -> pb.DatasetStats:
-    """Return the statistics with a worker's warnings added; the same object if there is nothing new, or no room."""
+    """Return the statistics with a worker's warnings added; the same object if none is new or there is no room."""
     notes = [*stats.notes]
     known = {kind_of(note) for note in notes}
     for warning in (each[:MAX_WARNING] for each in warnings[:MAX_WARNINGS]):
@@ -107,10 +107,10 @@ def with_warnings(stats: pb.DatasetStats, warnings: Sequence[str]) -> pb.Dataset
 
 
 def moments_of(stats: pb.ShardStats, payload: memoryview) -> Moments | None:
-    """Check the statistics of a shard and return the moments in their payload: 2 · features float64 values, or none.
+    """Check a shard's statistics and return the moments in the payload, which is empty or 2 · features float64 values.
 
     Raises:
-        TensorError: if their numbers or the length of the payload are impossible.
+        TensorError: if a count or the length of the payload is impossible.
         DataError: if the payload holds invalid moments.
     """
     if (
@@ -146,7 +146,7 @@ def _moment_columns(stats: pb.ShardStats | pb.DatasetStats) -> int:
 
 
 def _check_alike(one: _Held, other: _Held) -> None:
-    """Refuse shards of different data, for example if every worker has its own file."""
+    """Refuse shards that come from different datasets, which can happen if every worker has its own file."""
     a, b = one.stats, other.stats
     if a.columns and b.columns and a.columns != b.columns:
         raise DataError(f"the shards differ in their columns: {_difference(one, other)}")
@@ -160,7 +160,7 @@ def _check_alike(one: _Held, other: _Held) -> None:
         name = repr(a.columns[column]) if column < len(a.columns) else str(column)
         kinds = [_kinds(stats).get(column, "numbers") for stats in (a, b)]
         raise DataError(f"the shards differ in column {name}: it holds {kinds[0]} in {one} and {kinds[1]} in {other}")
-    # Sparse rows do not show features beyond their last.
+    # A sparse shard knows only the features up to the last one that it uses.
     if a.features != b.features and not (a.sparse and b.sparse):
         raise DataError(
             f"the shards differ in their number of features: {one} has {a.features} and {other} has {b.features}"
@@ -179,7 +179,7 @@ def _check_alike(one: _Held, other: _Held) -> None:
 
 
 def _reordered(held: _Held, names: Sequence[str]) -> _Held:
-    """Return statistics with the columns in the order of `names`. Sites may have the same columns in another order."""
+    """Return the statistics with their columns in the order of `names`, because sites may order columns differently."""
     stats, moments = held.stats, held.moments
     if stats.columns == names or sorted(stats.columns) != sorted(names) or len({*names}) < len(names):
         return held
@@ -239,7 +239,7 @@ def _dataset_stats(shards: list[pb.ShardStats], max_categories: int) -> pb.Datas
 
 
 def _categories(column: int, shards: list[pb.ShardStats], max_categories: int) -> pb.Categories:
-    """Return the categories of a column in all shards. If there are many, only the frequent ones get a feature."""
+    """Merge a column's categories across all shards. If there are many, only the frequent ones get a feature."""
     found = [each for shard in shards for each in shard.categories if each.column == column]
     if not shards[0].features:
         values = {value for each in found for value in each.values}
@@ -248,11 +248,11 @@ def _categories(column: int, shards: list[pb.ShardStats], max_categories: int) -
         return pb.Categories(column=column, values=sorted(values), whole=all(each.whole for each in found))
     counts = Counter[str]()
     for each in found:
-        # Without counts, the categories are those of earlier data.
+        # Categories without counts come from earlier data.
         counts.update(dict(zip(each.values, each.counts or [2] * len(each.values), strict=True)))
     rest = any(each.rest for each in found)
     if len(counts) > min(FEW_TEXTS, max_categories) and (not rest or any(each.counts for each in found)):
-        # If features are few, a category that occurs once is not worth one.
+        # If few features are allowed, a category that occurs only once does not get one.
         least = 2 if max_categories <= FEW_CATEGORIES else 1
         chosen = sorted((-count, value) for value, count in counts.items() if count >= least)[:max_categories]
         rest |= len(chosen) < len(counts)
@@ -261,12 +261,12 @@ def _categories(column: int, shards: list[pb.ShardStats], max_categories: int) -
 
 
 def _moments(held: list[_Held], stats: pb.DatasetStats) -> Moments:
-    """Return the moments of all rows. A row without a value has the mean."""
+    """Return the moments of all rows. A missing value counts as the mean."""
     parts, features = [], _moment_columns(stats)
     for each in held:
         if each.moments is None:
             raise DataError(f"the job needs the means of {each}, which sent none")
-        # Features beyond the last of a sparse shard are zero in all its rows.
+        # In a sparse shard, all features after its last one are zero.
         missing = np.zeros(features - _moment_columns(each.stats))
         mean, m2 = (np.concatenate([part, missing]) for part in (each.moments.mean, each.moments.m2))
         count = each.moments.count

@@ -1,4 +1,4 @@
-"""Delivery: what the server sends to a worker as the engine decides."""
+"""Sends workers the messages that follow from the engine's decisions."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ def send_refusal(session: Session, refusal: ev.Refuse) -> None:
 
 
 def send_acknowledgement(session: Session, c: ev.GradientHeader) -> None:
-    """Tell a worker that its gradient is in θ, once that is durable."""
+    """Tell a worker that its gradient was applied. The message waits until the update is durable."""
     acknowledged = pb.Acknowledged(shard=c.shard, term=c.term, step=c.step)
     session.send(encode(pb.TrainResponse(acknowledged=acknowledged)), durable=True)
 
 
 def send_end(session: Session, job_id: str, status: str, reason: str, durable: bool = False) -> None:
-    """Tell a worker that the job has ended, or that it gets no work of it."""
+    """Tell a worker that the job has ended, or that it is barred from the job."""
     ended = pb.JobEnded(job_id=job_id, status=status, reason=reason)
     session.send(encode(pb.TrainResponse(ended=ended)), durable=durable)
 
 
 def work_message(grant: ev.Grant, in_step: bool) -> pb.TrainResponse:
-    """Return the message with a worker's assignments; `in_step`: see `Work`."""
+    """Return the message with a worker's assignments. For `in_step`, see `pb.Work`."""
     message = pb.TrainResponse()
     work = message.work
     work.version, work.last, work.in_step = grant.version, True, in_step
@@ -46,7 +46,7 @@ def work_message(grant: ev.Grant, in_step: bool) -> pb.TrainResponse:
 
 
 def send_parameters(session: Session, store: Store, message: pb.TrainResponse) -> None:
-    """Send a message with work, and θ ahead of it unless the worker has that version or reads it in shared memory."""
+    """Send θ and then a work message. θ is skipped if the worker has that version or reads it from shared memory."""
     if not session.knows_layout:
         session.knows_layout = True
         session.send(encode(pb.TrainResponse(layout=store.describe(session.shares_memory))))

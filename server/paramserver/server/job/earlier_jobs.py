@@ -12,7 +12,7 @@ from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.parameter_partitions import Place
 
-#: Number of earlier jobs whose end the server remembers.
+#: Number of earlier jobs whose outcome the server remembers.
 MOST_ENDS = 1000
 
 #: Seconds for which a result stays in memory, because a client first watches the job and then pulls its parameters.
@@ -33,7 +33,7 @@ class End(NamedTuple):
 
 
 class EarlierJobs:
-    """Belongs to the event loop. With a state directory, it also knows the jobs of earlier server processes."""
+    """Remembers earlier jobs; with a state directory, also those of earlier processes. Belongs to the event loop."""
 
     def __init__(self, directory: StateDirectory | None, place: Place) -> None:
         self._directory = directory
@@ -43,7 +43,7 @@ class EarlierJobs:
         self._results: dict[str, asyncio.Task[Run]] = {}
         for _, found in () if directory is None else directory.finished():
             if engine := found["engine"]:
-                # No snapshot is taken when a job fails, so its last one says that it is training.
+                # No snapshot is taken when a job fails, so its last snapshot is still in phase train.
                 is_failed = engine["phase"] == "train"
                 end = End("failed", "the reason was not saved") if is_failed else End(engine["phase"], engine["reason"])
                 self.ends[found["job_id"]] = end
@@ -59,17 +59,17 @@ class EarlierJobs:
         """Return an earlier job with its last parameters.
 
         Raises:
-            JobFailed: if they are not on the disk of this server.
+            JobFailed: if the parameters are not on this server's disk.
         """
         loading = self._results.get(job_id)
         if loading is None:
             loading = self._results[job_id] = asyncio.create_task(self._load(job_id))
             loading.add_done_callback(lambda done: self._forget_later(job_id, done))
-        # Large parameters take longer to read than some clients wait. Their next request finds them in memory.
+        # A client may time out before large parameters are read. Its next request then finds them in memory.
         return await asyncio.shield(loading)
 
     def _forget_later(self, job_id: str, done: asyncio.Task[Run]) -> None:
-        # An error is not kept, because the next attempt may succeed.
+        # Errors are not cached, because the next attempt may succeed.
         delay_s = 0.0 if done.cancelled() or done.exception() else KEPT_S
         asyncio.get_running_loop().call_later(delay_s, self._results.pop, job_id, None)
 

@@ -1,4 +1,4 @@
-"""θ at one version, on its way to a reader: the flat vector, then the embedding tables in the order of their keys."""
+"""Streams one version of θ to a reader: first the flat vector, then the embedding tables, sorted by key."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from paramserver.wire.layout import Array
 
 
 class Piece(NamedTuple):
-    """Some rows of a table: its total number of rows, keys (n,), which increase over all pieces, and rows (n, dim)."""
+    """Some rows (n, dim) of a table, their keys (n,) and the table's total row count. Keys increase across pieces."""
 
     total: int
     keys: Keys
@@ -34,7 +34,7 @@ class Captured(NamedTuple):
 
     version: int
     theta: AsyncIterator[memoryview]
-    #: In the order of the layout; each in one piece or more.
+    #: In layout order. Each table has at least one piece.
     tables: list[AsyncIterator[Piece]]
 
 
@@ -63,7 +63,7 @@ async def received(replies: AsyncIterator[pb.ReadResponse], like: Contents) -> A
 
 
 async def merged(parts: Sequence[AsyncIterator[Piece]]) -> AsyncIterator[Piece]:
-    """Yield one table whose rows are spread over several servers, holding only a few pieces of each at a time.
+    """Merge the parts of a table from several servers, holding only a few pieces of each part at a time.
 
     Raises:
         ProtocolError: if a part ends too early.
@@ -77,7 +77,7 @@ async def merged(parts: Sequence[AsyncIterator[Piece]]) -> AsyncIterator[Piece]:
             if not held[number].keys.size and left[number]:
                 held[number] = await _next(part)
                 left[number] -= held[number].keys.size
-        # Only up to the last key of every part that continues: its next keys may come in between.
+        # Stop at the lowest last key of the unfinished parts: their next keys may sort before anything beyond it.
         limits = [piece.keys[-1] for piece, more in zip(held, left, strict=True) if more]
         counts = [p.keys.size if not limits else int(np.searchsorted(p.keys, min(limits), "right")) for p in held]
         keys = np.concatenate([p.keys[:n] for p, n in zip(held, counts, strict=True)])

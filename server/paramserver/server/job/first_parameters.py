@@ -27,7 +27,7 @@ def receive_parameters(
     """Receive a chunk of the first parameters: a part of the vector, or rows of an embedding table.
 
     Returns:
-        A store once they are complete; before that, or if something is wrong, the event for the engine.
+        A store once all chunks have arrived. Until then, or if something is wrong, the event for the engine.
     """
     try:
         if initial.offset == 0 and not initial.count:
@@ -51,10 +51,10 @@ def receive_parameters(
     except (OSError, MemoryError) as error:
         return _no_room(session, error)
     except ModelError as error:
-        # From a method of the user.
+        # Raised by a user-defined method.
         return ev.Broken(str(error), failure_kind(error))
     except Exception as error:
-        # The parameters are fine. The usual cause is a numba that does not fit the other packages.
+        # The parameters are fine. The usual cause is a numba version that is incompatible with other packages.
         log.exception("the job cannot start")
         return ev.Broken(f"the server cannot start with the parameters: {type(error).__name__}: {error}")
     finally:
@@ -89,13 +89,13 @@ def _receive_values(draft: InitialInProgress, offset: int, payload: memoryview) 
         raise TensorError(f"initial parameters came with offset {offset}, {written} is expected")
     if not is_finite(values):
         raise TensorError(layout.describe_not_finite(offset, values))
-    # Written where they will stay. As messages they would take the memory twice.
+    # Write straight to the final location. Keeping the messages would double the memory.
     draft.theta = draft.theta or SharedVectorWriter(layout.size, layout.dtype)
     draft.theta.append(values)
 
 
 def _receive_rows(draft: InitialInProgress, initial: pb.Initial, payload: memoryview) -> None:
-    """Add rows that a table begins with."""
+    """Add initial rows to an embedding table."""
     if draft.tables is None:
         raise TensorError("the initial parameters hold rows of tables, but the job has no tables")
     if rows := draft.tables.parse_rows(initial, payload, draft.arrived[initial.table]):

@@ -2,7 +2,7 @@
 
 Validations are much rarer than steps, and have any number of scores, so they are kept as messages.
 
-Every snapshot contains the history, so its size is bounded: the older half of a long one is thinned out.
+Every snapshot contains the history, so its size is bounded: when it grows long, its older half is thinned out.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from paramserver.server.engine.events import Progress, Validated
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.layout import Array
 
-#: Points in one reply, so that no message grows with the length of a run.
+#: Maximum number of points per reply, so that no message grows with the length of a run.
 POINTS_PER_REPLY = 10_000
 
-#: Maximum number of points, which take 4 MB, and of validations. Only the older half is thinned out, so clients that
-#: watch the job get all of them.
+#: Maximum numbers of points (4 MB) and of validations. Only the older half is thinned out, so clients that watch the
+#: job miss none.
 MAX_POINTS = 100_000
 MAX_VALIDATIONS = 10_000
 
@@ -34,7 +34,7 @@ class History:
     """One point for every step that all shards have completed, and the validations."""
 
     def __init__(self) -> None:
-        #: By the name of their field in `pb.Point`.
+        #: Keyed by the field names of `pb.Point`.
         self._columns: dict[str, array[Any]] = {name: array(code) for name, code in _TYPECODES.items()}
         self._steps = self._columns["step"]
         #: In the order of their versions.
@@ -42,7 +42,7 @@ class History:
 
     @classmethod
     def of(cls, columns: Mapping[str, Array], validations: Iterable[pb.Validation] = ()) -> Self:
-        """Return the history with the points that `columns` returned, and these validations.
+        """Build a history from the result of `History.columns` and from these validations.
 
         Raises:
             KeyError: if a column is missing.
@@ -74,7 +74,7 @@ class History:
         self._columns["seconds"].append(progress.elapsed_s)
 
     def validated(self, effect: Validated, best_version: int) -> None:
-        """Add a validation. That of `best_version` is always kept."""
+        """Add a validation. Thinning never removes the validation of `best_version`."""
         if len(self.validations) >= MAX_VALIDATIONS:
             old = self.validations[: MAX_VALIDATIONS // 2]
             kept = set(spread(np.array([each.step for each in old]), len(old) // 2))
@@ -115,7 +115,7 @@ class History:
 
 
 def spread(steps: Array, count: int) -> list[int]:
-    """Return the indices of at most `count` steps that are spread evenly from the first on; `steps` must increase."""
+    """Return the indices of at most `count` evenly spaced steps, starting with the first; `steps` must increase."""
     first, span = int(steps[0]), int(steps[-1]) - int(steps[0]) + 1
     places = (steps.astype(np.int64) - first) * count // span
     return [int(index) for index in np.unique(places, return_index=True)[1]]

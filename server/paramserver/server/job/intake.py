@@ -1,6 +1,6 @@
-"""Intake of pushes: the bytes that a worker sends become a checked gradient, or the event that refuses it.
+"""Turns the bytes of a push into a checked gradient, or into the event that refuses it.
 
-The functions here return events for the engine and feed none themselves.
+These functions only return events; the caller feeds them to the engine.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Received(NamedTuple):
 
 
 class Admission(Protocol):
-    """The engine's answers, see `Engine`."""
+    """The engine's admission checks, see `Engine`."""
 
     def check(self, worker: str, shard: int, term: int, step: int) -> ev.Refuse | None:
         """Return why a message about (shard, step) is refused; None if it is accepted."""
@@ -74,8 +74,8 @@ def receive_push(
         session.discarding, session.push = None, PushInProgress(c)
         if store is not None and store.tables is not None:
             session.push.rows = session.rows.claim(push)
-        # A gradient in one message is checked once, when it is complete. Otherwise the first chunk decides whether
-        # the others are discarded.
+        # A gradient that fits in one message is checked only once it is complete. For a longer one, the first chunk
+        # decides whether the other chunks are discarded.
         is_complete = push.shared or (store is not None and payload.nbytes == _nbytes(store, c.step))
         if not is_complete and engine.check_gradient(c) is not None:
             session.discarding, session.push = name, None
@@ -122,7 +122,7 @@ def _receive_values(
         raise TensorError(f"a push must begin at offset 0, this one came with offset {push.offset}")
     if push.rows and store.tables is None:
         raise TensorError(f"the push comes with {push.rows} rows of tables, but the job has no tables")
-    # The numbers that were checked are those of the first chunk.
+    # Use the header of the first chunk, because that is the one that was checked.
     c, is_lent = current.header, False
     if push.shared:
         # The worker could change shared memory before the write-ahead log has it on disk.
@@ -136,7 +136,7 @@ def _receive_values(
         _check_norm(store.layout, current, job.train.refuse_norm)
     rows: Parts | None = None
     if current.rows is not None:
-        # If the engine is about to refuse the gradient, its rows were discarded, and are not what is wrong with it.
+        # If the engine is about to refuse the gradient, its rows were discarded, so do not report them as missing.
         rows = {} if engine.check_gradient(c) is not None else current.rows.parts(push.rows)
     return Received(c, current.chunks, is_lent, rows)
 
@@ -147,7 +147,7 @@ def _receive_chunk(current: PushInProgress, offset: int, payload: memoryview, st
     if decoder is None:
         values = read_values(payload, store.layout.dtype, offset, size)
         if not values.flags.aligned:
-            # Small chunks usually are not aligned. numpy computes on them several times more slowly than it copies.
+            # Small chunks are usually unaligned. Copying one is several times faster than computing on it unaligned.
             values = values.copy()
         finite = is_finite(values)
     else:

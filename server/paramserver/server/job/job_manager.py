@@ -49,9 +49,9 @@ class JobManager(WorkerHost):
         self._directory = directory
         self.readers = Readers()
         self.earlier = EarlierJobs(directory, place)
-        #: Held from the check of the previous job to the start of the next.
+        #: Held from the check of the previous job until the next job has started.
         self._submitting = asyncio.Lock()
-        #: None if nothing of the job is kept.
+        #: None if the job is not saved to disk.
         self._checkpointer: Checkpointer | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._is_end_logged = False
@@ -62,14 +62,14 @@ class JobManager(WorkerHost):
             self._resume(directory, snapshot)
 
     async def submit(self, job_id: str, job: Job, user: str = "") -> None:
-        """Start a job, and return once it is on disk if it is to be kept. A repeated submission changes nothing.
+        """Start a job and, if it is durable, wait until it is on disk. A repeated submission changes nothing.
 
-        Clients of the previous job get its end and its parameters first. `user` says who submits the job.
+        Clients of the previous job first get its outcome and parameters. `user` says who submits the job.
 
         Raises:
             Busy: if another job is running, or clients still read the parameters of the previous one.
             JobError: if the server cannot load a method that the job names.
-            JobFailed: if the job has ended before and its parameters are gone. Only a new id trains it again.
+            JobFailed: if the job has already ended and its parameters are gone. Training it again needs a new id.
             StateError: if the job cannot be written to disk.
         """
         if job.server.partitions != self.place.partitions:
@@ -118,7 +118,7 @@ class JobManager(WorkerHost):
                 self.earlier.add(self.run)
             self._start(first)
             if replaces:
-                # The parts of a job refer to each other, so only the collector frees the previous one.
+                # A job's objects form reference cycles, so only the garbage collector can free the previous job.
                 gc.collect()
                 release_free_memory()
 
@@ -163,7 +163,7 @@ class JobManager(WorkerHost):
         """
         if self._directory is None:
             return
-        # No job is running, so no worker waits for the disk.
+        # Blocking is harmless here: no job is running, so no worker has to wait.
         try:
             if first.job.server.durability == "none":
                 self._directory.clear()
@@ -202,7 +202,7 @@ class JobManager(WorkerHost):
 
     @property
     def durability(self) -> str:
-        """What survives this process, in words."""
+        """A description of what survives the end of this process."""
         if self._checkpointer is not None:
             return self._checkpointer.describe()
         if self.run is None:
@@ -235,7 +235,7 @@ class JobManager(WorkerHost):
         return await self._checkpointer.save()
 
     async def origin(self, version: int) -> tuple[ev.Apply, str]:
-        """Return the gradients that made a version, and the hash of its θ; empty if it was not recorded.
+        """Return the update that made a version, and the hash of that θ. The hash is empty if it was not recorded.
 
         Raises:
             NotReady: if no job was submitted.
@@ -262,10 +262,10 @@ class JobManager(WorkerHost):
             await self._checkpointer.until_idle()
 
     async def until_saved(self, change: str) -> None:
-        """Wait until a change of the job is on disk, if the job is kept; `change` describes it for the error.
+        """Wait until a change to a durable job is on disk; `change` describes it in the error message.
 
         Raises:
-            NotSaved: if it could not be written. The change is in force all the same.
+            NotSaved: if it could not be written. The change still takes effect.
         """
         await self.until_idle()
         if self._checkpointer is not None and (error := self._checkpointer.error):
@@ -275,7 +275,7 @@ class JobManager(WorkerHost):
             )
 
     async def close(self) -> None:
-        """Save what is new before the process ends."""
+        """Save any unsaved state before the process ends."""
         checkpointer, self._checkpointer = self._checkpointer, None
         if checkpointer is not None:
             await checkpointer.close()
@@ -336,7 +336,7 @@ class JobManager(WorkerHost):
 
     @property
     def waits_for(self) -> str:
-        """What the server itself waits for, in words; usually nothing."""
+        """A description of what the server itself waits for; usually empty."""
         return ""
 
     def partitions(self) -> list[pb.PartitionStatus]:
@@ -374,7 +374,7 @@ class JobManager(WorkerHost):
             run.announce_end(session)
 
     def _is_alive(self, name: str) -> bool:
-        """Return whether a connected worker is alive, as far as is known: without a job it sends no heartbeats."""
+        """Return whether a connected worker is believed to be alive. Without a job, workers send no heartbeats."""
         worker = None if self.run is None else self.run.engine.workers.get(name)
         return worker is None or worker.alive
 
@@ -393,21 +393,21 @@ class JobManager(WorkerHost):
             return
         phase = run.engine.phase
         run.take(session, message, payload)
-        # With only silent workers there was no deadline. The first that wakes up brings one.
+        # There is no deadline while all workers are silent. The first one that wakes up creates one.
         if run.engine.phase != phase or self._timer is None:
             self.set_timer()
         if run.engine.phase != phase:
             self._publish_change()
 
     def heartbeat(self, session: Session) -> None:
-        """Note that a message of a worker has begun to arrive."""
+        """Note that a message from a worker has begun to arrive."""
         if self.run is not None and self.sessions.get(session.name) is session:
             self.run.feed(ev.Heartbeat(session.name))
             if self._timer is None:
                 self.set_timer()
 
     def set_timer(self) -> None:
-        """Set the timer to the engine's next deadline. If the deadline moves back meanwhile, the tick does nothing."""
+        """Set the timer to the engine's next deadline. If that is postponed meanwhile, the tick does nothing."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -1,4 +1,4 @@
-"""Clients that still read the end or the parameters of a finished job. The next job waits for them."""
+"""Tracks clients that are still reading the outcome or parameters of a finished job. The next job waits for them."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from contextlib import contextmanager, suppress
 
 from paramserver.wire.errors import Busy
 
-#: Seconds for a client to request the parameters after the end, and its longest pause while reading.
+#: Seconds that a client has to request the parameters after the job ends, and the longest it may pause while reading.
 GRACE_S = 2.0
 
-#: The next job is refused after this time.
+#: The next job is refused if clients are still reading after this many seconds.
 LONGEST_S = 5.0
 
-#: Most clients to wait for after their streams have ended.
+#: Maximum number of clients to wait for after their streams have ended.
 MOST_ENDED = 1000
 
 
@@ -25,13 +25,13 @@ class Readers:
     def __init__(self) -> None:
         #: Open streams, with the time of the last message of each.
         self._open: dict[object, float] = {}
-        #: Ends of streams after which a client may still request the parameters, oldest first.
+        #: End times of streams whose clients may still request the parameters, oldest first.
         self._ended: deque[float] = deque(maxlen=MOST_ENDED)
         self._moved = asyncio.Event()
 
     @contextmanager
     def watching(self) -> Iterator[Callable[[], None]]:
-        """Count a client that watches the job. It calls the yielded function after every message."""
+        """Count a client that watches the job. Call the yielded function after every message."""
         with self._reading() as sent:
             try:
                 yield sent
@@ -66,7 +66,7 @@ class Readers:
                     await self._moved.wait()
 
     def _needed_until(self, began: float) -> float:
-        """Return when the last client counts as gone if none moves; open streams get `GRACE_S` from `began`."""
+        """Return when the last client counts as gone if all stay idle; open streams get `GRACE_S` from `began`."""
         while self._ended and self._ended[0] + GRACE_S <= _now():
             self._ended.popleft()
         return max([*self._ended, *(max(began, last) for last in self._open.values())], default=-GRACE_S) + GRACE_S

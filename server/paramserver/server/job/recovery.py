@@ -20,22 +20,22 @@ log = logging.getLogger(__name__)
 def replayed(
     directory: StateDirectory, snapshot: Snapshot, until: int | None = None
 ) -> tuple[Snapshot, list[ev.Apply]]:
-    """Apply the later gradients in the log to a snapshot; return the result and their updates in order.
+    """Apply the log's later gradients to a snapshot; return the new snapshot and the updates in order.
 
-    The bits are those that were acknowledged. For `until` see `records`.
+    The result is bit-identical to the θ that was acknowledged. For `until`, see `records`.
 
     Raises:
         StateError: if the log cannot be read.
     """
     if snapshot.engine is None:
         return snapshot, []
-    # The clock of the replay is the time of training.
+    # During the replay, the clock shows the elapsed training time.
     now = snapshot.engine.elapsed_s
     run = Run(snapshot.job_id, snapshot.job, {}, lambda: now, 0)
     updates: list[ev.Apply] = []
     for record, train in records(snapshot.version, segments(directory.path, directory.tag), until):
         if not updates:
-            # This copies θ, which is not needed if the log is empty.
+            # Restoring copies θ, so skip it if the log is empty.
             run.restore(snapshot)
         now = record.elapsed_s
         run.replay(record, train)

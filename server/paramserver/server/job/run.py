@@ -39,13 +39,13 @@ log = logging.getLogger(__name__)
 
 
 class Run:
-    """A job from its submission on; its parameters stay readable after the end.
+    """One job, from its submission onwards. Its parameters stay readable after it ends.
 
     Everything runs in the server's event loop without awaiting, so no lock is needed. `CoordinatorRun` overrides
-    `feed`, `count` and what is known only of all servers together.
+    `feed`, `count` and the methods whose result depends on all servers.
     """
 
-    #: Whether the log says that a worker fails. In the user's own process, an exception says so.
+    #: Whether to log worker failures. False in the user's own process, where an exception reports them.
     logs_failures = True
 
     def __init__(self, job_id: str, job: Job, sessions: Mapping[str, Session], clock: Callable[[], float], term: int):
@@ -55,7 +55,7 @@ class Run:
         #: User and host, as the client stated them; may be empty.
         self.submitted_by = ""
         self.job = job
-        #: The source of the batches and the noise of a private job. Only snapshots may contain it.
+        #: Seeds the batches and the noise of a private job. It may be stored only in snapshots.
         self.secret = new_secret(job)
         self.engine = Engine(job, term)
         #: None before the first parameters.
@@ -75,11 +75,11 @@ class Run:
         self._replaying: Record | None = None
         #: None if gradients are not logged.
         self.wal: WriteAheadLog | None = None
-        #: None if it is not recorded which gradients made which version.
+        #: Records which gradients made which version; None if that is not recorded.
         self.provenance: Provenance | None = None
 
     def snapshot(self) -> Snapshot:
-        """Copy what a restart needs. To be called between two events, when engine and store agree."""
+        """Copy what a restart needs. Call this only between events, when the engine and the store agree."""
         state, store = self.engine.state(self._clock()), self.store
         train = None if self.job is self.submitted else self.job.train
         bare = Snapshot(
@@ -131,7 +131,7 @@ class Run:
 
     @property
     def phase(self) -> str:
-        """The phase for clients. It does not show an end that may still change."""
+        """The phase shown to clients. It hides the end of the job while the outcome may still change."""
         return self.engine.phase
 
     @property
@@ -143,7 +143,7 @@ class Run:
         """Wait until every event that was fed is handled."""
 
     async def capture(self, best: bool = False) -> Captured:
-        """Return the current θ, which later updates do not change; with `best`, the best θ if there is one."""
+        """Return the current θ, unaffected by later updates; with `best`, the best θ if there is one."""
         assert self.store is not None
         own = self.store.frozen(best and self.engine.validation.state.best_version > 0, is_final=self.engine.ended)
         return Captured(own.version, in_chunks(own.theta), [stream(table) for table in own.tables.values()])
@@ -151,18 +151,18 @@ class Run:
     def feed(self, event: ev.Event) -> None:
         """Let the engine handle an event, and carry out its effects.
 
-        If the server itself fails on the way (no memory, a bug), the job fails too, and θ, which may be partly updated,
-        is no longer sent.
+        If the server itself fails meanwhile (out of memory, a bug), the job fails too. θ is then no longer sent,
+        because it may be partly updated.
         """
         was_over = self.engine.ended
         try:
             self._now = self._clock()
             follow_up = None
             for effect in self.engine.handle(event, self._now):
-                # Of two follow-ups, the later one belongs to the newer update.
+                # If there are two follow-ups, keep the later one: it belongs to the newer update.
                 follow_up = self._carry_out(effect) or follow_up
                 if isinstance(follow_up, ev.Broken):
-                    # Nothing may be sent that needs what failed.
+                    # Skip the remaining effects, which may depend on the one that failed.
                     break
             if follow_up is not None:
                 self.feed(follow_up)
@@ -176,10 +176,10 @@ class Run:
         return (ev.Unusable if is_done else ev.Broken)(log_failure(error, self.engine.version), failure_kind(error))
 
     def replay(self, record: Record, train: TrainSection) -> None:
-        """Count a gradient of the write-ahead log again, under the policy of that time.
+        """Replay a gradient from the write-ahead log, under the policy that applied at the time.
 
         Raises:
-            StateError: if it is not one of this job.
+            StateError: if the gradient does not belong to this job.
         """
         if train != self.job.train:
             self.feed(ev.PolicyChanged(train))
@@ -253,7 +253,7 @@ class Run:
             ParamserverError: if it breaks the protocol so badly that the stream has to end.
         """
         if not session.has_begun:
-            # Until the worker pulls for this job, its messages are about the one before.
+            # Until the worker pulls for this job, its messages are about the previous job.
             session.has_begun = message.pull.job_id == self.job_id
             if not session.has_begun:
                 self.feed(ev.Heartbeat(session.name))
@@ -303,7 +303,7 @@ class Run:
                 )
 
     def add_warnings(self, warnings: Sequence[str]) -> None:
-        """Add warnings of a worker's code to the notes about the data."""
+        """Add warnings raised by a worker's code to the notes about the data."""
         if warnings and self.stats is not None:
             self.stats = with_warnings(self.stats, warnings)
 
@@ -399,7 +399,7 @@ class Run:
                     )
                 except DataError as error:
                     return ev.Broken(str(error), failure_kind(error))
-                # Before their first work, so that all workers encode their shards at the same time.
+                # Send the statistics before any work, so that all workers encode their shards at the same time.
                 for name, session in self._sessions.items():
                     if name in self.engine.workers and not self.engine.workers[name].failure:
                         self._describe_data(session)
@@ -472,7 +472,7 @@ class Run:
             return
         header = session.push.header
         session.discarding, session.push = session.push.name, None
-        # Without an answer the worker would count the step as done, and take the same work for a duplicate.
+        # Without an answer, the worker would count the step as done and mistake its reassignment for a duplicate.
         refusal = self.engine.check_gradient(header)
         if refusal is not None:
             delivery.send_refusal(session, refusal)
@@ -487,7 +487,7 @@ def log_failure(error: Exception, version: int) -> str:
     """Log an error that ends the job, and return the reason for clients."""
     log.error("the job cannot continue", exc_info=error)
     if isinstance(error, ModelError):
-        # From a method of the user.
+        # Raised by a user-defined method.
         return str(error)
     return f"the server failed at version {version}: {type(error).__name__}: {error}"
 

@@ -7,14 +7,14 @@ from typing import NamedTuple
 
 from paramserver.server.engine import events as ev
 
-#: Number of steps that are kept, the newest ones. They take 3 MB.
+#: Number of recent steps that are kept. They take 3 MB.
 KEPT = 20_000
 
 
 class Span(NamedTuple):
     """A worker was busy with a step of a shard, from `start` to `end`, in seconds of the server's clock.
 
-    This includes the time in which θ and the gradient were on their way.
+    This includes the transfer of θ and of the gradient.
     """
 
     worker: str
@@ -31,7 +31,7 @@ class Timeline:
 
     def __init__(self) -> None:
         self._spans: deque[Span] = deque(maxlen=KEPT)
-        #: For each busy worker, since when it computes its next step, and the steps that it has not finished.
+        #: For each busy worker: when it began its current step, and its unfinished (shard, step) pairs.
         self._busy: dict[str, tuple[float, list[tuple[int, int]]]] = {}
 
     def granted(self, grant: ev.Grant, now: float) -> None:
@@ -40,7 +40,7 @@ class Timeline:
         self._busy[grant.worker] = now, steps
 
     def ended(self, worker: str, shard: int, step: int, now: float, lost: bool = False) -> None:
-        """Record that the gradient of a step has arrived; `lost`: and was refused."""
+        """Record that the gradient of a step has arrived; `lost` means that it was refused."""
         since, steps = self._busy.get(worker, (now, []))
         if (shard, step) in steps:
             self._spans.append(Span(worker, shard, step, since, now, lost))
@@ -50,7 +50,7 @@ class Timeline:
     def revoked(self, worker: str, shard: int, now: float) -> None:
         """Record that a worker loses a shard, most often because it has died."""
         since, steps = self._busy.get(worker, (now, []))
-        # It computes one step after the other.
+        # A worker computes its steps in order, so only the first can be in progress.
         if steps and steps[0][0] == shard and now > since:
             self._spans.append(Span(worker, *steps[0], since, now, lost=True))
             since = now
@@ -64,5 +64,5 @@ class Timeline:
         self._busy.clear()
 
     def since(self, start: float) -> list[Span]:
-        """Return the steps in the order of their ends, with times relative to `start`."""
+        """Return the spans ordered by end time, with times relative to `start`."""
         return [each._replace(start=each.start - start, end=each.end - start) for each in self._spans]

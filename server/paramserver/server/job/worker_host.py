@@ -15,10 +15,10 @@ class WorkerHost(ABC):
 
     def __init__(self, place: Place) -> None:
         self.place = place
-        #: Random name of the current connection of several servers, see `Lead`; empty if there is none.
+        #: Random id of the current connection between the servers, see `Lead`; empty if there is none.
         self.cluster = b""
         self.sessions: dict[str, Session] = {}
-        #: Random bytes in shared memory. A worker that sends them back can map it.
+        #: Random bytes in shared memory. A worker proves that it can map this memory by sending them back.
         self.probe = make_probe()
 
     def check(self, join: pb.Join) -> None:
@@ -38,7 +38,7 @@ class WorkerHost(ABC):
             session.close()
 
     def heartbeat(self, session: Session) -> None:  # noqa: B027 (followers do not watch for silent workers)
-        """Note that a message of a worker has begun to arrive."""
+        """Note that a message from a worker has begun to arrive."""
 
     @abstractmethod
     def join(self, session: Session) -> None:

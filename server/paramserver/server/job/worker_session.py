@@ -19,26 +19,26 @@ from paramserver.wire.transport.framing import Data, Message
 from paramserver.wire.transport.shared_memory import SharedVector, SharedVectorWriter
 from paramserver.wire.transport.tcp import Connection
 
-#: Answers of any size that may wait for a worker.
+#: Number of answers that may be queued for a worker, whatever their size.
 MAX_WAITING = 64
 
-#: Bytes that may wait beyond `MAX_WAITING`. A worker that reads stays far below: an acknowledgement and a refusal for
-#: each of 65,536 shards take half of it.
+#: Byte limit for a queue that is longer than `MAX_WAITING`. A worker that keeps reading stays far below it: an
+#: acknowledgement and a refusal for each of 65,536 shards take half of it.
 MAX_BACKLOG_BYTES = 48 << 20
 
-#: Memory of a waiting answer beside its bytes.
+#: Memory overhead of a queued answer.
 _ANSWER_BYTES = 128
 
-#: Answers with θ that may wait for a worker, which requests them one at a time.
+#: Maximum number of queued answers that contain θ. A worker requests them one at a time.
 MAX_PARAMETERS_WAITING = 4
 
-#: Largest answer that may be a refusal. A worker may get one for each of its shards at once.
+#: Answers up to this size do not count as θ: they may be refusals, and a worker can get one per shard at once.
 SMALL = 4096
 
 
 @dataclass(slots=True)
 class PushInProgress:
-    """A push of which the first chunk has arrived. It is discarded if the stream breaks or a chunk is invalid."""
+    """A push whose first chunk has arrived. It is discarded if the stream breaks or a chunk is invalid."""
 
     header: GradientHeader
     next_offset: int = 0
@@ -55,13 +55,13 @@ class PushInProgress:
 
 @dataclass(slots=True)
 class InitialInProgress:
-    """Initial parameters of which the first chunk has arrived. They are written where they will stay."""
+    """Initial parameters whose first chunk has arrived. They are written straight to their final location."""
 
     #: This server's part of the vector.
     layout: Layout
     #: None if the job has no tables.
     tables: TableStore | None
-    #: Number of rows that the tables begin with.
+    #: Total number of initial rows in the tables.
     rows: int
     #: None before the first valid values.
     theta: SharedVectorWriter | None = None
@@ -91,27 +91,27 @@ class Session:
     rows: ArrivingRows = field(default_factory=ArrivingRows)
     #: Version of θ that the worker has, as of its last pull.
     held: int | None = None
-    #: Number of the worker's last pull from a follower.
+    #: Sequence number of the worker's last pull. Only used on followers.
     number: int = 0
     #: The worker has proved that it can map this process's memory.
     shares_memory: bool = False
     #: Shared memory with the worker's gradients, by shard.
     slots: dict[int, SharedVector] = field(default_factory=dict)
-    #: Messages are about the current job: the stream has had no other, or the worker has pulled for this one by name.
+    #: Its messages are about the current job: this is the stream's first job, or the worker has pulled with its id.
     has_begun: bool = True
     has_worked: bool = False
-    #: The worker gets no work of the current job, and knows it.
+    #: The worker is barred from the current job, and has been told so.
     is_refused: bool = False
     knows_stats: bool = False
     knows_layout: bool = False
-    #: Tensor bytes.
+    #: Tensor bytes received and sent.
     received: int = 0
     sent: int = 0
     #: Answers of one or more messages each. Sessions share the bytes of equal messages.
     _outbox: deque[Sequence[Message]] = field(default_factory=deque)
     #: Bytes that were queued behind others since `_outbox` was last empty.
     _backlog: int = 0
-    #: Carries answers instead of the stream. It then owns `_outbox`; what was queued before is in `_last`.
+    #: Replaces the stream for answers. The channel then owns `_outbox`; answers queued earlier move to `_last`.
     _channel: DataChannel | None = None
     _last: deque[Sequence[Message]] = field(default_factory=deque)
     #: Wakes the writer of the stream; None while it has something to send.
@@ -119,7 +119,7 @@ class Session:
     closed: bool = False
     #: The worker has sent `Leave`. Otherwise the end of its stream counts as its death.
     has_left: bool = False
-    #: Held while gRPC writes a message, during which a stream cannot be ended.
+    #: Held while gRPC writes a message, because a stream cannot be ended during a write.
     writing: asyncio.Lock = field(default_factory=asyncio.Lock)
     #: Holds messages back until what they promise is durable; None if every message may be sent at once.
     wal: WriteAheadLog | None = None
@@ -146,7 +146,7 @@ class Session:
 
     @property
     def is_full(self) -> bool:
-        """Whether as many answers with θ wait as are allowed."""
+        """Whether the queue holds the maximum number of answers with θ."""
         if len(self._outbox) < MAX_PARAMETERS_WAITING:
             return False
         return sum(len(answer[-1]) > SMALL for answer in self._outbox) >= MAX_PARAMETERS_WAITING
@@ -178,7 +178,7 @@ class Session:
         fail: Callable[[ParamserverError], None],
         coming: Callable[[], None],
     ) -> None:
-        """Send what is not queued yet on a data channel over this connection.
+        """Send all further answers on a data channel over this connection. Queued answers stay on the stream.
 
         Args:
             take: called with every message that arrives there.
@@ -204,20 +204,20 @@ class Session:
             self._waiting.set_result(None)
 
     def give_up(self) -> None:
-        """End the stream of a worker that does not read, and discard what waits for it."""
+        """End the stream of a worker that does not read, and discard its queued answers."""
         self._outbox.clear()
         self.close()
         self.cut()
 
     def end(self) -> None:
-        """Release shared memory and the stream now: they refer to each other, so the collector would be late."""
+        """Release shared memory and the stream now. A reference cycle would keep them until garbage collection."""
         self.slots, self.initial = {}, None
         if self._channel is not None:
             self._channel.close()
         self.cut = lambda: None
 
     async def next_answer(self) -> Sequence[Message] | None:
-        """Wait for the next messages to send on the stream; None when it is to end."""
+        """Wait for the next messages to send on the stream; return None when the stream should end."""
         while not (queue := self._outbox if self._channel is None else self._last):
             if self.closed and (self._channel is None or self._channel.is_drained):
                 return None

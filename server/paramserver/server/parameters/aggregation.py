@@ -1,10 +1,11 @@
 """Robust aggregation: combines the gradients of a round, some of which may be wrong, broken or hostile.
 
-Pure functions over a stack of mean gradients, shape (n, size), one row per gradient in shard order, float32 or
-float64. Each returns one gradient of shape (size,) in the same dtype. All values are finite: the server refuses others.
+The methods take a stack of mean gradients: shape (n, size), one row per gradient in shard order, float32 or float64.
+They return one gradient of shape (size,) in the same dtype. All values are finite: the server refuses other gradients.
+`clip_rows` and `squared_distances` are helpers: the first scales the stack in place, the second returns a matrix.
 
-Warning: every gradient of a round must be in memory at once. Only the mean weighs gradients by their samples.
-No method can tell an unusual shard from a hostile one, so on shards that differ much, accuracy falls below the mean's.
+Warning: every gradient of a round must be in memory at once. Only the mean weights gradients by sample count.
+No method can tell an unusual shard from a hostile one, so if shards differ greatly, the plain mean is more accurate.
 """
 
 from __future__ import annotations
@@ -24,15 +25,15 @@ from paramserver.wire.methods import checked, explained, generator, is_own, new
 def aggregate(
     train: TrainSection, chunks: Sequence[Sequence[Array]], samples: Sequence[int], layout: Layout, step: int
 ) -> Array:
-    """Return the combined gradient of a round by the job's method.
+    """Combine the gradients of a round with the job's aggregation method.
 
     Args:
-        chunks: for each block of θ, that block of every shard's gradient.
-        samples: examples of each gradient, which is a sum over them.
+        chunks: `chunks[c][s]` is block c of the gradient of shard s.
+        samples: the number of examples that each gradient is summed over.
         step: number of the round.
     """
-    # With several servers and a small θ, this server may hold no part of it.
     rows = [np.concatenate(row) for row in zip(*chunks, strict=True)]
+    # `rows` is empty if this server holds no part of θ, which can happen with several servers and a small θ.
     stack = np.stack(rows or [np.empty(0, layout.dtype)] * len(samples))
     for row, count in zip(stack, samples, strict=True):
         np.multiply(row, 1.0 / count, out=row)
@@ -60,7 +61,7 @@ def _aggregate_by_user(train: TrainSection, stack: Array, samples: Sequence[int]
 
 
 def weighted_mean(stack: Array, samples: Sequence[int]) -> Array:
-    """Return the mean of the rows, each weighed by its samples."""
+    """Return the mean of the rows, weighted by their sample counts."""
     weights = np.array(samples, np.float64) / sum(samples)
     mean: Array = np.zeros_like(stack[0])
     for row, weight in zip(stack, weights, strict=True):
@@ -86,8 +87,8 @@ def clip_rows(stack: Array, bound: float, layout: Layout) -> None:
 def median(stack: Array) -> Array:
     """Return the median of each coordinate; for an even number of rows, the mean of the two in the middle.
 
-    Withstands fewer than half of the rows. Source: Yin et al., "Byzantine-Robust Distributed Learning: Towards Optimal
-    Statistical Rates", 2018, definition 1.
+    Tolerates hostile rows if they are fewer than half. Source: Yin et al., "Byzantine-Robust Distributed Learning:
+    Towards Optimal Statistical Rates", 2018, definition 1.
 
     Warning: its variance is above that of the mean, and it is biased where the rows are skewed.
     """
@@ -98,24 +99,24 @@ def median(stack: Array) -> Array:
 def trimmed_mean(stack: Array, trim: int) -> Array:
     """Return the mean of each coordinate without its `trim` smallest and `trim` largest values; 2·trim < n.
 
-    Withstands `trim` rows. Source: Yin et al. 2018, definition 2 (with β = trim/n).
+    Tolerates `trim` hostile rows. Source: Yin et al. 2018, definition 2 (with β = trim/n).
     """
     kept: Array = np.sort(stack, axis=0)[trim : len(stack) - trim].mean(axis=0)
     return kept
 
 
 def multi_krum(stack: Array, byzantine: int, selected: int, distances: Array) -> Array:
-    """Return the mean of the `selected` rows of lowest Krum score; with 1 this is Krum itself.
+    """Return the mean of the `selected` rows with the lowest Krum scores; `selected` = 1 is plain Krum.
 
-    `distances` are the squared ones between rows, float64 of shape (n, n).
+    `distances` holds the squared distances between rows, float64 of shape (n, n).
 
-    The score of a row is the sum of its squared distances to its n − byzantine − 2 nearest others. Of equal scores the
-    lower row wins. Withstands `byzantine` rows if n ≥ 2·byzantine + 3.
+    The score of a row is the sum of its squared distances to its n − byzantine − 2 nearest neighbours. Ties go to the
+    lower row index. Tolerates `byzantine` hostile rows if n ≥ 2·byzantine + 3.
 
     Source: Blanchard et al., "Machine Learning with Adversaries: Byzantine Tolerant Gradient Descent", 2017, section 4.
 
-    Warning: this computes n² distances over the whole gradient. A hostile row close to the honest ones can shift single
-    coordinates by as much as whole rows differ, which in many dimensions is a lot.
+    Warning: this needs n² distances between whole gradients. In many dimensions even honest rows are far apart, so a
+    hostile row can shift a single coordinate by that whole distance and still look honest.
     """
     others = distances.copy()
     np.fill_diagonal(others, math.inf)
@@ -128,8 +129,8 @@ def multi_krum(stack: Array, byzantine: int, selected: int, distances: Array) ->
 def squared_distances(stack: Array, layout: Layout) -> Array:
     """Return the squared distances between all rows, float64 of shape (n, n).
 
-    Squares are summed in the blocks of `norms`, so that chunks do not change the bits. Subtracting block by block
-    stays in cache, and takes half as long as `squared_norm` of the whole difference.
+    As in `norms`, squares are summed in blocks of `GRID` elements, so the bits do not depend on the chunk size. The
+    rows are also subtracted block by block, in cache. That is twice as fast as `squared_norm` on the whole difference.
     """
     distances = np.zeros((len(stack), len(stack)))
     for i, j in combinations(range(len(stack)), 2):

@@ -23,9 +23,9 @@ class Decoder:
         self._seed = job.train.seed
         self._vector_codec = vector_codec(job, layout)
         place = covering(layout, self._codec)
-        #: Elements that travel in a push that is not exact.
+        #: Number of elements in a compressed push.
         self._size = place.stop - place.start if self._vector_codec is None else self._vector_codec.size
-        #: Elements before those that this server holds.
+        #: Number of received elements that precede this server's part.
         self.before = layout.start - place.start
 
     def size(self, step: int) -> int:
@@ -40,7 +40,7 @@ class Decoder:
         return self._codec.nbytes(size)
 
     def read(self, payload: memoryview, offset: int, step: int, chunk: int) -> tuple[Array, bool]:
-        """Decode the chunk at an offset, of `chunk` elements or fewer at the end; return it and whether it is finite.
+        """Decode the chunk of up to `chunk` elements at `offset`; return its values and whether all are finite.
 
         Raises:
             TensorError: if there is no such chunk, or its bytes are invalid.
@@ -50,7 +50,7 @@ class Decoder:
             values = read_values(payload, self._layout.dtype, offset, size)
             finite = is_finite(values)
             if not finite and not self._in_full(step):
-                # Compressed numbers belong to no tensor that could be named.
+                # Compressed numbers do not map to tensors, so the error cannot name one.
                 raise TensorError("a compressed number is not finite")
             return values, finite
         count = min(chunk, size - offset)
@@ -75,7 +75,7 @@ class Decoder:
         try:
             self._vector_codec.decode(np.concatenate(chunks), flat, Origin(self._seed, shard, step, 0))
         except ModelError as error:
-            # The compressor of a user accepts its own numbers, which the worker has checked.
+            # Blame the push: a user's compressor can decode its own output, which the worker has checked.
             raise TensorError(str(error)) from None
         return [flat]
 

@@ -1,8 +1,8 @@
 """The norm of the whole gradient, with the same bits for any number of servers.
 
-Squares are summed in blocks of `GRID` elements, counted from the start of each tensor, and then the blocks' sums in
-order. Each server sums its own blocks, and any server that has all the sums finds the norm. A θ too small to be cut
-between blocks is cut anywhere; its servers exchange the values themselves.
+Squares are summed in blocks of `GRID` elements, counted from the start of each tensor, and then the block sums are
+added in order. Each server sums its own blocks, so any server that has all the sums can compute the norm. If θ is too
+small to be split at block boundaries, it is split anywhere, and the servers exchange the values instead of sums.
 
 `averaged` names the tensors that are averaged, see `OptimizerSection.averaged`. They are left out.
 """
@@ -29,7 +29,7 @@ def squared_norm(layout: Layout, vector: Array, rows: Sequence[float] = (), aver
 
 
 def partial_squares(layout: Layout, vector: Array, averaged: Collection[str] = ()) -> Array:
-    """Return one server's share of a sum of squares: a float64 sum per block, or the values if θ is cut in a block."""
+    """Return one server's share of a sum of squares: a float64 sum per block, or the values if a block is split."""
     return _tensor_squares(layout, vector, averaged) if layout.is_on_grid else vector
 
 
@@ -39,8 +39,8 @@ def sum_of_squares(
     """Return the sum of squares of a whole vector.
 
     Args:
-        layout: that of any of the servers.
-        parts: what `partial_squares` returned on each server, in their order.
+        layout: the layout of any one server.
+        parts: what `partial_squares` returned on each server, in server order.
         rows: numbers that add up to the sum of squares of the rows of tables.
     """
     whole = np.concatenate(parts)
@@ -56,10 +56,9 @@ def _tensor_squares(layout: Layout, vector: Array, averaged: Collection[str]) ->
 
 
 def block_squares(values: Array) -> Array:
-    """Return the sum of squares of each block of `values`, a tensor or a range of one from a block on.
+    """Return the sum of squares of each block of `values`: a tensor, or a part that starts at a block boundary.
 
-    Squares and sums are in float64, so that no float32 overflows them; a float64 value above 1e154 gives
-    infinity.
+    Squares and sums are in float64, so float32 values cannot overflow; a float64 value above 1e154 gives infinity.
     """
     work = np.empty(min(values.size, GRID), np.float64)
     sums = np.empty(-(-values.size // GRID), np.float64)

@@ -1,4 +1,4 @@
-"""Gradients that wait for their update, and the sum of those that make one.
+"""Holds pending gradients, and sums the gradients of an update.
 
 A gradient is held block by block, as views of its messages or of memory that its worker shares. Only complete and
 valid gradients get here.
@@ -12,8 +12,8 @@ import numpy as np
 
 from paramserver.wire.layout import Array
 
-#: Gradients that are added in one pass over the sum. One by one, the sum would be read and written for each. With
-#: up to eight workers, the pass that applies the update adds all of them.
+#: Number of gradients added to the sum in one pass. Adding them one by one would read and write the sum each time. With
+#: up to eight workers, all gradients are added in the pass that applies the update.
 AT_ONCE = 7
 
 #: One or more arrays whose sum, from first to last, is a block of the gradient.
@@ -35,9 +35,9 @@ class PendingGradients:
 
     If every update is the plain sum over `summed_shards` shards, gradients are added early to free their memory:
     `AT_ONCE` in one pass, and in shard order, so that the bits do not depend on the order of arrival. Lent gradients
-    and the last ones are left to the update, which adds them while a block is in cache.
+    and the last few of a round are left to the update, which adds them while a block is in cache.
 
-    Otherwise all are held separately, and a round takes the memory of a whole gradient for each shard.
+    Otherwise the gradients are held separately, so a round needs memory for one whole gradient per shard.
     """
 
     def __init__(self, summed_shards: int = 0) -> None:
@@ -55,7 +55,7 @@ class PendingGradients:
         """
         self.held[shard] = blocks
         while self._summed_shards and not is_lent:
-            # The first pass takes one more, since there is no sum yet to add to.
+            # The first pass takes one extra gradient, since there is no sum yet to add to.
             turn = range(self._added, (self._added or 1) + AT_ONCE)
             if turn.stop >= self._summed_shards or not all(each in self.held for each in turn):
                 return

@@ -1,4 +1,4 @@
-"""θ on this server: the flat vector, embedding tables, and the gradients that wait for their update."""
+"""θ on this server: the flat vector, embedding tables, and pending gradients."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from paramserver.wire.transport.shared_memory import SharedVectorWriter
 
 
 class Frozen(NamedTuple):
-    """This server's part of θ and of its tables at one version. Nothing changes it."""
+    """This server's part of θ and of its tables at one version. It is never modified."""
 
     #: For the best θ, the version that was validated. In modes async and ssp, θ may be a few updates newer.
     version: int
@@ -51,10 +51,10 @@ class Store:
 
     `theta` is one flat vector of the layout's dtype and is updated in place. Workers on this machine may read it in
     shared memory. In `sync`, θ does not change before every worker has pushed, so they read it in place. Otherwise,
-    they use the sequence lock. `settle` is the exception: gradients no longer count by then.
+    they use the sequence lock. Only `settle` changes θ early, and by then gradients are ignored.
 
     Args:
-        theta: the first parameters in consecutive pieces, or a writer that holds them all.
+        theta: the initial parameters in consecutive pieces, or a writer that holds them all.
         tables: the job's tables, if it has any.
     """
 
@@ -77,7 +77,7 @@ class Store:
         self.version = 0
         #: False if an update has failed halfway, so that θ is neither the old nor the new version.
         self.is_whole = True
-        #: Elements of a chunk on a stream, and how many times longer a chunk on a data channel is.
+        #: Elements per chunk on a gRPC stream. Chunks on a data channel are `_times` as long.
         self.chunk = chunk_elements(job, CHUNK_BYTES)
         self._times = _chunks_at_once(layout.whole.size * job.data.shards // self.chunk)
         self.block = min(self.chunk, BLOCK_BYTES // layout.dtype.itemsize)
@@ -109,7 +109,7 @@ class Store:
         return dict(self.updater.state._asdict())
 
     def restore(self, version: int, optimizer_state: Mapping[str, Array]) -> None:
-        """Set the version of the given θ and a copy of its optimizer state.
+        """Set the version of θ, and restore the optimizer's state from a copy of `optimizer_state`.
 
         Raises:
             StateError: if the state does not fit. Compiled updates do not check the sizes of arrays.
@@ -124,7 +124,7 @@ class Store:
         self._shared.sequence[0] = 2 * version
 
     def copy_theta(self) -> Array:
-        """Return a copy of θ. All who ask for one version share it, so that slow readers cannot fill the memory."""
+        """Return a copy of θ. Readers of the same version share one copy, so slow readers cannot exhaust memory."""
         shared = self._copy[1]() if self._copy is not None and self._copy[0] == self.version else None
         if shared is None:
             shared = self.theta.copy()
@@ -136,7 +136,7 @@ class Store:
         return {} if self.tables is None else self.tables.contents()
 
     def frozen(self, best: bool, is_final: bool = False) -> Frozen:
-        """Return the current or the best θ for a reader. A flat vector that `is_final` is not copied."""
+        """Return the current or the best θ for a reader. With `is_final`, the flat vector is not copied."""
         if best:
             assert self.best is not None
             return self.best
@@ -164,7 +164,7 @@ class Store:
         return [vector[start : start + self.block] for start in range(0, vector.size, self.block)]
 
     def switch_policy(self, job: Job, keeps_gradients: bool = False) -> None:
-        """Continue under the policy of `job`; gradients that are not applied are discarded unless they are kept."""
+        """Continue under the policy of `job`; discard pending gradients unless `keeps_gradients` is set."""
         self.is_volatile = _is_volatile(job)
         if not keeps_gradients:
             self.incoming = _pending_gradients(job)
@@ -179,7 +179,7 @@ class Store:
     def measure(self, headers: Sequence[GradientHeader]) -> tuple[Array, list[float]]:
         """Return this server's share of the squared norm of the next update's gradient.
 
-        The first part is that of `partial_squares`, the second are numbers that add up to the share of table rows.
+        The result is a pair: the output of `partial_squares`, and numbers that add up to the share of the table rows.
         """
         blocks = self.incoming.terms([c.shard for c in headers])
         self._gradient = self.updater.gradient(blocks, headers)
@@ -212,7 +212,7 @@ class Store:
         try:
             norm = self.updater.apply(self.theta, blocks, version, step, headers, rows, gradient, squares)
         finally:
-            # Readers would wait forever for an odd number to change.
+            # Readers would wait forever if the sequence number stayed odd.
             self._shared.sequence[0] += 1
         if self.tables is not None:
             self.tables.apply(version, step, headers, norm)
@@ -235,7 +235,7 @@ class Store:
     def why_unusable(self) -> str:
         """Return why this part of θ cannot be the result of a job; empty if it can. Reads all of it once.
 
-        Workers notice values that are not finite when they compute the next gradient, but the last update has none.
+        Workers notice non-finite values when they compute the next gradient, but no gradient follows the last update.
         """
         if not self.is_whole:
             return "the last update failed halfway"
@@ -271,7 +271,7 @@ class Store:
         self._encoded.clear()
 
     def chunk_for(self, on_channel: bool) -> int:
-        """Return the elements of a chunk, of θ or of a gradient, on a data channel or a stream."""
+        """Return the number of elements per chunk of θ or of a gradient, on a data channel or a stream."""
         return self.chunk * self._times if on_channel else self.chunk
 
     def _lend(self, header: pb.TrainResponse, values: Array) -> Message:
@@ -281,7 +281,7 @@ class Store:
         return message
 
     def _copy_lent(self) -> None:
-        """Copy θ into the messages that are not sent yet, before it changes."""
+        """Before θ changes, copy it into the messages that have not been sent yet."""
         self._encoded.clear()
         for reference in self._lent:
             message = reference()
@@ -290,13 +290,13 @@ class Store:
         self._lent.clear()
 
     def _chunks(self, size: int) -> list[Array]:
-        """Return θ as it travels, in one or more chunks of `size` elements."""
+        """Return θ in its wire format, in one or more chunks of `size` elements."""
         starts = range(0, self.theta.size, size) or range(1)
         codec = self._pull_codec
         if codec is None:
             return [self.theta[start : start + size] for start in starts]
         blocks = self.cut(self.theta)
-        # Codecs of parameters encode every value by itself.
+        # The codecs for θ encode each value independently.
         coded = np.empty(codec.nbytes(self.theta.size), np.uint8)
         coded_blocks = np.split(coded, [codec.nbytes(n * self.block) for n in range(1, len(blocks))])
 

@@ -27,7 +27,7 @@ from paramserver.wire.layout import Array, Layout, is_finite
 
 T = TypeVar("T")
 
-#: Tensor bytes of a message: enough to spread its overhead, and below the usual limit of peers (4 MiB).
+#: Tensor bytes per message: enough to amortise its overhead, and below the usual limit of peers (4 MiB).
 CHUNK_BYTES = 1 << 21
 
 #: Bytes that are summed and applied while they are in cache. A power of two, so that it divides a chunk.
@@ -36,16 +36,16 @@ BLOCK_BYTES = 1 << 20
 #: A thread is worth starting for this many blocks.
 BLOCKS_PER_THREAD = 2
 
-#: One thread checks up to this many blocks for NaN faster than a second thread wakes up.
+#: Up to this many blocks are checked for NaN on one thread, because waking a second thread would take longer.
 CHECKED_ALONE = 8
 
-#: Updates between two sweeps that remove subnormal numbers, which slow arithmetic down, from the optimizer's state.
+#: Number of updates between sweeps of the optimizer's state for subnormal numbers, which slow arithmetic down.
 SWEEPS_EVERY = 16
 
-#: numpy releases the interpreter lock, so two threads use two memory channels. More rarely help.
+#: numpy releases the interpreter lock, so two threads use two memory channels. Further threads rarely help.
 MAX_THREADS = min(4, os.cpu_count() or 1)
 
-#: Elements of θ from which numba is used. Importing it takes as long as it then saves in 5,000 updates.
+#: Minimum size of θ for using numba. At this size, its import time pays off after 5,000 updates.
 COMPILED_FROM = 100_000
 
 
@@ -169,7 +169,7 @@ class Updater:
 
     @property
     def outcome(self) -> str:
-        """Why the optimizer has nothing left to do; empty if it continues, as most do until they are stopped."""
+        """Why the optimizer has finished; empty if it has not. Most optimizers never finish by themselves."""
         return lbfgs.outcome(self.state) if self._searches else ""
 
     def is_finite(self, vector: Array) -> bool:

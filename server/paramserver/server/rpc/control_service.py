@@ -38,7 +38,7 @@ class ControlService(rpc.ControlServiceServicer):
                 raise RequestError(f"a job_id has 1 to 256 characters, this one {len(request.job_id)}")
             before, job = self._jobs.run, Job.from_json(request.job_json)
             await self._jobs.submit(request.job_id, job, request.user[:LONGEST_USER])
-            # Not if the client has only repeated its request.
+            # Do not log a repeated request.
             if self._jobs.run is not before:
                 log.info("job %s (%s) was submitted by %s", request.job_id, job.task.use, caller(context, request.user))
         return pb.SubmitResponse(job_id=request.job_id)
@@ -58,13 +58,13 @@ class ControlService(rpc.ControlServiceServicer):
                 while True:
                     run = self._continued(run)
                     if run.engine.ended or self._jobs.run is not run:
-                        # An end that was announced must survive a restart. If the disk is full, the client gets its
-                        # result all the same, and the status says that it is not saved here.
+                        # The end of a job must survive a restart once it is announced. If the disk is full, the client
+                        # still gets its result, and the status says that the server has not saved it.
                         while not await _ends_within(WATCH_EVERY_S, self._jobs.until_idle()):
                             # A client gives up if the server is silent.
                             yield pb.WatchResponse(status=_as_running(describe(self._jobs, run, with_data=False)))
                             sent()
-                    # It may have been replaced during the wait.
+                    # The run may have been replaced during the wait.
                     run = self._continued(run)
                     ended = run.engine.ended or self._jobs.run is not run
                     changed = self._jobs.changed
@@ -77,7 +77,7 @@ class ControlService(rpc.ControlServiceServicer):
                     status = describe(self._jobs, run, with_data=False) if ended else self._shared.get(run)
                     reply = pb.WatchResponse(status=status, points=points, validations=validations)
                     if run.stats is not stats:
-                        # Warnings of the workers can make it longer.
+                        # The statistics change when workers add warnings.
                         stats = run.stats
                         add_data(reply.status, run)
                     yield reply
@@ -88,7 +88,7 @@ class ControlService(rpc.ControlServiceServicer):
                         await _ends_within(WATCH_EVERY_S, changed.wait())
 
     def _continued(self, run: Run) -> Run:
-        """Return the current run of a job. After a follower was lost, a new one continues it."""
+        """Return the current run of a job. When a follower is lost, a new run takes over the job."""
         current = self._jobs.run
         return current if current is not None and current.job_id == run.job_id else run
 
@@ -188,7 +188,7 @@ class ControlService(rpc.ControlServiceServicer):
 
 
 def _as_running(status: pb.StatusResponse) -> pb.StatusResponse:
-    """Return the status of a job whose end is being written to disk as that of a running one."""
+    """Make a job look as if it is still running, while its end is being written to disk."""
     for name in ("reason", "failure", "stats", "moments"):
         status.ClearField(name)
     status.state = "train"

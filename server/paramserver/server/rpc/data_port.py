@@ -1,6 +1,6 @@
-"""The data port: a TCP port beside gRPC's, to which workers on other machines connect for faster messages.
+"""The data port: a TCP port beside the gRPC port, which gives workers on other machines a faster connection.
 
-A worker gets a token on its gRPC stream, connects here and shows it, once. Any other connection is closed.
+A worker gets a single-use token on its gRPC stream, connects here and sends it. Any other connection is closed.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from paramserver.wire.errors import RequestError
 from paramserver.wire.security import own_key
 from paramserver.wire.transport.tcp import TOKEN_BYTES, Connection, disable_pacing, open_connection, prepare
 
-#: Seconds for a new connection to show its token, and for the connection of a worker to be found.
+#: Seconds to wait for a new connection to send its token, and for a worker's connection to arrive.
 WAIT_S = 2.0
 
 #: Maximum number of connections that have not sent a token yet. A further connection closes the oldest one, which is
 #: probably not a worker: workers send their token at once.
 MAX_UNAUTHENTICATED = 256
 
-#: Length of the part of a token that is not shown.
+#: Length of the secret part of a token, which is never sent to this port.
 _SECRET_BYTES = 32
 
 
 class DataPort:
-    """Issues tokens and hands over the connections that show them. Belongs to the event loop.
+    """Issues tokens and hands over the connections that present them. Belongs to the event loop.
 
-    It listens on a port of the host, or on any free one if `port` is 0.
+    It listens on `host` at `port`, or at any free port if `port` is 0.
 
     Raises:
         RequestError: if the port cannot be opened.
@@ -61,7 +61,7 @@ class DataPort:
         return token
 
     async def admit(self, token: bytes) -> Connection | None:
-        """Return the connection that shows a valid token; None if there is none within `WAIT_S`."""
+        """Return the connection that presents this token; None if none does within `WAIT_S`."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_S):
                 connected = await self._expected[token[:TOKEN_BYTES]]
@@ -77,7 +77,7 @@ class DataPort:
 
     def close(self) -> None:
         """Stop listening."""
-        # A connection that arrives in this moment would set the result of a future that is cancelled below.
+        # A connection that arrives right now would set the result of a future that is cancelled below.
         asyncio.get_running_loop().remove_reader(self._listener)
         for task in self._tasks:
             task.cancel()
@@ -107,7 +107,7 @@ class DataPort:
             self._start(self._authenticate(connection))
 
     async def _authenticate(self, connection: socket.socket) -> None:
-        """Hand a connection over if it shows a valid token in time."""
+        """Hand a connection over if it presents a valid token in time."""
         try:
             prepare(connection)
             disable_pacing(connection)

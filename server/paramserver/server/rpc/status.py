@@ -19,13 +19,13 @@ class SharedStatus:
     def __init__(self, jobs: JobManager, every_s: float) -> None:
         self._jobs = jobs
         self._every_s = every_s
-        #: Identifies the last status. It does not refer to the job itself, which would keep the parameters in memory.
+        #: Cache key of the last status. It holds no reference to the job, which would keep the parameters in memory.
         self._key: object = None
         self._built_at = -math.inf
         self._status = pb.StatusResponse()
 
     def get(self, run: Run) -> pb.StatusResponse:
-        """Return the status without what is known about the data, at most `every_s` old. Not to be changed."""
+        """Return the status, at most `every_s` old and without the dataset statistics. Do not modify it."""
         key, now = (run.job_id, run.phase, self._jobs.changed), time.monotonic()
         if key != self._key or now >= self._built_at + self._every_s:
             self._key, self._built_at = key, now
@@ -34,7 +34,7 @@ class SharedStatus:
 
 
 def add_data(status: pb.StatusResponse, run: Run) -> None:
-    """Add what is known about the data: with many features, this takes megabytes."""
+    """Add the dataset statistics and moments. With many features, they take megabytes."""
     if run.stats is not None:
         status.stats.CopyFrom(run.stats)
     if run.moments is not None:

@@ -24,7 +24,7 @@ from paramserver.wire.transport.tcp import Connection, identity_of
 #: How long a new stream has to send its first message.
 FIRST_MESSAGE_S = 10.0
 
-#: Start of the reason if a worker has sent `Leave`.
+#: Prefix of the reason when a worker has sent `Leave`.
 LEFT = "it left: "
 
 #: Seconds for a worker that has left to read the message that is being written.
@@ -68,7 +68,7 @@ class TrainingService:
             async with asyncio.timeout(FIRST_MESSAGE_S):
                 data = await context.read()
         except TimeoutError:
-            # A worker that was frozen meanwhile connects again.
+            # A worker that was only frozen will reconnect.
             raise Unreachable(f"no message came within {FIRST_MESSAGE_S:g} s") from None
         if data is grpc.aio.EOF:
             return None
@@ -127,7 +127,7 @@ class TrainingService:
             session.end()
 
     async def _move(self, session: Session, token: bytes, identity: str) -> asyncio.Future[str] | None:
-        """Move the messages to a data channel if the worker has connected; return the future reason why it left.
+        """Switch to a data channel if the worker has connected; return a future for the reason why the worker leaves.
 
         `identity` is the worker's view of the connection.
         """
@@ -186,9 +186,9 @@ async def _until_gone(left: asyncio.Future[str], context: Context) -> str | None
 
 
 async def _write(session: Session, context: Context) -> None:
-    """Send the session's answers until the stream is to end; then end it, which ends the reading too."""
+    """Send the session's answers until it closes. Then end the stream, which also stops the reader."""
     while await _write_answer(session, context):
-        # No reference stays here while waiting: an answer can be as large as θ.
+        # Keep no reference to the last answer while waiting: it can be as large as θ.
         pass
     await context.abort(grpc.StatusCode.UNAVAILABLE, "the server has ended the stream")
 

@@ -1,4 +1,4 @@
-"""Decides whether a job may start again from its beginning: only if none of its training was ever saved."""
+"""Decides whether a job may start from scratch, which is allowed only if none of its training was ever saved."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from paramserver.wire.errors import StateError
 
 
 def check_fresh_start(folder: Path, tag: str, damaged: Mapping[Path, str]) -> None:
-    """Refuse to start a job again if parameters were saved, but no readable snapshot holds them.
+    """Refuse to start a job from scratch if parameters were saved but no readable snapshot holds them.
 
     Args:
-        tag: the job, as in the names of its files.
+        tag: identifies the job in file names.
         damaged: its snapshots that cannot be read, and why.
 
     Raises:

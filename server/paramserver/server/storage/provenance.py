@@ -1,9 +1,9 @@
 """Provenance: which gradients made each version of θ, and its hash if it is known.
 
-It is in an SQLite file beside the snapshots, because it is queried by version and grows with the run. Training never
-depends on it. The file reaches at least to the newest snapshot. Later rows come with the next snapshot, or from the
-write-ahead log. Versions that a crash took back are removed at the restart. Versions without rows are a gap, in which
-the file could not be written, or are older than the newest `RECORDED` gradients.
+It is stored in an SQLite file beside the snapshots, because it is queried by version and grows with the run. Training
+never depends on it. The file covers at least the newest snapshot. Later rows are added with the next snapshot, or from
+the write-ahead log. A restart removes versions that were lost in a crash. A version has no rows if the file could not
+be written at the time (a gap), or if it is older than the newest `RECORDED` gradients.
 
     job (job_id, job)                     one row
     policies (version, train)             the policy from this version on
@@ -32,13 +32,13 @@ log = logging.getLogger(__name__)
 
 FILE = "provenance.db"
 
-#: Gradients that may wait in memory for the next snapshot.
+#: Number of gradients that may wait in memory for the next snapshot.
 PENDING = 10_000
 
-#: Gradients kept in memory while the file cannot be written, some 50 MB. Later ones are not recorded.
+#: Number of gradients kept in memory while the file cannot be written, about 50 MB. Later ones are not recorded.
 KEPT = 100_000
 
-#: Gradients in the file, some 70 MB. When there are a tenth more, the oldest are removed.
+#: Number of gradients kept in the file, about 70 MB. The oldest are removed when there are a tenth more.
 RECORDED = 1_000_000
 
 _SCHEMA = """
@@ -65,16 +65,16 @@ class Provenance:
         self._hash_every = job.server.hash_every
         #: Updates, and (table, version, value) for the other tables. Only `write` removes entries, from the front.
         self._unwritten: list[Apply | tuple[str, int, str]] = [("policies", version, train.to_json())]
-        #: Number of gradients that were recorded, and of those that were written.
+        #: Numbers of gradients recorded and written so far.
         self._noted = self._written = 0
         #: Why the file cannot be written; empty if it can.
         self.error = ""
         #: The first version of the current gap; None if there is none.
         self._gap: int | None = None
-        #: Called after every `PENDING` gradients, which should then be written.
+        #: Called after every `PENDING` gradients, to request a write.
         self.full: Callable[[], None] = lambda: None
         self._connection: sqlite3.Connection | None = None
-        #: Gradients written since the oldest were removed.
+        #: Number of gradients written since the file was last trimmed.
         self._untrimmed = RECORDED
 
     def applied(self, update: Apply) -> bool:
@@ -98,7 +98,7 @@ class Provenance:
         self._unwritten.append(("hashes", version, theta_sha256))
 
     def switched(self, version: int, train: TrainSection) -> None:
-        """Record the policy from a version on."""
+        """Record the policy that applies from this version onwards."""
         self._unwritten.append(("policies", version, train.to_json()))
 
     def write(self) -> None:
@@ -151,7 +151,7 @@ class Provenance:
                 keep = connection.execute("SELECT job_id FROM job").fetchall() == [(self._job_id,)]
                 connection.execute("DELETE FROM job")
                 connection.execute("INSERT INTO job VALUES (?, ?)", (self._job_id, self._job_json))
-                # Versions that a crash took back will be made again. A new job has none yet.
+                # Versions lost in a crash will be computed again. A new job has no versions yet.
                 above = self._version if keep else -1
                 if not keep:
                     connection.execute("PRAGMA user_version = 0")
@@ -184,12 +184,12 @@ def _insert(connection: sqlite3.Connection, entries: list[Apply | tuple[str, int
 
 
 def _remove_oldest(connection: sqlite3.Connection) -> None:
-    """Keep the versions that the newest `RECORDED` gradients made."""
+    """Remove all versions except those made by the newest `RECORDED` gradients."""
     newest_first = "SELECT version FROM contributions ORDER BY version DESC, shard DESC LIMIT 1 OFFSET ?"
     for (version,) in connection.execute(newest_first, (RECORDED,)).fetchall():
         for table in ("hashes", "contributions"):
             connection.execute(f"DELETE FROM {table} WHERE version <= ?", (version,))
-        # Tells `Origins` why they are missing.
+        # This flag tells `Origins` why the old versions are missing.
         connection.execute("PRAGMA user_version = 1")
 
 
@@ -231,7 +231,7 @@ class Origins:
         return int(self._query("SELECT COALESCE(MIN(version), 1) FROM contributions")[0][0])
 
     def why_unknown(self, version: int) -> str:
-        """Explain why it is unknown what made a version."""
+        """Explain why there is no record of a version."""
         ends = "SELECT (SELECT MAX(version) FROM contributions WHERE version < ?), MIN(version) FROM contributions"
         ((before, after),) = self._query(f"{ends} WHERE version > ?", (version, version))
         if after is None or version < 1:
@@ -258,7 +258,7 @@ class Origins:
                 yield Apply(version, number, tuple(GradientHeader(*row[2:]) for row in group))
 
     def last_uses(self, after: int) -> dict[int, int]:
-        """Return, for every version at which gradients were computed, the last update after `after` that uses one."""
+        """Map each version at which gradients were computed to the last update after `after` that uses one of them."""
         query = "SELECT computed_at, MAX(version) FROM contributions WHERE version > ? GROUP BY computed_at"
         return dict(self._query(query, (after,)))
 
@@ -284,10 +284,10 @@ class Origins:
 
 
 def origin_of(folder: Path, version: int) -> tuple[Apply, str]:
-    """Return the update that made a version, and the hash of its θ; empty if it was not recorded.
+    """Return the update that made a version, and the hash of that θ. The hash is empty if it was not recorded.
 
     Raises:
-        RequestError: if it is unknown what made the version.
+        RequestError: if there is no record of the version.
     """
     with closing(Origins(folder)) as origins:
         update = next(origins.updates(version - 1, version), None)

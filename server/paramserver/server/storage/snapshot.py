@@ -1,7 +1,7 @@
 """A snapshot and its file format: safetensors, which holds no code and which any safetensors library reads.
 
-θ is stored under its own tensor names after `theta/`. The loss history is in the same file, 40 bytes a point, because
-it must always belong to the same version as θ.
+The tensors of θ keep their names, with the prefix `theta/`. The loss history, 40 bytes per point, is in the same file,
+because it must always belong to the same version as θ.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from paramserver.wire.moments import Moments
 from paramserver.wire.parameter_partitions import parts_of
 from paramserver.wire.renamed import stored_stats
 
-#: Raised when an older program could no longer read what this one writes.
+#: Incremented whenever older releases can no longer read what this one writes.
 FORMAT = 1
 
 _DTYPES = {"F32": "<f4", "F64": "<f8", "U64": "<u8", "I64": "<i8"}
@@ -58,7 +58,7 @@ class Parameters:
         """Return a store with a copy of these parameters, which may be views of the bytes of a whole file.
 
         Raises:
-            StateError: if they are those of another server.
+            StateError: if they belong to another server.
         """
         part = parts_of(self.layout.whole, job)[partition]
         if (self.layout.start, self.layout.size) != (part.start, part.size):
@@ -244,7 +244,7 @@ def _from_record(record: dict[str, Any], header: dict[str, Any], data: memoryvie
     parameters = None
     if record["layout"] is not None:
         whole = Layout(record["layout"], job.train.dtype)
-        # Of several parts with the same start, all are empty.
+        # If several parts have the same start, they are all empty.
         start = record["start"]
         layout = next(part for part in parts_of(whole, job) if part.start == start)
 

@@ -1,6 +1,6 @@
 """The state directory of a server: its last two snapshots, each written atomically.
 
-    server.json                          how often a server has started here
+    server.json                          how many times a server has started here
     <serial>-<tag>-<sha256>.safetensors  a snapshot; its name holds the hash of its bytes, so that one rename puts
                                          content and checksum in place together
     snapshot.partial                     an unfinished snapshot, which is ignored
@@ -11,9 +11,9 @@
 All files of a job share a tag, which is chosen when the job is submitted. It is read from the file names and never
 computed again, so a later release of this program finds the same files.
 
-A file is synced before it is renamed, and the directory after that. So neither a killed process nor a loss of power
-loses anything that was announced as saved. One server at a time uses a directory. The kernel releases its lock with the
-process.
+A file is synced before it is renamed, and the directory is synced afterwards. So anything announced as saved survives
+a killed process or a power failure. Only one server can use a directory at a time. The kernel releases the lock when
+the process ends.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ from paramserver.wire.new_files import PRIVATE, create
 
 log = logging.getLogger(__name__)
 
-#: Number of snapshots kept of a job.
+#: Number of snapshots kept per job.
 KEPT = 2
 
-#: Each start of a server has its own range of lease terms, of this size, above all earlier ones.
+#: Number of lease terms reserved for each server start. Each range lies above all earlier ones.
 TERMS_PER_START = 1 << 32
 
 #: How many earlier jobs leave their last parameters in `finished/`.
@@ -64,14 +64,14 @@ class Saved(NamedTuple):
 
 
 class Reach(NamedTuple):
-    """A snapshot that can be restored, and the version that the write-ahead log leads to from there."""
+    """A snapshot that can be restored, and the last version that replaying the write-ahead log reaches from it."""
 
     job_id: str
     #: Phase of the job in the snapshot, see `EngineState`.
     phase: str
     #: Version of θ in the snapshot.
     version: int
-    #: The last version that the log leads to; without a log, the version of the snapshot.
+    #: The last version that the log reaches; without a log, the version of the snapshot.
     last: int
 
 
@@ -99,10 +99,10 @@ class StateDirectory:
         #: The job that the files belong to, and their tag.
         self._job_id = ""
         self.tag = _new_tag("", 0)
-        #: The last result of `reaches`, and the names and sizes of all files then.
+        #: The cached result of `reaches`, and the names and sizes of all files when it was computed.
         self._reaches: list[Reach] = []
         self._seen: list[tuple[str, int]] | None = None
-        #: Snapshots that could not be read then, and why.
+        #: Snapshots that `reaches` could not read, and why.
         self._damaged: dict[Path, str] = {}
         self._newest: Snapshot | None = None
         try:
@@ -118,10 +118,10 @@ class StateDirectory:
         os.close(self._lock)
 
     def begin(self, snapshot: Snapshot) -> Saved:
-        """Write the first snapshot of a job. Earlier files do not belong to it, even under the same job id.
+        """Write the first snapshot of a job. Earlier files never count as part of it, even if the job id is the same.
 
         Raises:
-            StateError: as from `save`.
+            StateError: see `save`.
         """
         self._archive()
         return self._begin(snapshot)
@@ -131,15 +131,15 @@ class StateDirectory:
         try:
             return self.save(snapshot)
         except StateError:
-            # The files are still those of the job before.
+            # The files still belong to the previous job.
             self._job_id = before
             raise
 
     def save(self, snapshot: Snapshot, common: int | None = None) -> Saved:
         """Write a snapshot, which is durable once this returns.
 
-        Of the older snapshots only the newest is kept; with several servers, the newest up to version `common`, from
-        which all servers can continue.
+        Only the newest of the older snapshots is kept. With several servers, it is the newest up to version `common`,
+        from which all servers can continue.
 
         Raises:
             StateError: if it cannot be written. Earlier snapshots stay.
@@ -149,7 +149,7 @@ class StateDirectory:
         with self._writing:
             try:
                 sha256 = self._write(partial, snapshot.pieces(theta))
-                # Never used twice: if the sync fails after the rename, a file with this number stays.
+                # Never reuse a serial: if the sync fails after the rename, a file with this number remains.
                 self._serial += 1
                 tag = self.tag if snapshot.job_id == self._job_id else _new_tag(snapshot.job_id, self._serial)
                 file = self.path / f"{self._serial:010d}-{tag}-{sha256}.safetensors"
@@ -170,16 +170,16 @@ class StateDirectory:
         return Saved(file, snapshot.version, theta)
 
     def clear(self) -> None:
-        """Remove the snapshots of the last job, so that they are not taken for those of a job that keeps none.
+        """Remove the last job's snapshots, so that they are not attributed to a new job that saves none.
 
         Raises:
-            StateError: if one may reappear after a crash.
+            StateError: if a snapshot could reappear after a crash.
         """
         self._archive()
         self._remove(lambda _file: True)
 
     def _archive(self) -> None:
-        """Keep the last parameters of the job that makes room for another one."""
+        """Keep the last parameters of the job that is being replaced."""
         with self._writing:
             newest = self._good[-1] if self._good else None
             if newest is None or not self._versions.get(newest):
@@ -187,8 +187,8 @@ class StateDirectory:
             folder = self.path / FINISHED
             try:
                 folder.mkdir(mode=0o700, exist_ok=True)
-                # A link, because the file must stay in its place until the new job has a snapshot. It is there already
-                # if an earlier attempt to begin a job has failed.
+                # Link instead of moving, because the file must stay in place until the new job has a snapshot. The link
+                # already exists if an earlier attempt to begin a job has failed.
                 with suppress(FileExistsError):
                     (folder / newest.name).hardlink_to(newest)
                 for old in sorted(folder.iterdir())[:-KEPT_JOBS]:
@@ -220,7 +220,7 @@ class StateDirectory:
         return None
 
     def take_newest(self) -> Snapshot | None:
-        """Return the newest undamaged snapshot found on opening, once; None if there is none."""
+        """Return the newest undamaged snapshot found on opening; None if there is none or it was already taken."""
         newest, self._newest = self._newest, None
         return newest
 
@@ -241,7 +241,7 @@ class StateDirectory:
                 self._add_reach(file, found)
             self._reaches, self._seen = found, files
         if not self._reaches:
-            # The job starts again on all servers if none has parameters. That would delete what the others have.
+            # If no server has parameters, the job starts from scratch everywhere, which would delete the others' files.
             check_fresh_start(self.path, self.tag, self._damaged)
         return self._reaches
 
@@ -266,15 +266,15 @@ class StateDirectory:
         return None
 
     def continue_from(self, beginning: Snapshot, version: int | None) -> None:
-        """Remove snapshots of later versions, whose numbers will be used again; for None, all snapshots.
+        """Remove the snapshots after `version`, whose version numbers will be reused. For None, remove all snapshots.
 
-        The next segment of the write-ahead log makes its later gradients void.
+        The next segment of the write-ahead log invalidates the logged gradients after `version`.
 
         Args:
-            beginning: the job without parameters, which is kept if it starts again from the beginning.
+            beginning: the job without parameters. It is saved if the job starts from scratch.
 
         Raises:
-            StateError: if one may reappear after a crash.
+            StateError: if a snapshot could reappear after a crash.
         """
         if version is not None:
             self._remove(lambda file: self._versions.get(file, version) > version)
@@ -304,7 +304,7 @@ class StateDirectory:
         return self._versions.get(self._good[-1]) if self._good else None
 
     def sync(self) -> None:
-        """Sync the names of new files.
+        """Sync the directory, so that the names of new files are durable.
 
         Raises:
             OSError: if that fails.
@@ -316,7 +316,7 @@ class StateDirectory:
         files = _snapshots(self.path)
         if not files:
             return None
-        # Snapshots of an earlier job are there if the server died before it removed them.
+        # Snapshots of an earlier job remain if the server died before it removed them.
         self.tag = _tag_of(files[-1])
         files = [file for file in files if _tag_of(file) == self.tag]
         damaged: dict[Path, str] = {}
@@ -329,7 +329,7 @@ class StateDirectory:
                 try:
                     reach(snapshot.version, segments(self.path, self.tag))
                 except StateError as error:
-                    # Perhaps only a damaged snapshot is missing between this one and the log.
+                    # The log may be intact, with a damaged snapshot causing the gap before it.
                     raise StateError("\n".join([str(error), *damaged.values()])) from None
                 for reason in damaged.values():
                     log.error("%s; continuing from the one before it", reason)
@@ -376,7 +376,7 @@ class StateDirectory:
             raise StateError(f"state directory {self.path}: {error.strerror}") from None
 
     def _remove_others(self) -> None:
-        # Files that stay do no harm: the next save tries again, and a restart takes the newest.
+        # Leftover files do no harm: the next save tries again, and a restart uses the newest.
         with suppress(OSError):
             for file in _snapshots(self.path):
                 if file not in self._good:
@@ -386,7 +386,7 @@ class StateDirectory:
     @staticmethod
     def _write(partial: Path, pieces: Iterable[memoryview]) -> str:
         digest = hashlib.sha256()
-        # A server that was killed may have left one.
+        # A killed server may have left a partial file.
         partial.unlink(missing_ok=True)
         with create(partial, PRIVATE) as file:
             for piece in pieces:
@@ -423,7 +423,7 @@ def _read(file: Path) -> tuple[Snapshot | None, str]:
     try:
         return parse(memoryview(data)), ""
     except StateError as error:
-        # The bytes are undamaged, so an older snapshot would only hide the error.
+        # The file is undamaged, so falling back to an older snapshot would only hide the error.
         raise StateError(f"snapshot {file}: {error}") from None
 
 

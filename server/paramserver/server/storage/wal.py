@@ -9,8 +9,8 @@ The log starts from a snapshot. Every snapshot begins a new segment, and segment
 removed. If the log cannot be written, nothing is acknowledged and no work is given out. The server then tries
 snapshots; the first that succeeds makes everything before it durable and begins a new segment.
 
-With several servers, each logs its part of every gradient. A version is durable when it is on all disks: the others
-report to the coordinator, which alone knows.
+With several servers, each logs its part of every gradient. A version is durable when it is on all disks. Followers
+report their progress to the coordinator, so only the coordinator knows when that is.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ from paramserver.wire.transport.framing import Message
 
 log = logging.getLogger(__name__)
 
-#: A segment larger than this, and than this many snapshots, requests a snapshot. That bounds the restart time and the
-#: disk space.
+#: A snapshot is requested when a segment exceeds both this size and `SEGMENT_SNAPSHOTS` times the size of θ. This
+#: bounds the restart time and the disk space.
 SEGMENT_BYTES = 256 << 20
 SEGMENT_SNAPSHOTS = 8
 
@@ -47,7 +47,7 @@ AHEAD_VERSIONS = 1024
 #: Workers wait if the disk is this many bytes behind.
 AHEAD_BYTES = 64 << 20
 
-#: While no message waits, a group is written this long after its first gradient. A sync costs as much processor
+#: If no message is waiting, a group is written this long after its first gradient. A sync costs as much processor
 #: time as writing six gradients of 40 kB.
 LINGER_S = 0.005
 #: A group of this size is written at once.
@@ -91,11 +91,11 @@ class WriteAheadLog:
         self.on_progress: Callable[[], None] = lambda: None
         self._writer = WalWriter(directory, run.engine.version)
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="log")
-        #: Deferred messages in order, each with the version that it waits for. Work may overtake promises.
+        #: Deferred messages in order, each with the version that it waits for. Work may overtake promises, see `defer`.
         self._work: deque[tuple[int, Deliver, Sequence[Message]]] = deque()
         self._promises: deque[tuple[int, Deliver, Sequence[Message]]] = deque()
         self._pending: list[Entry] = []
-        #: Will write the pending entries; None if there are none, or while the group before is being written.
+        #: Triggers the write of the pending entries; None if there are none, or while the previous group is written.
         self._timer: asyncio.Handle | None = None
         #: The timer fires in this turn of the event loop.
         self._is_due = False
@@ -106,13 +106,13 @@ class WriteAheadLog:
         self._on_disk = [run.engine.version] * (1 + others)
         #: Why each server cannot write; empty if it can.
         self._errors = [""] * (1 + others)
-        #: Why training waits for a disk, since when on the loop's clock, and which version was durable then.
+        #: While training waits for a disk: the reason, the loop time when it began, and the durable version then.
         self._trouble: tuple[str, float, int] | None = None
-        #: The newest version that has to be durable before it is announced. Rounds need not be.
+        #: The newest version that must be durable before it is announced. Versions made in rounds are exempt.
         self._promised = run.engine.version
         #: Number of versions that θ may be ahead of the disk while work is given out.
         self._ahead = AHEAD_VERSIONS
-        #: Nothing from this version on is durable until there is a snapshot of it; None if there is one.
+        #: No version from this one onwards is durable until it has a snapshot; None if no snapshot is missing.
         self._missing_base: int | None = None
         #: Gradients are being logged; False in sync mode, before the first θ, and after a failure.
         self._active = False
@@ -122,7 +122,7 @@ class WriteAheadLog:
         self._bytes = 0
         self._changed = asyncio.Event()
         if self._logs:
-            # What was recovered is on disk.
+            # The recovered state is already on disk.
             self._begin_segment(continues=True)
 
     @property
@@ -138,12 +138,12 @@ class WriteAheadLog:
 
     @property
     def error(self) -> str:
-        """Why nothing becomes durable at the moment; empty if all is well."""
+        """Why nothing can be made durable at the moment; empty if all is well."""
         return next(filter(None, self._errors), "")
 
     @property
     def wait(self) -> Wait | None:
-        """The disk that training waits for, from the first failure until it works again."""
+        """Describes the wait for a disk, from the first failure until the disk works again; otherwise None."""
         if self._trouble is None:
             return None
         reason, since, _ = self._trouble
@@ -173,7 +173,7 @@ class WriteAheadLog:
         size = record.nbytes
         # The log is useless without the snapshot from which the segment starts.
         durable = self._on_disk[0] if self._missing_base is None else 0
-        # Not in the thread, which would compete for the interpreter lock.
+        # Encode here, because the writer thread would compete for the GIL.
         self._add_frame(record.version, encode(self._segment_id, record, durable), size)
         self._ahead = min(AHEAD_VERSIONS, AHEAD_BYTES // max(1, size))
         before = self._bytes
@@ -207,7 +207,7 @@ class WriteAheadLog:
             raise StateError(f"version {version} of θ is not safe: {self.error}")
 
     def reported(self, partition: int, durable: int, error: str) -> None:
-        """Note what another server reports of its log."""
+        """Record the state of another server's log."""
         if error and error != self._errors[partition]:
             log.error("partition %d: %s; training waits for the disk", partition, error)
         self._on_disk[partition], self._errors[partition] = durable, error
@@ -252,7 +252,7 @@ class WriteAheadLog:
             self._release()
 
     async def close(self) -> None:
-        """Write what is pending, and end. Callers that wait for more get an error."""
+        """Write the pending entries and close the log. Callers that wait for later versions get an error."""
         with suppress(StateError):
             await self.until_written()
         self._active, self._closed, self._errors[0] = False, True, self._errors[0] or "the log was closed"
@@ -296,7 +296,7 @@ class WriteAheadLog:
             self._schedule()
 
     def _schedule(self) -> None:
-        """Schedule the writing of pending entries, at once if a message waits for it."""
+        """Schedule a write of the pending entries, without delay if a message is waiting for it."""
         if self._writing or not self._pending or self._is_due:
             return
         last, is_awaited = self._pending[-1], self._waiting or self._work or self._promises
@@ -323,7 +323,7 @@ class WriteAheadLog:
         self._release()
 
     def _release(self) -> None:
-        """Deliver the messages that may be sent by now."""
+        """Deliver the deferred messages that may now be sent."""
         durable = self.durable
         if self._trouble is not None and not self.error and (durable > self._trouble[2] or durable >= self._promised):
             self._trouble = None
@@ -343,7 +343,7 @@ class WriteAheadLog:
         self._active, self._errors[0] = False, f"the log cannot be written: {error.strerror}"
         self._pending = [entry for entry in self._pending if isinstance(entry, SnapshotSaved)]
         reason = f"the log in {self._directory.path} cannot be written: {error.strerror}"
-        # The status shows for how long training has waited. A line for every attempt would flood stderr.
+        # The status shows how long training has waited. A line for every attempt would flood stderr.
         if self._trouble is None:
             log.error("%s; training waits for the disk", reason)
         self._note_trouble(reason)

@@ -22,7 +22,7 @@ from typing import BinaryIO, NamedTuple, Self
 from paramserver.server.engine.events import GradientHeader
 from paramserver.wire.job import TrainSection
 
-#: Raised when an older program could no longer read what this one writes.
+#: Incremented whenever older releases can no longer read what this one writes.
 FORMAT = 1
 
 SEGMENT_ID_BYTES = 8
@@ -31,7 +31,7 @@ _HEADER = struct.Struct(f"<{SEGMENT_ID_BYTES}sQQQQI")
 _CHECK_BYTES = 4
 HEADER_BYTES = _HEADER.size + _CHECK_BYTES
 
-#: Bytes read at once in search of the next frame behind damaged bytes.
+#: Number of bytes read at a time when searching for the next frame after damaged bytes.
 _CHUNK_BYTES = 1 << 16
 
 _json = json.JSONEncoder(check_circular=False, separators=(",", ":")).encode
@@ -43,16 +43,16 @@ class SegmentName(NamedTuple):
     """The parts of a segment's file name. The names of one job sort in the order of the segments."""
 
     serial: int
-    #: The job, as in the names of its snapshots.
+    #: The job's tag, as in the names of its snapshots.
     job: str
     #: The version of θ that the first gradient is applied to.
     base: int
-    #: Random, so that no other bytes are taken for a frame of this segment.
+    #: Random, so that no other bytes are mistaken for a frame of this segment.
     segment_id: bytes
 
     @classmethod
     def parse(cls, name: str) -> Self | None:
-        """Parse a file name; None if it is not that of a segment."""
+        """Parse a file name; None if it is not a segment name."""
         match = _NAME.fullmatch(name)
         if match is None:
             return None
@@ -68,7 +68,7 @@ class Record(NamedTuple):
     version: int
     #: Number of the update for schedules.
     step: int
-    #: Seconds of training until then.
+    #: Seconds of training up to this update.
     elapsed_s: float
     header: GradientHeader
     #: Its values in consecutive pieces.
@@ -110,7 +110,7 @@ def commit_record(segment_id: bytes, durable: int) -> bytes:
 
 
 def frames(file: BinaryIO, segment_id: bytes) -> Iterator[Frame]:
-    """Yield the frames of a segment, also those behind damaged bytes, one at a time.
+    """Yield the frames of a segment one at a time, including those after damaged bytes.
 
     Raises:
         OSError: if the file cannot be read.
@@ -128,7 +128,7 @@ def frames(file: BinaryIO, segment_id: bytes) -> Iterator[Frame]:
         body = file.read(head_bytes + value_bytes)
         whole = len(body) == head_bytes + value_bytes and zlib.crc32(body) == body_crc
         yield Frame(version, durable, body[:head_bytes] if whole else b"", memoryview(body)[head_bytes:])
-        # The header is undamaged, so the next frame begins behind the body, even if the body is damaged.
+        # The header is undamaged, so the next frame begins after the body, even if the body is damaged.
         at += HEADER_BYTES + head_bytes + value_bytes
 
 
@@ -140,7 +140,7 @@ def _find(file: BinaryIO, segment_id: bytes, at: int) -> int:
         window += chunk
         if (found := window.find(segment_id)) >= 0:
             return at + found
-        # The id may lie across two chunks.
+        # The id may span two chunks.
         searched = max(0, len(window) - len(segment_id) + 1)
         at, window = at + searched, window[searched:]
     return at + len(window)

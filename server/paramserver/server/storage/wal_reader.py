@@ -1,4 +1,4 @@
-"""Reads the write-ahead log: every acknowledged gradient, in the order in which it counted."""
+"""Reads the write-ahead log: every acknowledged gradient, in the order in which it was applied."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def segments(folder: Path, job: str) -> list[tuple[SegmentName, Path]]:
 
 
 def remove_segments(folder: Path, but_of: str = "") -> None:
-    """Remove the logs of all jobs but one. A file that stays does no harm, since no job has its tag."""
+    """Remove all logs except that of the job `but_of`. A leftover file does no harm, since no job has its tag."""
     with suppress(OSError):
         for file in folder.iterdir():
             name = SegmentName.parse(file.name)
@@ -33,19 +33,19 @@ def remove_segments(folder: Path, but_of: str = "") -> None:
 def records(
     version: int, files: Sequence[tuple[SegmentName, Path]], until: int | None = None, is_newest: bool = True
 ) -> Iterator[tuple[Record, TrainSection]]:
-    """Yield the gradients after a version in order, each with the policy under which it counted.
+    """Yield the gradients after a version in order, each with the policy under which it was applied.
 
-    They are synced first, since the process that wrote them may have been killed before it did.
+    The files are synced first, because the process that wrote them may have been killed before it synced them.
 
     Args:
         until: the last version to yield.
-        is_newest: whether no newer snapshot exists. Behind an older one the log may have gaps, since rounds are not
-            logged.
+        is_newest: whether `version` is the newest snapshot. After an older snapshot the log may have gaps, because
+            rounds are not logged.
 
     Raises:
         StateError: if an acknowledged gradient cannot be read, or a newer program wrote the log.
     """
-    # A server that has gone back begins a new segment. It replaces all versions after its base in older segments.
+    # A server that rolls back begins a new segment, which supersedes all versions after its base in older segments.
     durable = 0
     for index, (name, file) in enumerate(files):
         limit = min((newer.base for newer, _ in files[index + 1 :]), default=sys.maxsize)
@@ -71,7 +71,7 @@ def records(
 
 
 def reach(version: int, files: Sequence[tuple[SegmentName, Path]], is_newest: bool = True) -> int:
-    """Return the last version that a snapshot of `version` and the log lead to, see `records`."""
+    """Return the last version that replaying the log reaches from a snapshot of `version`, see `records`."""
     return max((record.version for record, _ in records(version, files, None, is_newest)), default=version)
 
 
@@ -90,7 +90,7 @@ def _frames(file: Path, segment_id: bytes) -> Iterator[Frame]:
 
 
 def _read_policy(frame: Frame, file: Path) -> TrainSection | None:
-    """Return the policy of the segment; None if its first frame is damaged, so that no other can be used."""
+    """Return the segment's policy; None if its first frame is damaged, which makes the other frames unusable."""
     if not frame.head.startswith(b"{"):
         return None
     head = json.loads(frame.head)

@@ -14,7 +14,7 @@ from paramserver.server.storage.wal_reader import segments
 from paramserver.wire.job import TrainSection
 from paramserver.wire.new_files import PRIVATE
 
-#: Buffers in one system call, below the limit of every system.
+#: Maximum number of buffers per system call, which is below the limit of every system.
 _BUFFERS = 512
 
 
@@ -23,14 +23,14 @@ class NewSegment(NamedTuple):
 
     base: int
     train: TrainSection
-    #: The log has everything up to `base`. Otherwise a snapshot of that version has to be saved first.
+    #: Whether the log has everything up to `base`. If not, a snapshot of that version has to be saved first.
     continues: bool
     segment_id: bytes
 
 
 @dataclass(slots=True)
 class Frames:
-    """Encoded gradients, one after the other, for the segment begun before them."""
+    """Consecutive encoded gradients. They belong to the segment that was begun last."""
 
     pieces: list[bytes | memoryview] = field(default_factory=list)
     #: Version of θ that the last of them makes.
@@ -65,7 +65,7 @@ class WalWriter:
         #: snapshot.
         self._promised = 0
         self._durable = version
-        #: What was written is durable only with a snapshot of this version; None if there is one.
+        #: The written gradients are not durable until this version has a snapshot; None if no snapshot is missing.
         self._missing_base: int | None = None
         self._buffers: list[bytes | memoryview] = []
 
@@ -86,7 +86,7 @@ class WalWriter:
                         self._open(entry)
                     case SnapshotSaved(version):
                         if self._missing_base is not None and version >= self._missing_base:
-                            # From now on, this snapshot and the log lead to everything after it.
+                            # From now on, every later version can be restored from this snapshot and the log.
                             self._written = max(self._written, self._missing_base)
                             self._missing_base = None
                         self._durable = max(self._durable, version)
@@ -120,7 +120,7 @@ class WalWriter:
         if self._buffers:
             _write_all(self._file, self._buffers)
             self._buffers = []
-            # Unlike a write, this survives a loss of power.
+            # A write alone would not survive a power failure.
             os.fdatasync(self._file)
             self._is_begun = True
         if self._missing_base is None:
@@ -148,7 +148,7 @@ class WalWriter:
         files = segments(self._directory.path, self._job)
         for (_, file), (following, _) in itertools.pairwise(files):
             if oldest is not None and following.base <= oldest:
-                # A segment that stays does no harm.
+                # A leftover segment does no harm.
                 with suppress(OSError):
                     file.unlink()
 

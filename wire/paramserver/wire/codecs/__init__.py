@@ -1,4 +1,4 @@
-"""Codecs that compress gradients and parameters. Workers and servers choose them by the same functions."""
+"""Codecs that compress gradients and parameters. Workers and servers select them with the same functions."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def codec_named(name: str) -> Codec | None:
 
 
 def vector_codec(job: Job, layout: Layout) -> OwnCompressor | None:
-    """Return the codec that encodes the whole vector of a gradient at once; None if the job has another one."""
+    """Return the codec that encodes the whole vector of a gradient at once; None if the job uses no such codec."""
     return OwnCompressor(layout, job.wire.push) if is_own(job.wire.push) else None
 
 

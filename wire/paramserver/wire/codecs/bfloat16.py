@@ -1,8 +1,8 @@
 """bfloat16: the upper half of a float32, with its range and 8 bits of precision.
 
-Rounding is to nearest, ties to even. NaN stays NaN (quiet, with its sign) and infinity stays infinity; from 2¹²⁸ − 2¹¹⁹
-on (about 3.3962e38) finite values become infinite. With the extra
-`fast`, numba's kernels are used. They give the same bits as numpy's, which work in blocks that fit in the cache.
+Rounding is to nearest, ties to even. NaN stays NaN (quiet, with its sign) and infinity stays infinity; finite values of
+2¹²⁸ − 2¹¹⁹ (about 3.3962e38) or more become infinite. With the extra `fast`, numba kernels are used. They give the same
+bits as the numpy code, which works in blocks that fit in the cache.
 
 Source: the format is that of Wang and Kanwar, "BFloat16: The secret to high performance on Cloud TPUs", 2019.
 
@@ -21,10 +21,10 @@ from paramserver.wire.codecs.codec import Origin
 from paramserver.wire.kernels import AVAILABLE, compiled
 from paramserver.wire.layout import Array
 
-#: Values of one block of numpy's passes; two such vectors of 4 bytes fit into a second-level cache.
+#: Values per block in the numpy code. Two blocks of 4-byte values fit in an L2 cache.
 BLOCK = 1 << 15
 
-#: Bit pattern of infinity without the sign; above are NaNs.
+#: Bit pattern of infinity without the sign; larger patterns are NaNs.
 INFINITY = 0x7F80
 
 

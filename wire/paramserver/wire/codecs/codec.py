@@ -12,7 +12,7 @@ from paramserver.wire.layout import Array
 
 
 class Origin(NamedTuple):
-    """Identifies the values, and so the random bits for their rounding."""
+    """Identifies a range of values, and so determines the random bits for rounding them."""
 
     seed: int
     shard: int
@@ -31,8 +31,7 @@ class Codec(Protocol):
         """Return the encoded length of `count` values."""
 
     def encode(self, values: Array, out: Array, origin: Origin) -> bool:
-        """Write the encoded values to `out`, uint8 of shape (nbytes(values.size),); return whether all are finite after
-        encoding."""
+        """Encode into `out`, which is uint8 of shape (nbytes(values.size),); return whether all values stay finite."""
 
     def decode(self, payload: memoryview, out: Array) -> bool:
         """Write the values to `out`, float32, and return whether all are finite.
@@ -40,5 +39,5 @@ class Codec(Protocol):
         The payload has nbytes(out.size) bytes. It may come from a hostile peer.
 
         Raises:
-            TensorError: if no encoder writes these bytes.
+            TensorError: if the bytes are not a valid encoding.
         """

@@ -1,6 +1,6 @@
 """float16, IEEE 754 binary16: 11 bits of precision from 6e-5 to 65504, fewer below, and infinity above.
 
-Rounding is to nearest, ties to even. A finite value from 65520 on becomes infinite, and one below 3e-8 becomes 0.
+Rounding is to nearest, ties to even. A finite value of 65520 or more becomes infinite, and one below 3e-8 becomes 0.
 
 Source: IEEE Standard for Floating-Point Arithmetic, 754-2008, section 3.6.
 
@@ -14,7 +14,7 @@ import numpy as np
 from paramserver.wire.codecs.codec import Origin
 from paramserver.wire.layout import Array, is_finite
 
-#: Bit pattern of infinity without the sign; above are NaNs.
+#: Bit pattern of infinity without the sign; larger patterns are NaNs.
 INFINITY = 0x7C00
 
 

@@ -1,17 +1,17 @@
 """int8 with stochastic rounding: one byte per value, without bias.
 
 Every bucket of 1024 values has a scale, its largest magnitude. A value becomes one of the 255 levels k · scale / 127,
-the one below or above it. The choice is random, and its mean is the value itself. The random bits depend on seed,
+the one below or above it. The choice is random, and unbiased: its mean is the value. The random bits depend on seed,
 shard, step and index only, so a gradient that is computed again gives the same bytes.
 
-Bytes of n values: ⌈n/1024⌉ scales as float32, then n levels as int8.
+Encoding of n values: ⌈n/1024⌉ scales as float32, then n levels as int8.
 
 Source: QSGD (Alistarh et al., "QSGD: Communication-Efficient SGD via Gradient Quantization and Encoding", 2017, section
 3), with buckets and the largest magnitude for the norm as in its experiments, and without its entropy code.
 
 Warning: the error of a value is up to scale / 127, so a bucket with one large value blurs its small ones. The variance
-that this adds to the gradient does not shrink as training converges on a fixed learning rate. Levels of a scale below
-2⁻¹¹² (2e-34) are denormal, and as coarse as those are.
+that this adds to the gradient does not shrink as training converges at a fixed learning rate. If a scale is below 2⁻¹¹²
+(2e-34), its levels are subnormal numbers and lose precision.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from paramserver.wire.codecs.codec import Origin
 from paramserver.wire.errors import TensorError
 from paramserver.wire.layout import Array
 
-#: Values that share a scale; divides the grid.
+#: Number of values that share a scale; a divisor of `layout.GRID`.
 BUCKET = 1024
 
 LEVELS = 127
@@ -83,8 +83,8 @@ class Int8:
 def uniform(origin: Origin, count: int) -> Array:
     """Return numbers from [0, 1): float32, multiples of 2⁻²⁴, shape (count,).
 
-    Number i of the flat vector is the upper 24 bits of half i mod 2 (lower half first) of word ⌊i/2⌋ of Philox4x64-10
-    with the key (seed · 2³² + shard, 2⁶³ + step).
+    Element i of the flat vector takes the upper 24 bits of one half of word ⌊i/2⌋: the lower half if i is even, else
+    the upper half. The words come from Philox4x64-10 with the key (seed · 2³² + shard, 2⁶³ + step).
     """
     key = np.array([(origin.seed << 32) | origin.shard, _KEY | origin.step], dtype=np.uint64)
     # A counter gives four words, which are eight numbers.

@@ -1,4 +1,4 @@
-"""Gradients as a compressor of the user encodes them, see `paramserver.wire.methods`."""
+"""Encodes gradients with a user's compressor, see `paramserver.wire.methods`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from paramserver.wire.methods import checked, explained, generator, new
 class OwnCompressor:
     """Encodes and decodes the whole flat vector of a layout.
 
-    Both ends get the same random numbers, so positions that were drawn need not be sent.
+    Both ends get the same random numbers, so randomly chosen positions need not be sent.
     """
 
     def __init__(self, layout: Layout, name: str) -> None:

@@ -1,7 +1,7 @@
 """Messages over a socket, a faster alternative to the gRPC stream.
 
 A message through gRPC passes between several threads, and its tensor is copied several times. Here a message costs only
-system calls: a tensor is sent from the array that holds it, and received in the array that keeps it. Each message is
+system calls: a tensor is sent from the array that holds it, and received directly into its destination. Each message is
 preceded by its length, 4 bytes, little-endian. A message of length 0 is a ping, see `pings`.
 """
 
@@ -31,7 +31,7 @@ MAX_BYTES = 16 << 20
 _LENGTH = struct.Struct("<I")
 _LENGTH_BYTES = _LENGTH.size
 
-#: Longer messages get memory of their own; several shorter ones are read at once.
+#: Messages longer than this get their own buffer; shorter ones are read several at a time.
 _LARGE = 1 << 15
 
 #: Maximum number of bytes that are read or written before other tasks of the event loop run.
@@ -51,12 +51,12 @@ _BATCH = 64
 #: smaller answers the threads would mostly wait for the interpreter lock.
 _BULK = 1 << 23
 
-#: How long a thread waits for a full socket before it makes room for other threads.
+#: How long a thread waits for a full socket before it gives way to other senders.
 _PATIENCE_MS = 5
 
 _threads = ThreadPoolExecutor(min(4, os.cpu_count() or 1), "data-channel")
 
-#: How long the gRPC stream has to report why it ends after its data channel has ended.
+#: After a data channel breaks, how long to wait for the gRPC stream to report the reason.
 GRACE_S = 2.0
 
 
@@ -137,7 +137,7 @@ class DataChannel:
         self.flush()
 
     def flush(self) -> None:
-        """Send as much as the socket takes now; the rest follows by itself."""
+        """Send as much as the socket takes now; the rest is sent in the background."""
         if self._waits_for_room or self._thread_sends or self.closed:
             return
         try:
@@ -159,8 +159,7 @@ class DataChannel:
         self._on_drained()
 
     def _send_small(self) -> bool:
-        """Send an answer of one small message, the most frequent kind, in the shortest way; return whether it is
-        sent."""
+        """Try the fast path for the commonest answer, a single small message; return whether all of it was sent."""
         first, *others = _parts(self._unsent[0])
         if others or len(self._unsent) > 1:
             return False
@@ -314,7 +313,7 @@ class DataChannel:
             buffer[: self._filled] = bytes(buffer[start : start + self._filled])
 
     def _begin_large(self, beginning: memoryview, length: int) -> None:
-        """Choose the memory for a large message, and copy there what has arrived of it."""
+        """Choose the memory for a large message, and copy into it the bytes that have already arrived."""
         allocated = self.allocate(beginning, length)
         if allocated is None:
             target = np.empty(length, np.uint8).data
@@ -327,7 +326,7 @@ class DataChannel:
         target[: self._filled] = beginning
 
     def _on_peer_gone(self) -> None:
-        """Stop reading, and fail unless the owner closes this before: it may learn the reason from the gRPC stream."""
+        """Stop reading, and fail after `GRACE_S` unless the owner, who may learn the reason by gRPC, closes first."""
         self._stop_reading()
         if self._failing is None:
             error = Unreachable("the data channel's connection broke")

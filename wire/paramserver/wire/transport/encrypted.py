@@ -1,6 +1,6 @@
 """An encrypted connection for tensors.
 
-They travel in records: a length (4 bytes, little-endian), up to 1 MiB of data encrypted by AES-128-GCM
+Data is sent in records: a length (4 bytes, little-endian), up to 1 MiB of data encrypted by AES-128-GCM
 (NIST SP 800-38D), and a tag of 16 bytes. The nonce is the number of the record, the length is authenticated, and each
 direction has keys of its own, a new one after every 2^16 records. Python's `ssl` and gRPC take at least twice the time
 for large tensors.
@@ -26,9 +26,9 @@ Buffer = bytes | memoryview
 
 _LENGTH = struct.Struct("<I")
 _TAG_BYTES = 16
-#: Longest data of a record: short enough to encrypt one while the one before travels.
+#: Maximum data per record: small enough that one record is encrypted while the previous one is in transit.
 RECORD_BYTES = 1 << 20
-#: Records under one key; its 64 GiB are far below the limits of GCM.
+#: Number of records per key. That is 64 GiB at most, far below the limits of GCM.
 _RECORDS_A_KEY = 1 << 16
 
 
@@ -47,19 +47,19 @@ class EncryptedConnection(Connection):
         #: The record that is being received, and how many of its bytes have arrived.
         self._in = memoryview(bytearray(_LENGTH.size + RECORD_BYTES + _TAG_BYTES))
         self._count = 0
-        #: Decrypted data that did not fit in the room of its reader.
+        #: Decrypted data that did not fit in the reader's buffer.
         self._decrypted = memoryview(b"")
 
     @property
     def unsent(self) -> int:  # type: ignore[override]
-        """Bytes of the record that is being sent."""
+        """Number of unsent bytes of the current record."""
         return len(self._left)
 
     def write(self, buffers: Sequence[Buffer]) -> int:
         """Encrypt bytes from the start of `buffers` and send what there is room for; return how many were taken.
 
         Raises:
-            BlockingIOError: if there is no room, not even for the record before.
+            BlockingIOError: if there is no room, not even for the rest of the previous record.
             OSError: if nobody reads any more.
         """
         while self._left:
@@ -142,7 +142,7 @@ class _Keys:
 
 
 def _first_bytes(buffers: Sequence[Buffer], most: int) -> Buffer:
-    """Return the first bytes of buffers as one, without a copy if the first buffer is long enough."""
+    """Return up to `most` leading bytes as one buffer, without a copy if the first buffer is long enough."""
     first = buffers[0] if buffers else b""
     if len(first) >= most:
         return memoryview(first)[:most]

@@ -26,9 +26,9 @@ _LENGTH_DELIMITED = 2
 _ALIGNMENT = 8
 #: Minimum size of a payload that is aligned by a filler.
 _ALIGNED_FROM = 1024
-#: Minimum size of a payload that is not joined with its header: a copy of less is cheaper.
+#: Payloads of at least this size are kept apart from their header. Smaller ones are cheaper to copy.
 _SPLIT_FROM = 1 << 16
-#: The `filler` field (14, wire type 2) that fills a gap of 0, 1, 2, … bytes, or `_ALIGNMENT` bytes more.
+#: The `filler` field (14, wire type 2) for each gap of 0, 1, 2, … bytes. Some are `_ALIGNMENT` bytes longer.
 _FILLERS = [b"", *(bytes([0x72, n]) + bytes(n) for n in (7, 8, 1, 2, 3, 4, 5))]
 
 M = TypeVar("M", TrainRequest, TrainResponse)
@@ -42,7 +42,7 @@ class SplitMessage:
     def __init__(self, head: bytes, payload: memoryview) -> None:
         #: The encoded message without the payload.
         self.head = head
-        #: Hold `lock` to read it in another thread than the owner of the array.
+        #: Any thread other than the array's owner must hold `lock` to read this.
         self.payload = payload
         self.lock = Lock()
         self._whole = b""

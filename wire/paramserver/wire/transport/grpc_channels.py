@@ -19,10 +19,10 @@ _ALWAYS = (("grpc.enable_http_proxy", 0),)
 #: Pings reveal a peer that has vanished without closing its connection.
 PINGS = (
     ("grpc.keepalive_time_ms", 10_000),
-    # If TCP has no answer either: the cable or the power is gone.
+    # Applies if TCP gets no answer either, as when a cable is pulled or the power fails.
     ("grpc.keepalive_timeout_ms", 5_000),
-    # If TCP has an answer: a proxy or a tunnel no longer forwards the connection, or the ping waits behind large
-    # messages on a slow network.
+    # Applies if TCP still gets answers: a proxy or a tunnel no longer forwards the connection, or the ping waits behind
+    # large messages on a slow network.
     ("grpc.http2.ping_timeout_ms", 20_000),
     ("grpc.http2.max_pings_without_data", 0),
 )
@@ -72,7 +72,7 @@ def add_port(server: grpc.Server | grpc.aio.Server, address: str) -> int:
         try:
             now = own_certificate()
         except RequestError:
-            # Without its file, a server continues with the last key.
+            # If the key file is unusable, the server continues with the last key.
             return None
         if now is None or now == last:
             return None

@@ -16,7 +16,7 @@ _ANSWER_S = 1.0
 
 
 def check_key(address: str) -> None:
-    """Check that a server has this process's key. Also return if no server answers at the address.
+    """Check that a server has this process's key. Do nothing if no server answers at the address.
 
     Raises:
         RequestError: if the server has a different key, or if only one side uses `--insecure`.
@@ -35,7 +35,7 @@ def check_key(address: str) -> None:
                 f"machine, and set {KEY_VARIABLE} here to the key that it prints"
             ) from None
         except ssl.SSLError as error:
-            # Anything else may be a server that is just ending.
+            # Anything else may be a server that is shutting down.
             if own is None or error.reason != "WRONG_VERSION_NUMBER":
                 return
             raise RequestError(

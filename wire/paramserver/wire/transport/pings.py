@@ -25,9 +25,9 @@ MAX_UNANSWERED = 4
 class Pings:
     """Sends a ping on a channel every `PING_S` seconds.
 
-    With `expects_answers`, the channel fails if nothing arrives between `MAX_UNANSWERED` pings. Otherwise this is the
+    With `expects_answers`, the channel fails after `MAX_UNANSWERED` unanswered pings in a row. Otherwise this is the
     end that answers: it only sends a ping if something has arrived since its last one. It never fails because pings are
-    missing, since a worker may be busy with a long call of a C library.
+    missing, since a worker may be busy with a long call into a C library.
     """
 
     def __init__(self, channel: DataChannel, expects_answers: bool) -> None:

@@ -1,7 +1,7 @@
 """Memory that processes of the same user on the same machine share.
 
 A shared vector is an anonymous memory file. Another process opens it through the owner's file descriptors in /proc. The
-kernel frees it when no process maps it any more, however they end. It is sealed, so that it cannot shrink while
+kernel frees it once no process maps it, even after a crash. It is sealed, so that it cannot shrink while
 another process reads it, and with `owner_writes_only` only its creator can write to it.
 """
 
@@ -24,7 +24,7 @@ PAGE_BYTES = 4096
 #: The first page holds the sequence number. The vector starts on the second.
 HEADER_BYTES = PAGE_BYTES
 
-#: Size of the random content by which two processes find out whether they can share memory.
+#: Size of a probe: random bytes with which two processes test whether they can share memory.
 PROBE_BYTES = 32
 
 _SEAL_SHRINK = 0x0002
@@ -34,7 +34,7 @@ _SEAL_SEAL = 0x0001
 _SEAL_FUTURE_WRITE = 0x0010
 _ADD_SEALS, _GET_SEALS = 1033, 1034
 
-#: A change takes up to a second. After this time its owner must have died.
+#: Changing a vector takes up to a second. If a change is unfinished after this time, the owner must have died.
 STUCK_S = 2.0
 
 #: Whether this system supports anonymous memory files.
@@ -167,8 +167,7 @@ class SharedVectorWriter:
 
 
 def make_probe(content: bytes = b"") -> SharedVector | None:
-    """Return a vector with the content of another process's probe, or with random bytes; None if the system cannot
-    share memory."""
+    """Return a probe that holds `content` from another probe, or random bytes; None if memory cannot be shared."""
     if not AVAILABLE:
         return None
     probe = SharedVector.create(PROBE_BYTES, np.dtype(np.uint8))
@@ -177,8 +176,7 @@ def make_probe(content: bytes = b"") -> SharedVector | None:
 
 
 def is_copied(probe: SharedVector | None, pid: int, descriptor: int) -> bool:
-    """Return whether another process's vector holds the bytes of this process's probe: both see each other's
-    memory."""
+    """Return whether another process has copied this probe, which proves that each can read the other's memory."""
     with contextlib.suppress(ProtocolError):
         return probe is not None and read_probe(pid, descriptor) == probe.values.tobytes()
     return False

@@ -26,9 +26,9 @@ CONNECT_S = 2.0
 class Connection:
     """A connected, non-blocking socket, which it owns; bytes are not encrypted."""
 
-    #: Whether `read` may return less than there is.
+    #: Whether `read` may return fewer bytes than are available.
     reads_in_parts = False
-    #: Bytes that `write` has taken and that still wait for room.
+    #: Number of bytes that `write` has accepted but not sent yet.
     unsent = 0
 
     def __init__(self, connected: socket.socket) -> None:
@@ -97,7 +97,7 @@ def open_connection(connected: socket.socket, token: bytes, is_server: bool) -> 
 
 
 async def connect(host: str, port: int, token: bytes) -> Connection:
-    """Return a connection to a server, on which the token was sent.
+    """Connect to a server, send the token, and return the connection.
 
     Raises:
         OSError: if it fails.

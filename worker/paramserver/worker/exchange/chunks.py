@@ -43,7 +43,7 @@ def in_chunks(flat: Array, chunk_bytes: int) -> list[Chunk]:
 
 
 async def send_chunks(stream: Stream, chunks: Chunks, framed: Callable[[int, Array, bool], Message]) -> None:
-    """Send the chunks of a gradient; `framed` makes a message of (offset, chunk, whether it is the last).
+    """Send the chunks of a gradient; `framed(offset, chunk, is_last)` builds the message for each.
 
     Raises:
         grpc.RpcError: if the stream has ended or broken.

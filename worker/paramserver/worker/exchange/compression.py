@@ -35,16 +35,16 @@ class Encoder:
         self._codec = codec_named(job.wire.push)
         self._vector_codec = vector_codec(job, layout)
         parts = parts_of(layout, job)
-        #: For each server: its range of the vector, and the range that it needs to decode it.
+        #: For each server, its own range of the vector, and the enclosing range that it needs for decoding.
         self._own = [slice(part.start, part.start + part.size) for part in parts]
         self._covering = [covering(part, self._codec) for part in parts]
-        #: By shard: its next step, and the residual for that step.
+        #: For each shard, its next step and the residual for that step.
         self._residuals: dict[int, tuple[int, Array]] = {}
 
     def encode(self, flat: Array, shard: int, step: int, in_place: bool = False) -> list[list[Chunk]]:
         """Return the chunks of a gradient for each server.
 
-        This destroys the values in `flat`. With `in_place` they become the decoded values.
+        This may overwrite `flat`. With `in_place`, `flat` holds the decoded values afterwards.
 
         Raises:
             ModelError: if a value is not finite, or exceeds the range of the codec.
@@ -67,8 +67,8 @@ class Encoder:
         """Return the chunks of a gradient for each server, as `encode` does.
 
         For a single server without error feedback, each chunk is encoded when it is needed, so `flat` must not change
-        until then. For several servers that would be too late: one could have its part before another's cannot be
-        encoded.
+        until then. With several servers, everything is encoded first. Otherwise one server could receive its part
+        before encoding fails for another.
 
         Raises:
             ModelError: as `encode`, now or when a chunk is encoded.

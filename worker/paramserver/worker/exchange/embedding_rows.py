@@ -32,7 +32,7 @@ OnOtherMessage = Callable[[pb.TrainResponse, memoryview], Awaitable[None]]
 
 
 class WorkGivenUp(Exception):
-    """The assigned work is obsolete: the lease has ended, or the job has (then `asks_again` is False)."""
+    """The assigned work is obsolete: the lease or the job has ended. `asks_again` is False if the job has."""
 
     def __init__(self, asks_again: bool) -> None:
         super().__init__()
@@ -46,7 +46,7 @@ class Wanted:
     #: Shape of the array that the model has returned.
     shape: tuple[int, ...]
     keys: Keys
-    #: Index in `keys` of each key that the model has returned; None if it has returned `keys` itself.
+    #: Index in `keys` of each key that the model has returned; None if the model's keys already equal `keys`.
     inverse: NDArray[Any] | None
 
     @classmethod
@@ -58,8 +58,7 @@ class Wanted:
         return cls(named.shape, keys, inverse.ravel())
 
     def spread(self, rows: Array) -> Array:
-        """Return the rows (of `keys`, shape (n, dim)) in the order of the model's keys, read-only, shape (*shape,
-        dim)."""
+        """Expand the rows of `keys`, (n, dim), to a read-only array (*shape, dim) in the order of the model's keys."""
         spread = rows if self.inverse is None else rows[self.inverse]
         spread = spread.reshape(*self.shape, rows.shape[1])
         spread.flags.writeable = False
@@ -102,7 +101,7 @@ class RowExchanges:
         return rows
 
     async def push(self, assignment: pb.Assignment, keys: Mapping[str, Keys], sums: Mapping[str, Array]) -> list[int]:
-        """Send the gradients of rows, which belong to the next pushes, and return their number for each server."""
+        """Send the row gradients for the next push, and return how many rows each server received."""
         if len(self._exchanges) == 1:
             return [await self._exchanges[0].push(assignment, keys, sums)]
         return await gather_all(
@@ -124,7 +123,7 @@ def _select(arrays: Mapping[str, Array], indices: Mapping[str, Array]) -> dict[s
 
 
 async def gather_all(asked: Iterable[Awaitable[T]]) -> list[T]:
-    """Wait for all, so that no stream is being read any more, and then raise the first error."""
+    """Gather the results, but raise the first error only after all tasks have stopped reading their streams."""
     found = await asyncio.gather(*asked, return_exceptions=True)
     for outcome in found:
         if isinstance(outcome, BaseException):
@@ -133,7 +132,7 @@ async def gather_all(asked: Iterable[Awaitable[T]]) -> list[T]:
 
 
 class RowExchange:
-    """Pulls and pushes rows on one stream, for one job; `tables` has the order of the layout."""
+    """Pulls and pushes rows on one stream, for one job; `tables` is in layout order."""
 
     def __init__(
         self,
@@ -173,7 +172,7 @@ class RowExchange:
         return rows
 
     async def push(self, assignment: pb.Assignment, keys: Mapping[str, Keys], sums: Mapping[str, Array]) -> int:
-        """Send the gradients of rows, which belong to the next push, and return their number."""
+        """Send the row gradients for the next push, and return the number of rows."""
         header = partial(pb.PushRows, shard=assignment.shard, term=assignment.term, step=assignment.step)
         for position, (name, table) in enumerate(self._tables.items()):
             for start, stop in _cut(keys[name].size, self._chunk_bytes // (8 + table.dim * self._dtype.itemsize)):
@@ -213,7 +212,7 @@ class RowExchange:
 async def send_initial_rows(
     streams: Sequence[Stream], assignment: pb.Assignment, rows: Iterable[TableRows], chunk_bytes: int
 ) -> None:
-    """Send each server its share of the rows that the tables begin with."""
+    """Send each server its share of the initial rows of the tables."""
     shard, term = assignment.shard, assignment.term
     for number, (keys, values) in enumerate(rows):
         sent = [0] * len(streams)

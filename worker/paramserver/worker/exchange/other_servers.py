@@ -1,7 +1,7 @@
-"""The other servers, if several share θ: one stream to each.
+"""The worker's streams to the servers other than the coordinator, if several servers share θ.
 
-Only the coordinator assigns work. From the others the worker fetches the rest of θ, and it sends them the rest of each
-gradient.
+Only the coordinator assigns work. The worker fetches the rest of θ from the other servers, and sends them the rest of
+each gradient.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ class OtherServer:
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
         self.welcome = pb.Welcome()
-        #: Its part of θ, if it shares memory; opened when first needed.
+        #: The server's part of θ, if the server shares memory; opened when first needed.
         self._memory: pb.SharedMemory | None = None
         self._theta: SharedVector | None = None
-        #: The version of its part that the worker has completely.
+        #: The version of the server's part of which the worker has a complete copy.
         self._held: int | None = None
         #: The number of the last pull.
         self._number = 0
@@ -41,7 +41,7 @@ class OtherServer:
         self._prefetched: int | None = None
         #: See `Stream.destination`.
         self._destination: Callable[[int, int], memoryview | None] | None = None
-        #: False between the start of a job and its layout: messages then belong to the last job.
+        #: False from the start of a job until its layout arrives. Messages in between belong to the previous job.
         self._has_layout = True
         self._job_id = ""
 
@@ -59,7 +59,7 @@ class OtherServer:
         self.welcome = received[0].welcome
 
     def start_job(self, job_id: str) -> None:
-        """Forget the last job."""
+        """Forget the previous job."""
         self._memory = self._theta = self._held = self._prefetched = None
         self._job_id, self._has_layout = job_id, False
 
@@ -68,9 +68,9 @@ class OtherServer:
 
         Args:
             version: the server sends this version or a later one.
-            out: the part of the local parameters.
+            out: this server's slice of the local parameters.
             codec: decodes the values; None if they are sent as they are.
-            in_step: False if the policy has changed since the last push, so that a version it asked for is of no use.
+            in_step: False if the policy has changed since the last push, which makes a prefetched version useless.
 
         Raises:
             WorkGivenUp: if the job has ended.
@@ -84,7 +84,7 @@ class OtherServer:
             pull.number = self._number
         else:
             if prefetched is not None:
-                # It may have overwritten the version that the worker had.
+                # The prefetched version may have overwritten the version that the worker had.
                 self._held = None
             self._number += 1
             pull.job_id, pull.number = self._job_id, self._number
@@ -114,7 +114,7 @@ class OtherServer:
         raise PeerGone(f"{self.stream.address} ended the stream")
 
     def _is_outdated(self, work: pb.Work, wanted: pb.PullWork) -> bool:
-        """Return whether this answers an earlier pull, or is a duplicate."""
+        """Return whether `work` answers an earlier pull, or is a duplicate."""
         if not self._has_layout:
             return True
         if work.last:
@@ -132,7 +132,7 @@ class OtherServer:
                 address, refusal = self.stream.address, message.refusal
                 log.warning("%s refused shard %d, step %d: %s", address, refusal.shard, refusal.step, refusal.reason)
             case "rows" | "ended":
-                # They belong to work that was given up.
+                # These messages belong to abandoned work.
                 pass
             case other:
                 raise ProtocolError(f"{self.stream.address} sent {other or 'an empty message'} without a request")
@@ -150,8 +150,8 @@ class OtherServer:
 
         Args:
             push: the coordinator's push, which is not changed.
-            chunks: this server's part; none in shared memory.
-            rows: how many rows of embedding tables on this server belong to it.
+            chunks: this server's part; empty if the gradient is in shared memory.
+            rows: how many of this server's embedding rows the gradient includes.
             asks: ask the server to send the next version as soon as it exists; `fetch` then waits for it.
         """
         message = pb.TrainRequest(push=push)
@@ -186,7 +186,7 @@ class OtherServers:
         return iter(self._others)
 
     def address_to(self, join: pb.Join, partition: int = 0) -> pb.Join:
-        """Return the first message for a partition: it tells which one the worker expects."""
+        """Return a copy of `join` that names the partition which the worker expects the server to hold."""
         addressed = pb.Join()
         addressed.CopyFrom(join)
         if self._others:
@@ -194,11 +194,10 @@ class OtherServers:
         return addressed
 
     async def join(self, join: pb.Join) -> None:
-        """Join all of them. Call this before joining the coordinator, so that all servers know a worker that the
-        coordinator knows.
+        """Join all these servers before the coordinator, so that they know every worker that the coordinator knows.
 
         Raises:
-            grpc.RpcError: if a server refuses the worker; the first one's error if several do.
+            grpc.RpcError: if a server refuses the worker; if several do, the first server's error.
             ProtocolError: if a server answers anything else.
         """
         await gather_all(other.join(self.address_to(join, n)) for n, other in enumerate(self._others, start=1))
@@ -226,7 +225,7 @@ class OtherServers:
         return await coordinator.receive()
 
     def check(self, welcome: pb.Welcome, address: str) -> None:
-        """Check that all belong to the coordinator at `address`, which has sent this welcome.
+        """Check that all these servers belong to the coordinator at `address`, which has sent this welcome.
 
         Raises:
             PeerGone: if the coordinator is not connected to one of them, or has just connected again.

@@ -29,7 +29,7 @@ class LocalParameters:
         #: The part of θ that each server holds, the coordinator first.
         self.parts = parts_of(layout, job)
         self._codec = codec_named(job.wire.pull)
-        #: Which parameter exceeds the range of the codec; empty if none does.
+        #: An error message naming the parameter that exceeds the range of the codec; empty if none does.
         self.fault = ""
         #: The server's memory, if θ has to be copied from there.
         self._shared: SharedVector | None = None
@@ -51,11 +51,11 @@ class LocalParameters:
         self.views = layout.views(readonly)
 
     def destination(self, offset: int, nbytes: int) -> memoryview | None:
-        """Return the memory to which these bytes of a message can be received directly; None if they need decoding."""
+        """Return the memory that can receive a chunk in place; None if θ is shared or the chunk needs decoding."""
         return None if self.shares_memory or self._codec is not None else bytes_of_chunk(self._part, offset, nbytes)
 
     def receive(self, offset: int, payload: memoryview) -> None:
-        """Take in a chunk of θ from a message.
+        """Store a chunk of θ from a message.
 
         Raises:
             ProtocolError: if the chunk does not fit.
@@ -68,7 +68,7 @@ class LocalParameters:
     def refresh(self, version: int) -> int:
         """Copy θ from shared memory if necessary, and return its version.
 
-        The version is `version`, which the server has granted, or a later one that the memory holds by now.
+        The result is the `version` that the server granted, or a later one if the memory has been updated since.
         """
         if self._shared is not None:
             found = self._shared.copy_whole(self._part)
@@ -93,7 +93,7 @@ class LocalParameters:
             self._find_fault(self._flat)
 
     def _round(self, codec: Codec, values: Array) -> None:
-        """Replace values by what a message in this codec would deliver."""
+        """Encode and decode values in place, so that they equal what a message would deliver."""
         encoded = np.empty(codec.nbytes(min(GRID, values.size)), np.uint8)
         for start in range(0, values.size, GRID):
             block = values[start : start + GRID]

@@ -49,7 +49,7 @@ class SendBuffers:
             self.rows(1)
 
     def rows(self, count: int) -> Array:
-        """Return the first rows, shape (count, elements of θ), which can be sent as one payload."""
+        """Return the first `count` rows, shape (count, elements of θ), which can be sent as one payload."""
         if len(self._array) < count:
             self._array = np.empty((count, self._layout.size), self._layout.dtype)
             self._rows = [Buffer(row, self._layout) for row in self._array]
@@ -64,7 +64,7 @@ class SendBuffers:
         return self._rows[row] if self._shard_in.get(row) == shard else None
 
     def get(self, shard: int, row: int) -> tuple[Buffer, pb.Slot | None]:
-        """Return the buffer for a shard's next gradient, and for new shared memory the message that announces it."""
+        """Return the buffer for a shard's next gradient, and a message announcing it if it is new shared memory."""
         if not self._shares_memory:
             self._row_of[shard], self._shard_in[row] = row, shard
             return self._rows[row], None
@@ -83,12 +83,12 @@ class PackedGradient(NamedTuple):
     push: pb.Push
     #: The sum over its samples, as one vector.
     values: Array
-    #: How many rows of embedding tables belong to it, on each server besides the coordinator.
+    #: The number of its embedding rows on each server other than the coordinator.
     other_rows: Sequence[int]
 
 
 class Pushes:
-    """Sends the gradients of one job on one stream, and on those to other servers.
+    """Sends the gradients of one job to all servers.
 
     Args:
         stream: the stream to the server, or to the coordinator of several.
@@ -141,7 +141,7 @@ class Pushes:
         """Write a gradient to its buffer, and send the gradients of its table rows, which have to arrive first.
 
         Raises:
-            ModelError: if a value cannot be encoded, or, with tables, is not finite. Without tables the server checks.
+            ModelError: if a value cannot be encoded or is not finite. Without tables, the server checks the latter.
         """
         pack(gradient.arrays, buffer.views, scale=gradient.samples)
         where = f"shard {assignment.shard}, step {assignment.step}: "
@@ -167,7 +167,7 @@ class Pushes:
         return PackedGradient(push, buffer.flat, other_rows)
 
     async def send(self, gradient: PackedGradient, pull: bool, in_step: bool) -> None:
-        """Send a gradient. With `pull`, also ask for the next work; `in_step` is that of the current work."""
+        """Send a gradient. With `pull`, also ask for the next work; `in_step` comes from the current work."""
         message = pb.TrainRequest(push=gradient.push)
         push, flat = message.push, gradient.values
         if pull:
@@ -188,11 +188,11 @@ class Pushes:
         await send_chunks(self._stream, chunks, framed)
 
     def _chunks(self, flat: Array, push: pb.Push) -> list[Chunks]:
-        """Return the chunks of a gradient for every server; none if it is one message."""
+        """Return the chunks of a gradient for every server; none if the gradient needs only one message."""
         if self._is_one_message:
             return [[]] * len(self._limits)
         if self._encoder is not None:
-            # A server without a part of a small θ gets an empty chunk, since it counts the gradient too.
+            # If θ is small, a server may hold none of it. It still counts gradients, so it gets an empty chunk.
             nothing = [(0, np.empty(0, np.uint8))]
             return [chunks or nothing for chunks in self._encoder.encode_lazily(flat, push.shard, push.step)]
         parts = zip(self._parameters.parts, self._limits, strict=True)
@@ -215,7 +215,7 @@ class Pushes:
             self._buffers.rows(count)
 
     async def send_together(self, gradients: Sequence[PackedGradient]) -> None:
-        """Send the gradients of rows 0, 1, … in one message, and ask for the next work."""
+        """Send the gradients in buffer rows 0, 1, … in one message, and ask for the next work."""
         message = pb.TrainRequest(pushes=pb.Pushes(pushes=[gradient.push for gradient in gradients]))
         message.pushes.pushes[-1].pull = True
         payload = None if self._parameters.shares_memory else self._buffers.rows(len(gradients))
@@ -228,7 +228,7 @@ class Pushes:
         """Check the last gradient of a shard again, after the server has refused it.
 
         Raises:
-            NotFinite: if it holds NaN or infinity, so that the model is to blame.
+            NotFinite: if it holds NaN or infinity, which means that the model is at fault.
         """
         buffer = self._buffers.last(shard)
         if buffer is not None:

@@ -48,7 +48,7 @@ OPTIONS = (
 SPIN_S = 0.001
 #: If yielding the core takes longer than this, another process needs the core, and polling stops.
 YIELD_S = 2e-5
-#: After polling without success, a worker does not poll for this long.
+#: How long a worker stops polling after an unsuccessful attempt.
 PAUSE_S = 0.1
 
 
@@ -71,15 +71,15 @@ class Stream:
         #: When the last message was sent, on the monotonic clock.
         self.last_sent = 0.0
         self._data_channel: DataChannel | None = None
-        #: Returns the memory for parameters that arrive, given their offset and size in bytes, which saves a copy. None
-        #: while the memory is unknown or being read.
+        #: Maps the offset and byte size of incoming parameters to the memory that receives them, which saves a copy.
+        #: None while that memory is unknown or being read.
         self.destination: Callable[[int, int], memoryview | None] | None = None
-        #: Messages that have arrived on the data channel, or before the move to it, and were not received yet.
+        #: Messages that `receive` has yet to return. They arrived on the data channel, or just before the move to it.
         self._arrived: deque[Data] = deque()
         #: A read that `arrives` has begun.
         self._reading: asyncio.Future[Any] | None = None
         self._put_back: deque[tuple[pb.TrainResponse, memoryview] | None] = deque()
-        #: With a data channel: done at the end of the gRPC stream.
+        #: Done when the gRPC stream ends. Only set with a data channel.
         self._ending: asyncio.Future[Any] | None = None
         #: Why the data channel has failed.
         self._fault: ParamserverError | None = None
@@ -87,7 +87,7 @@ class Stream:
         self._waiting: asyncio.Future[None] | None = None
         #: Set when the data channel has sent everything.
         self._drained = asyncio.Event()
-        #: Earliest time of the next polling, on the monotonic clock.
+        #: When polling may resume, on the monotonic clock.
         self._polls_from = 0.0
         #: A copy of the server's probe, see `share`.
         self._probe: SharedVector | None = None
@@ -110,7 +110,7 @@ class Stream:
         return self._data_channel is not None
 
     async def send(self, message: pb.TrainRequest, payload: Array | None = None) -> None:
-        """Send a message and its tensor bytes; waits while the server does not keep up.
+        """Send a message and its tensor bytes; wait if the server cannot keep up.
 
         Raises:
             RequestError: if the message is too large.
@@ -167,7 +167,7 @@ class Stream:
     async def arrives(self, done: asyncio.Future[Any], spins: bool = False) -> bool:
         """Wait for a message or for `done`; return whether `receive` has something to return.
 
-        With `spins` it polls first, which keeps this process from doing anything else meanwhile.
+        With `spins`, busy-poll first. The process can do nothing else during that time.
         """
         if self._put_back:
             return not done.done()
@@ -301,7 +301,7 @@ class Stream:
 
     async def _spin(self) -> None:
         """Poll briefly for a message, unless polling has failed recently."""
-        # Other tasks run even if every message is there at once.
+        # Let other tasks run even if a message is always ready.
         await asyncio.sleep(0)
         began = now = time.monotonic()
         while self._data_channel is not None and not self._arrived and now >= self._polls_from:

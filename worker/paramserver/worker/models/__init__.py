@@ -1,4 +1,4 @@
-"""The methods that every model has, and how models are loaded, scored and continued."""
+"""The methods that every model has, and how models are loaded, scored and warm-started."""
 
 from paramserver.worker.models.embeddings import declared_tables, with_rows
 from paramserver.worker.models.frameworks.framework_model import reads_examples

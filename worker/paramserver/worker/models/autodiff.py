@@ -1,4 +1,4 @@
-"""The gradient of a model that has only a loss, by autograd (https://github.com/HIPS/autograd).
+"""Differentiates a model that has only a loss, using autograd (https://github.com/HIPS/autograd).
 
 The loss is plain numpy. autograd calls it with boxes instead of the parameters, and records all operations on them.
 When a numpy function gets a box as an argument, numpy calls the box instead, through the protocols
@@ -124,7 +124,7 @@ def _autograd() -> tuple[Callable[..., Any], Callable[..., Any], Callable[..., b
 
 @cache
 def _sparse(kind: Any, is_box: Callable[..., bool], multiply: Callable[..., Any]) -> type:
-    """Return a class of sparse arrays whose product with a box can be differentiated."""
+    """Return a subclass of a sparse array type whose product with a box can be differentiated."""
 
     def matmul(self: Any, other: Any) -> Any:
         return multiply(kind(self), other) if is_box(other) else kind.__matmul__(self, other)

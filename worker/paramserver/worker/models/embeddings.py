@@ -20,7 +20,7 @@ _EMPTY = "without_tables"
 def declared_tables(model: Model, learns: bool = False) -> dict[str, Table]:
     """Return the tables of a model by name; {} if it has no method `tables`.
 
-    Without `learns`, they have no memory.
+    The tables include their `memory` columns only if `learns` is true.
 
     Raises:
         ModelError: if a table is invalid, or the model has no method `keys`.
@@ -56,7 +56,7 @@ def keys_of(model: Model, tables: Mapping[str, Table], batch: Batch) -> dict[str
 
 
 def with_tables_apart(tables: Mapping[str, Table], initial: Params) -> Params:
-    """Return initial parameters in which each table that is a whole tensor has become two, see `tensor_names`."""
+    """Return the initial parameters with each table split into two tensors, keys and rows, see `tensor_names`."""
     found = {name: values for name, values in initial.items() if name not in tables}
     if not found:
         # There must be a tensor besides the tables. This one has no gradient.
@@ -68,7 +68,7 @@ def with_tables_apart(tables: Mapping[str, Table], initial: Params) -> Params:
 
 
 def with_rows(model: Model, theta: Mapping[str, Array], batch: Batch, seed: int) -> Params:
-    """Return the parameters of `predict` and `loss_and_grad` for a batch, from a θ with whole tables.
+    """Return the parameters to pass to `predict` and `loss_and_grad` for a batch, from a θ with whole tables.
 
     In θ a table is two tensors, see `tensor_names`. A key that is not in the table gets its initial row.
     """
@@ -83,7 +83,7 @@ def with_rows(model: Model, theta: Mapping[str, Array], batch: Batch, seed: int)
         places[places == held.size] = 0
         known = held[places] == flat if held.size else np.zeros(flat.size, bool)
         values = initial_rows(seed, name, tables[name], flat, rows.dtype)
-        # Without the memory, if there is any.
+        # Leave out the `memory` columns, if any.
         values[known] = rows[places[known], : tables[name].dim]
         params[name] = values.reshape(*keys.shape, tables[name].dim)
     return params

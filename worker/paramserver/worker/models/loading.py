@@ -34,11 +34,11 @@ def load_model(use: str, options: dict[str, Any], base: Path | None = None) -> M
     """Return the model that a job names: a built-in one, `module:Name`, or `file.py:Name` relative to `base`.
 
     A class or function is called with the options. Any other object is the model itself and takes no options. For a
-    model that a script gives to `train`, they say how to run the script, see `script_model`.
+    model that a script gives to `train`, the options say how to run the script, see `script_model`.
 
     Raises:
-        ModelError: if it cannot be found or imported, has other options, lacks `init`, or has a method that looks like
-            a misspelt `loss`, or if autograd is missing.
+        ModelError: if the model cannot be found or imported, does not accept the options, lacks `init`, or has a method
+            that looks like a misspelt `loss`, or if autograd is missing.
     """
     if use in BUILT_IN:
         return cast(Model, _build(use, BUILT_IN[use], options))

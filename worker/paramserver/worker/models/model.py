@@ -21,7 +21,7 @@ from paramserver.worker.shards.batches import Batch
 #: Tensors by name.
 Params: TypeAlias = dict[str, NDArray[Any]]
 
-#: What the elements of each axis of a tensor belong to: "features", "classes", or None for anything else.
+#: For each tensor, what each of its axes runs over: "features", "classes", or None for anything else.
 Axes: TypeAlias = dict[str, tuple[str | None, ...]]
 
 
@@ -34,17 +34,17 @@ class Model(Protocol):
       computes the gradient of this loss.
     - `predict(params, batch)` returns class numbers (integers) or values (floats), with the shape of `batch.y`.
     - `predict_proba(params, batch)` returns the probability of each class, shape (n, classes).
-    - `metrics(params, batch)` returns scores by name, in which `batch.weights` should count. Without this method, the
+    - `metrics(params, batch)` returns scores by name, and should respect `batch.weights`. Without this method, the
       predictions are scored.
     - `classifies(batch)` returns whether the labels are classes.
-    - `curvature(params, batch)` returns the second derivative of the loss by each parameter, like a gradient. With
+    - `curvature(params, batch)` returns the second derivative of the loss for each parameter, in gradient form. With
       `optimizer.curvature = true`, the optimizer `lbfgs` then takes fewer steps.
     - `axes(batch)` says which axes of the parameters have an element for each feature or class, as in
       `{"w": ("features", "classes"), "b": ("classes",)}`. With it, training that continues from an earlier model can
       learn new classes and categories.
     - `local_steps(params, batches, learning_rate)` takes the local steps between two exchanges, with its own
       optimizer, and returns the mean loss and the new parameters. Only for `train.local_update = "difference"`.
-    - `learn(params, places, batch, learning_rate)` does this for a model with embedding tables.
+    - `learn(params, places, batch, learning_rate)` does the same for a model with embedding tables.
     - `averaged` names the parameters that `optimizer.groups` must average, see `TensorGroup`.
     - `tables()` and `keys(batch)` declare embedding tables and the rows that a batch needs. See docs/embeddings.md.
 
@@ -143,7 +143,7 @@ def takes_out(model: Model) -> bool:
 
 
 def loss_and_gradient(model: Model, params: Params, batch: Batch, out: Params | None = None) -> tuple[float, Params]:
-    """Return the loss and gradient of a model, with correct names, shapes and dtypes; `out` only if it `takes_out`.
+    """Return a model's loss and gradient, with names, shapes and dtypes checked. Pass `out` only if it `takes_out`.
 
     The values may still be NaN or infinite: the server checks them.
 
@@ -179,7 +179,7 @@ def checked_pair(params: Params, result: Any, method: str, second: str) -> tuple
 
 
 def curvature(model: Model, params: Params, batch: Batch) -> Params:
-    """Return the second derivative of a model's loss by each parameter, for `optimizer.curvature`.
+    """Return the second derivative of a model's loss with respect to each parameter, for `optimizer.curvature`.
 
     Raises:
         ModelError: if the model has no such method, or it fails or returns something wrong.
@@ -201,7 +201,7 @@ def _check_weights(batch: Batch) -> None:
 
 
 def loss_of(model: Model, params: Params, batch: Batch) -> float:
-    """Return the mean loss of a model over a batch, without penalties, by its method `loss` if it has one.
+    """Return the mean loss of a model over a batch, without penalties, using its `loss` method if it has one.
 
     Raises:
         ModelError: if the method fails.
@@ -211,7 +211,7 @@ def loss_of(model: Model, params: Params, batch: Batch) -> float:
         # Penalties say nothing about the predictions.
         penalties = {"l2", "alpha"} & {each.name for each in fields(model)}
         model = cast(Model, replace(cast(Any, model), **dict.fromkeys(penalties, 0.0)))
-    # The factorization machine has an option of this name.
+    # `loss` may be an option instead of a method, as in the factorization machine.
     if not callable(getattr(model, "loss", None)):
         return loss_and_gradient(model, params, batch)[0]
     loss = checked_loss(call(model, "loss", params, batch))
@@ -310,7 +310,7 @@ def evaluate(model: Model, params: Params, batch: Batch) -> tuple[float, dict[st
 
 
 def metrics(model: Model, params: Params, batch: Batch) -> dict[str, float]:
-    """Return the model's metrics; without `metrics`, the scores of `predict`; without both, {}.
+    """Return the result of the model's `metrics`, or else the scores of its `predict`, or {} if it has neither.
 
     Integers that are predicted for class labels are scored by accuracy, and with `predict_proba` also by log loss and
     the area under the curve. Other predictions are scored by rmse and r2.
@@ -330,7 +330,7 @@ def metrics(model: Model, params: Params, batch: Batch) -> dict[str, float]:
             raise ModelError(f"predict returned shape {predicted.shape}; {batch.y.shape} is expected")
         # Whole-number labels may be classes or values. The dtype of the predictions decides.
         if predicted.dtype.kind not in "biu" or not (batch.classes or classifies(model, batch)):
-            # A built-in model is scored by its loss too.
+            # A built-in model also gets the scores that suit its loss.
             built_in = _is_ours(model) and getattr(model, "value_loss", None)
             return built_in.scores(predicted, batch) if built_in else regression(predicted, batch)
         scores = accuracy(predicted, batch)

@@ -1,4 +1,4 @@
-"""Scores of predictions. The weights of the examples count as `sample_weight` does in scikit-learn."""
+"""Scores of predictions. Example weights work like `sample_weight` in scikit-learn."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from paramserver.worker.shards.batches import Batch
 
 
 def accuracy(predicted: NDArray[Any], batch: Batch) -> dict[str, float]:
-    """Return the share of predicted whole numbers that are right: over all examples, and as the mean over classes.
+    """Return the accuracy of integer predictions, and the balanced accuracy, which is the mean over classes.
 
-    The second shows whether a rare class is recognised. A label that training never saw counts as wrong.
+    The latter shows whether a rare class is recognised. A label that training never saw counts as wrong.
     """
     numbers = batch.whole_labels
     # An example may have several labels.
@@ -25,13 +25,13 @@ def accuracy(predicted: NDArray[Any], batch: Batch) -> dict[str, float]:
 
 
 def probabilistic(probabilities: NDArray[Any], batch: Batch) -> dict[str, float]:
-    """Return the log loss of the probability of each class, shape (n, classes), and for two classes the area under the
-    ROC curve (auc): how often an example of class 1 has a higher probability of it than one of class 0."""
+    """Return the log loss of class probabilities, shape (n, classes), and for two classes the area under the ROC curve
+    (auc): how often an example of class 1 is ranked above one of class 0."""
     numbers, weights = batch.whole_labels, _weights(batch)
     is_known = (numbers >= 0) & (numbers < probabilities.shape[1])
     chosen = probabilities[np.arange(len(numbers)), np.where(is_known, numbers, 0)]
     of_label = np.where(is_known, chosen, 0).astype(np.float64)
-    # A label that training never saw has the probability 0, whose logarithm would hide all others.
+    # A label that training never saw has probability 0, and its infinite loss would swamp all others.
     losses = -np.log(np.maximum(of_label, np.finfo(np.float32).tiny))
     scores = {"log_loss": float(np.average(losses, weights=weights))}
     is_one = numbers == 1
@@ -63,7 +63,7 @@ def mean_absolute_error(predicted: NDArray[Any], batch: Batch) -> dict[str, floa
 
 
 def pinball_loss(predicted: NDArray[Any], batch: Batch, quantile: float) -> dict[str, float]:
-    """Return the mean pinball loss, and the share of labels up to the prediction (coverage): the quantile, if right."""
+    """Return the mean pinball loss, and the share of labels up to the prediction (coverage), ideally `quantile`."""
     errors, weights = batch.y.astype(np.float64) - predicted, _weights(batch)
     losses = np.maximum(quantile * errors, (quantile - 1) * errors)
     return {

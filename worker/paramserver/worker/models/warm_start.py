@@ -1,6 +1,6 @@
 """The earlier model that a job starts from, see `task.start`.
 
-Its parameters take their places in the new model by the names of their features and classes.
+Its parameters are mapped into the new model by the names of their features and classes.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class WarmStart(NamedTuple):
             del now.counts[:]
         if hasattr(model, "axes"):
             return moments
-        # Other labels may be values. If they are classes, `Batch.labels` finds those that are new.
+        # Numeric labels may be values, so skip them here. If they are classes, `Batch.labels` detects new ones.
         new = [*(new_classes(now, stats) if now.names else []), *new_categories(now, stats)]
         if new:
             raise ModelError(
@@ -84,7 +84,7 @@ class WarmStart(NamedTuple):
     ) -> dict[str, Array]:
         """Return the parameters that training begins with. An embedding table is two tensors, see `tensor_names`.
 
-        They are the earlier ones. Features and classes that are new keep their initial parameters.
+        These are the earlier model's parameters. New features and classes keep their initial parameters.
 
         Args:
             job: the job that starts from them.
@@ -108,7 +108,7 @@ class WarmStart(NamedTuple):
             start = {name: values for name, values in start.items() if name in initial}
         if job.task.use == "logistic_regression" and start.keys() == initial.keys():
             start = _with_score_of_each(start, initial)
-        # Modules of PyTorch have whole tables among their initial parameters.
+        # PyTorch modules have whole tables among their initial parameters.
         tables = {name: table for name, table in declared_tables(model, learns=True).items() if name not in initial}
         of_tables = {tensor for table in tables for tensor in tensor_names(table)}
         axes = self._axes(job, model, batch, now)
@@ -132,7 +132,7 @@ class WarmStart(NamedTuple):
         return f"; new in the data: {', '.join(new[:3])}" if new else ""
 
     def _axes(self, job: Job, model: Model, batch: Batch, now: pb.DatasetStats) -> dict[str, list[Places | None]]:
-        """Return for each axis of a tensor the earlier places of its elements, see `_placed`.
+        """Return, for each tensor and axis, the index that each element had in the earlier model, see `_placed`.
 
         Raises:
             ModelError: if the new classes would change what the old ones mean.
@@ -153,7 +153,7 @@ class WarmStart(NamedTuple):
         return {tensor: [places.get(name) for name in axes] for tensor, axes in named.items()}
 
     def _rows(self, job: Job, name: str, table: Table, keys: Keys, rows: Array) -> Array:
-        """Return the rows of a table, with the memory if this job uses it."""
+        """Return the rows of a table, with the `memory` columns if this job uses them."""
         bare = table.dim - table.memory
         allowed = {table.dim, bare} if self.job is None else {table.dim if self.job.train.uses_local_steps else bare}
         if rows.shape not in [(keys.size, dim) for dim in allowed] or keys.dtype != np.int64 or not ascending(keys):
@@ -212,7 +212,7 @@ def _placed(initial: Array, earlier: Array | None, axes: Sequence[Places | None]
     Args:
         initial: the initial values.
         earlier: the earlier values.
-        axes: for each axis, the earlier places of its elements, −1 for those that are new; None if nothing moves.
+        axes: for each axis, the earlier index of each element, or −1 for a new one; None if nothing moves.
 
     Returns:
         None if the earlier values do not fit.
@@ -235,7 +235,7 @@ def _placed(initial: Array, earlier: Array | None, axes: Sequence[Places | None]
 
 
 def _with_score_of_each(start: Mapping[str, Array], initial: Mapping[str, Array]) -> Mapping[str, Array]:
-    """Return the parameters of a logistic regression of two classes, which has one score, as those of more classes."""
+    """Convert a binary logistic regression, which has a single score, to one score per class if `initial` has that."""
     if start["w"].ndim == initial["w"].ndim:
         return start
     w, b = start["w"], start["b"]

@@ -23,7 +23,7 @@ def steps_per_epoch(rows: int, batch_size: int) -> int:
 class ShardBatches(NamedTuple):
     """Batches of `batch_size` rows of the shard. The last one of an epoch may be smaller."""
 
-    #: Of the shard.
+    #: Number of rows in the shard.
     rows: int
     batch_size: int
 
@@ -33,7 +33,7 @@ class ShardBatches(NamedTuple):
         return steps_per_epoch(self.rows, self.batch_size)
 
     def part(self, position: int) -> tuple[int, int]:
-        """Return (start, stop) of a batch in the order of the epoch."""
+        """Return (start, stop) of a batch within the epoch's row order."""
         start = position * self.batch_size
         return start, min(start + self.batch_size, self.rows) if self.batch_size else self.rows
 
@@ -46,7 +46,7 @@ class StepBatches(NamedTuple):
     a few rows would change the parameters at random.
     """
 
-    #: Of the shard.
+    #: Number of rows in the shard.
     rows: int
     batch_size: int
     #: Rows of all shards.
@@ -60,7 +60,7 @@ class StepBatches(NamedTuple):
         return steps_per_epoch(self.total, self.batch_size)
 
     def part(self, position: int) -> tuple[int, int]:
-        """Return (start, stop) of the shard's part in the order of the epoch. It has at least one row."""
+        """Return (start, stop) of the shard's part within the epoch's row order. It has at least one row."""
         start = min(self._before(position), self.rows - 1)
         return start, max(self._before(position + 1), start + 1)
 
@@ -78,7 +78,7 @@ class StepBatches(NamedTuple):
 
 
 def batches_of(data: DataSection, shard: int, rows: int, total: int) -> ShardBatches | StepBatches:
-    """Return how an epoch of a shard with these rows is divided into batches; `total` is that of all shards."""
+    """Return how a shard's epoch is divided into batches; `total` is the number of rows in all shards."""
     if data.batch_of == "shard" or not data.batch_size:
         return ShardBatches(rows, data.batch_size)
     return StepBatches(rows, data.batch_size, total, shard, data.shards)
@@ -115,8 +115,7 @@ class BatchOrder:
         return self._per_epoch == 1
 
     def rows_to_learn(self, step: int, batches: int) -> NDArray[np.int64]:
-        """Return the rows of all batches from step · batches on, in random order, counted from the start of the
-        shard."""
+        """Return the shuffled rows, relative to the shard, of `batches` batches starting at batch step · batches."""
         return np.concatenate([self._rows_of(number) for number in range(step * batches, (step + 1) * batches)])
 
     def rows_of(self, step: int) -> slice | NDArray[np.int64]:
@@ -136,7 +135,7 @@ class BatchOrder:
         return self._order_of(epoch)[start:stop]
 
     def _order_of(self, epoch: int) -> NDArray[np.int64]:
-        # Two threads may read different epochs, so both values change at once.
+        # Two threads may read different epochs, so epoch and order are stored as one tuple.
         known, order = self._order
         if epoch != known:
             order = epoch_order(self._seed, self._shard, epoch, self._batches.rows)

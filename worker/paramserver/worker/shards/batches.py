@@ -15,7 +15,7 @@ from paramserver.wire.errors import DataError
 
 @dataclass(slots=True, eq=False)
 class RowWeights:
-    """The weights of a batch. They record whether the model has read them, to find models that ignore weights."""
+    """The weights of a batch. `were_read` detects models that ignore them."""
 
     values: NDArray[Any]
     were_read: bool = False
@@ -31,13 +31,13 @@ class Batch:
         y: the labels as in the data, or class numbers if the label is text, in the job's dtype. Shape (n,), or (n, k)
             if each example has k labels.
         classes: number of different labels in all training data; 0 if they are not classes, see `DatasetStats.classes`.
-        numbers: the class number of each example, −1 for a label that training never saw. Without classes, the labels
-            if `y` rounds whole numbers. None if `y` has the same numbers. Models should use `labels`.
-        kind: what labels are by their type: "classes" or "values", or "unknown" if the user must say it.
+        numbers: the class number of each example, −1 for a label that training never saw. Without classes, the exact
+            integer labels if `y` has rounded them. None if `y` has the same numbers. Models should use `labels`.
+        kind: what the type of the labels implies: "classes", "values", or "unknown" if the user must decide.
         row_weights: see `weights`.
         place: seed of the job, shard and step; for a single example of a private job, also its row.
-        total: number of rows of all training data, or the sum of their weights; 0 if these are all examples.
-        examples: the data that only the model can read; None for tables. `x` then has the numbers of the examples,
+        total: number of rows of all training data, or the sum of their weights; 0 if the batch is all the data.
+        examples: data that only the model can read; None for tables. If set, `x` holds the indices of the examples,
             int64, shape (n,), and `y` has no meaning.
     """
 
@@ -108,7 +108,7 @@ class Batch:
 
     @property
     def whole_labels(self) -> NDArray[np.int64]:
-        """Return what a model predicts if it predicts whole numbers, int64, with the shape of `y`.
+        """Return the targets for a model that predicts integers: int64, with the shape of `y`.
 
         These are the class numbers, −1 for a label that training never saw. If the data have no classes, these are the
         labels themselves, however large.

@@ -1,4 +1,4 @@
-"""One shard of data that the model reads itself: only the numbers of its examples are known here."""
+"""One shard of data that the model reads itself: only the indices of its examples are known here."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from paramserver.worker.shards.batches import Batch
 from paramserver.worker.shards.mapped_file import MappedFile
 from paramserver.worker.shards.row_split import own_range
 
-#: Keys of the section `data` that choose or change columns. With one of them, data is a table.
+#: Keys of the section `data` that choose or change columns. If any is set, the data is treated as a table.
 _OF_TABLES = ("label", "standardize", "hash", "features", "ignore", "categories", "numbers", "weight")
 
 
 class ExampleShard:
     """The examples of one shard, with the methods of `Shard`."""
 
-    #: Files in which a change would be noticed; datasets read theirs themselves.
+    #: Always None: datasets read their own files, so changes to those files are not detected.
     file: MappedFile | None = None
 
     #: Made by `prepare`, since it may depend on the number of rows in all shards.
@@ -38,7 +38,7 @@ class ExampleShard:
         self.rows = len(self._rows)
 
     def stats(self) -> tuple[pb.ShardStats, None]:
-        """Return the number of examples, and what their targets are."""
+        """Return the number of examples, and the type of their targets."""
         names = self._examples.names
         return pb.ShardStats(
             shard=self._shard,
@@ -50,7 +50,7 @@ class ExampleShard:
         ), None
 
     def prepare(self, encoding: Encoding) -> None:
-        """Take in the number of examples in all shards. Must be called once, before the first batch."""
+        """Set up the batch order from the total number of examples. Must be called once, before the first batch."""
         batches = batches_of(self._job.data, self._shard, self.rows, encoding.stats.rows or len(self._examples))
         self.order = BatchOrder(self._job.train.seed, self._shard, batches)
 

@@ -61,7 +61,7 @@ def _of_block(x: Features, weights: NDArray[Any] | None) -> Moments:
             return Moments(*np.zeros((3, x.shape[1])))
     if not isinstance(x, np.ndarray):
         return _sparse(x, weights)
-    # numpy adds up in the order of the memory: rows in arrays from files, but columns in those of pandas tables.
+    # numpy sums in memory order, which is row-major for arrays from files but column-major for pandas tables.
     return _dense(np.ascontiguousarray(x), weights)
 
 
@@ -74,7 +74,7 @@ def _dense(x: NDArray[Any], weights: NDArray[Any] | None) -> Moments:
     def total(values: NDArray[Any]) -> Any:
         return (values if each is None else each * values).sum(axis=0)
 
-    # Relative to the first value, the deviation of a constant feature is exactly 0.
+    # Subtract the first value, so that a constant feature has a deviation of exactly 0.
     shift = x[has_value.argmax(axis=0), np.arange(x.shape[1])].astype(np.float64)
     shifted = x - shift
     count = len(x) if each is None else each.sum(axis=0)
@@ -83,7 +83,7 @@ def _dense(x: NDArray[Any], weights: NDArray[Any] | None) -> Moments:
 
 
 def _sparse(x: Features, weights: NDArray[Any] | None) -> Moments:
-    """Return the moments of csr rows. Only the features themselves need memory, not the zeros between them."""
+    """Return the moments of csr rows. The implicit zeros take no memory."""
     rows, features = x.shape
     total = partial(np.bincount, minlength=features)
     columns, values = x.indices, x.data.astype(np.float64)
@@ -95,7 +95,7 @@ def _sparse(x: Features, weights: NDArray[Any] | None) -> Moments:
     if has_missing := is_empty.any():
         columns, values, of_value = columns[~is_empty], values[~is_empty], of_value[~is_empty]
     counts: NDArray[np.float64] = zeros + total(columns, of_value)
-    # As above, but only for features without zeros. Of several values for a column, numpy keeps the last.
+    # Shift as in `_dense`, but only features without zeros. If an index is repeated, numpy assigns the last value.
     shift = np.zeros(features)
     shift[columns[::-1]] = values[::-1]
     shift[has_zeros] = 0

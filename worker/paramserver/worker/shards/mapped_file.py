@@ -12,10 +12,10 @@ from paramserver.wire.errors import DataError
 
 
 class MappedFile(NamedTuple):
-    """A file whose content the rows of a shard are read from in every step."""
+    """A memory-mapped file from which every step reads a shard's rows."""
 
     path: str
-    #: Size and time of the last change when the shard was opened.
+    #: Size and modification time when the shard was opened.
     size: int
     mtime_ns: int
 

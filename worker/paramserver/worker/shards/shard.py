@@ -44,7 +44,7 @@ from paramserver.worker.shards.row_split import own_range
 
 log = logging.getLogger(__name__)
 
-#: The moments of more features do not fit in a message.
+#: Maximum number of features to standardise. The moments of more would not fit in a message.
 MAX_STANDARDIZED = 1_000_000
 #: Maximum number of column names that are sent.
 MAX_COLUMNS = 10_000
@@ -52,7 +52,7 @@ MAX_COLUMNS = 10_000
 MAX_ENCODED = 1 << 26
 #: If there are text columns, the scale of the numbers is estimated from this many rows.
 SCALE_ROWS = 10_000
-#: A private model starts at zero and takes bounded steps, so it may never reach larger labels.
+#: A private model starts at zero and takes bounded steps, so it may never reach labels larger than this.
 LARGE_PRIVATE_LABEL = 5.0
 
 
@@ -89,13 +89,13 @@ class Shard:
         self._numbers: NDArray[np.int64] | None = None
         #: See `Source.categories`.
         self._categories = source.categories
-        #: Applied batch by batch; None if x has the features already.
+        #: Applied batch by batch; None if x is already encoded.
         self._encoding: Encoding | None = None
 
     def stats(self, is_for_framework: bool = False) -> tuple[pb.ShardStats, Moments | None]:
         """Return the statistics of the shard, and the moments of its features if the job needs them.
 
-        A module of PyTorch or a function of JAX gets whole-number labels as they are, so the data have no classes.
+        With `is_for_framework`, integer labels are not treated as classes: PyTorch and JAX models get them unchanged.
 
         Raises:
             DataError: if the job needs the mean of a feature that is not finite, or of too many features.
@@ -161,7 +161,7 @@ class Shard:
 
     def batch_of(self, rows: slice | NDArray[np.int64], step: int) -> Batch:
         """Return these rows of the shard as the batch of a step."""
-        # A slice stands for all rows, which csr would copy.
+        # A slice always means all rows. Do not apply it, because csr would make a copy.
         x = self._ready(self._x if isinstance(rows, slice) else take_rows(self._x, rows))
         return Batch(
             _shaped(x, self._source),
@@ -250,7 +250,7 @@ def _needs_usual_labels(job: Job, label_type: str) -> bool:
     use, options = job.task.use, job.task.options
     loss = options.get("loss", "squared")
     if job.optimizer.searches or (use, loss) in (("linear_regression", "squared"), ("mlp", "poisson")):
-        # Their steps are as long as the labels need.
+        # In these cases the steps adapt to the scale of the labels.
         return False
     says_value = use == "linear_regression" or (
         use == "mlp" and (options.get("output") == "value" or loss != "squared")
@@ -328,10 +328,10 @@ def _chosen(rows: Rows, chosen: NDArray[np.int64]) -> Rows:
 def labelled(
     y: NDArray[Any], source: Source, stats: pb.DatasetStats, known: Sequence[int], dtype: np.dtype[Any]
 ) -> tuple[NDArray[Any], NDArray[np.int64] | None]:
-    """Return the labels in the job's dtype, and `Batch.numbers` by the `known` labels, which are classes.
+    """Return the labels in the job's dtype, and `Batch.numbers`; `known` lists the labels of the classes.
 
     Raises:
-        DataError: if a label is missing, or it is text in one place and numbers in the other.
+        DataError: if a label is missing, or labels are text here but numbers in the training data, or vice versa.
     """
     if np.isnan(y).any():
         row = int(np.flatnonzero(np.isnan(y.reshape(len(y), -1)).any(axis=1))[0])
@@ -349,7 +349,7 @@ def labelled(
         return _frozen(found.astype(dtype)), _frozen(found) if (found < 0).any() else None
     labels = _frozen(np.array(_in_dtype(y, dtype)))
     if not known and stats.classes and y.ndim == 1 and (y >= stats.classes).any():
-        # Of the labels 0, 1, 2, …, some may be new if the job starts from an earlier model.
+        # The classes are 0, 1, 2, …, but there may be new labels if the job starts from an earlier model.
         known = labels_of(stats)
     numbers = class_numbers(y, known) if known and y.ndim == 1 else _exact(y, labels)
     return labels, None if numbers is None else _frozen(numbers)
@@ -361,7 +361,7 @@ def _total(stats: pb.DatasetStats) -> float:
 
 
 def _exact(y: NDArray[Any], rounded: NDArray[Any]) -> NDArray[np.int64] | None:
-    """Return whole numbers as such if a dtype has rounded some of them, else None."""
+    """Return integer labels as int64 if the job's dtype has rounded any of them; otherwise None."""
     with np.errstate(invalid="ignore"):
         is_exact = (rounded.astype(y.dtype) == y).all()
     if is_exact or (y % 1 > 0).any():
@@ -391,7 +391,7 @@ def open_test(
 ) -> Batch:
     """Return `data.test` as one batch, see `read_test`.
 
-    `key` is that of the source in the job's data section. `model` is that of the job, if it is loaded already.
+    `key` names the source in the job's data section. `model` is the job's model, if it is already loaded.
 
     Raises:
         DataError: if the job has no such data, or they do not match the training data.
@@ -463,7 +463,7 @@ def _unseen(name: str, y: NDArray[Any], unseen: NDArray[Any], source: Source, st
 
 
 def _test_label(job: Job, key: str) -> str:
-    """Return the label of the test data: that of the training data, unless it is a file."""
+    """Return the label setting for the test data: `data.label`, or empty if that names a file."""
     label, name = job.data.label, getattr(job.data, key)
     if label.endswith(".npy") and name.endswith(".npy"):
         raise DataError(

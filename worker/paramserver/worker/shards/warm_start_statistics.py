@@ -1,4 +1,4 @@
-"""New data together with what a job knows from earlier data, if it starts from an earlier model.
+"""Merges the statistics of new data with those of the earlier data, for a job that starts from an earlier model.
 
 The columns are the same, and so is their scaling. Classes and categories that are new join the earlier ones.
 """
@@ -25,7 +25,7 @@ def add_earlier(now: pb.ShardStats, earlier: pb.DatasetStats) -> None:
     """Add the classes and categories of the earlier data to the statistics of a shard of new data.
 
     Raises:
-        DataError: if the new data has other columns, or text as label instead of numbers.
+        DataError: if the new data has other columns, or only one of the two has text labels.
     """
     if not now.sparse and now.features != earlier.features:
         raise DataError(f"the data has {now.features} features, but the earlier data has {earlier.features}")
@@ -103,7 +103,7 @@ def _places(now: Sequence[str | int], earlier: Sequence[str | int]) -> NDArray[n
 
 
 def _categories(now: Sequence[pb.Categories], earlier: Sequence[pb.Categories]) -> list[pb.Categories]:
-    """Return the categories of both, by column."""
+    """Merge the new and the earlier categories, column by column."""
     found = {each.column: each for each in earlier}
     for each in now:
         # An earlier category keeps its feature, however rare it has become.

@@ -1,1 +1,1 @@
-"""Embedding tables: rows of parameters by 64-bit key, of which a step touches few."""
+"""Embedding tables: rows of parameters, indexed by 64-bit keys. Each step touches only a few rows."""

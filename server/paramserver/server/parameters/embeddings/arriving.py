@@ -12,7 +12,7 @@ from paramserver.wire.embeddings import Keys
 from paramserver.wire.errors import TensorError
 from paramserver.wire.layout import Array
 
-#: Most bytes for the rows of one gradient.
+#: Maximum size of the rows of one gradient, in bytes.
 MAX_BYTES = 1 << 30
 
 
@@ -74,7 +74,7 @@ class ArrivingRows:
             arriving.chunks.clear()
 
     def claim(self, push: pb.Push) -> Arriving:
-        """Remove and return the rows that belong to a push that begins."""
+        """Remove and return the rows that belong to the push that is starting."""
         arriving = self._arriving.pop(push.shard, None)
         if arriving is None or (arriving.term, arriving.step) != (push.term, push.step):
             return Arriving(push.term, push.step)

@@ -10,7 +10,7 @@ import numpy as np
 
 from paramserver.wire.layout import Array
 
-#: From this size on, huge pages pay: random reads miss the address cache (TLB) less often.
+#: From this size on, huge pages pay off: random reads miss the address cache (TLB) less often.
 HUGE_BYTES = 4 << 20
 
 

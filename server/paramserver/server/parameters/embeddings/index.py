@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from paramserver.wire.embeddings import Keys, mix
 from paramserver.wire.layout import Array
 
-#: Most keys per slot. Every round of probing costs numpy calls, however few keys are left. At this load a batch of
+#: Maximum load factor. Every round of probing costs numpy calls, however few keys are left. At this load a batch of
 #: thousands needs about a dozen rounds.
 MAX_LOAD = 0.5
 #: Places are int32.
@@ -86,7 +86,7 @@ class KeyIndex:
                 step += 1
                 free = slots[slot] == _EMPTY
                 slots[slot[free]] = places[free]
-                # Of several keys for one slot, the last one has it. The others probe the next slot.
+                # If several keys compete for a slot, the last one wins. The others probe the next slot.
                 lost = slots[slot] != places
                 places, slot = places[lost], (slot[lost] + step) & mask
 

@@ -1,7 +1,7 @@
 """The rows of one embedding table on one server.
 
-Nothing depends on the order in which keys arrive: a row depends only on its key and its updates, and any necessary
-order is that of the keys.
+Nothing depends on the order in which keys arrive: a row depends only on its key and its updates, and where order
+matters, rows are sorted by key.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from paramserver.wire.layout import Array, is_finite
 #: Values in a block of rows that is updated at once, so that gradient, θ and state stay in cache.
 BLOCK_VALUES = 1 << 15
 
-#: Sweeps for old rows within `max_age`. A full table loses one part in this many.
+#: Number of sweeps for old rows per `max_age` versions. A full table also drops 1/`SWEEPS` of its rows.
 SWEEPS = 8
 
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """Bounds on a table, whose oldest rows are removed; 0 is no bound."""
+    """Limits beyond which the oldest rows of a table are removed; 0 means no limit."""
 
-    #: Most rows after an update.
+    #: Maximum number of rows after an update.
     max_rows: int = 0
     #: Versions without an update after which a row may be removed.
     max_age: int = 0
@@ -107,7 +107,7 @@ class Rows:
         return rows
 
     def insert(self, keys: Keys, rows: Array) -> None:
-        """Store rows, shape (n, dim), before the first update. Of too many, the last keys stay."""
+        """Store rows, shape (n, dim), before the first update. If there are too many, keep the highest keys."""
         places = self._places(keys)
         self._rows.put(places, rows)
         if self._touched is not None:
@@ -115,9 +115,9 @@ class Rows:
             self._forget(0)
 
     def update(self, keys: Keys, gradient: Array, info: StepInfo) -> None:
-        """Update the rows of these keys, which must differ.
+        """Update the rows of these keys, which must be unique.
 
-        `gradient`, shape (n, dim), is overwritten. `info.number` is the version that the update makes.
+        `gradient`, shape (n, dim), is overwritten. `info.number` is the version that the update creates.
         """
         places = self._places(keys)
         dim = self.table.dim
@@ -185,10 +185,10 @@ class Rows:
             column.reserve(rows)
 
     def _forget(self, version: int) -> None:
-        """Remove rows that are too old, and the oldest of a table that is too full; of equally old ones the lower keys.
+        """Remove expired rows, and the oldest rows if the table is too full. On ties, lower keys are removed first.
 
-        Since this rebuilds the index, it happens rarely and for many rows. The time depends only on the version and
-        the number of rows.
+        Since this rebuilds the index, it happens rarely and for many rows. When it happens depends only on the version
+        and the number of rows.
         """
         assert self._touched is not None
         max_rows, max_age = self._bounds.max_rows, self._bounds.max_age

@@ -1,4 +1,4 @@
-"""The embedding tables of one job on one server, and their gradients that wait for an update."""
+"""The embedding tables of one job on one server, and their pending gradients."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ class TableStore:
         self.place = Place(partition, job.server.partitions)
         bounds = Bounds(-(-job.server.table_max_rows // job.server.partitions), job.server.table_max_age)
         self._rows: list[Rows] = []
-        #: Learning rate of each table, as a multiple of that of the job.
+        #: Each table's learning rate divided by the job's.
         self._rates: list[float] = []
         for name, table in tables.items():
             optimizer, rate = optimizer_of(job.optimizer, group_of(job.optimizer.groups, name))
             assert optimizer is not None
             self._rows.append(Rows(name, table, job.train.seed, self.dtype, optimizer, bounds))
             self._rates.append(rate)
-        #: Gradients that are not applied, by shard.
+        #: Pending gradients, by shard.
         self._held: dict[int, Parts] = {}
         #: Sums of `sum_up` for the next `apply`, by table.
         self._summed: list[tuple[Keys, Array]] | None = None
@@ -61,7 +61,7 @@ class TableStore:
         return {rows.name: rows.count for rows in self._rows}
 
     def read(self, number: int, payload: memoryview) -> Array:
-        """Return the rows of the keys in a payload; `number` is that of the table in the layout.
+        """Return the rows of the keys in a payload; `number` is the table's index in the layout.
 
         Raises:
             TensorError: if there is no such table, or the keys are invalid.
@@ -79,7 +79,7 @@ class TableStore:
         """Return the keys (n,) and the rows (n, dim) in a message that follows `held` rows; None if it is a duplicate.
 
         Raises:
-            TensorError: if they are not the rows that come next, or invalid.
+            TensorError: if the rows are out of sequence or invalid.
         """
         number, count = message.table, message.count
         dim = self._table(number).table.dim
@@ -117,11 +117,11 @@ class TableStore:
         return keys
 
     def rows_of(self, number: int, keys: Keys) -> Array:
-        """Return the current rows of keys, shape (n, dim); `number` is that of the table in the layout."""
+        """Return the current rows of keys, shape (n, dim); `number` is the table's index in the layout."""
         return self._rows[number].read(keys)
 
     def insert(self, number: int, keys: Keys, rows: Array) -> None:
-        """Store rows that a table begins with, see `Rows.insert`; `number` is that of the table in the layout."""
+        """Store initial rows of a table, see `Rows.insert`; `number` is the table's index in the layout."""
         self._rows[number].insert(keys, rows)
 
     def hold(self, shard: int, parts: Parts) -> None:
@@ -208,7 +208,7 @@ def sum_by_key(parts: Sequence[tuple[Keys, Array]], dim: int, dtype: np.dtype[np
         keys, values = parts[0]
         # Turns −0 into 0 like the sum below, so that the bits do not depend on the number of parts.
         return keys, values + dtype.type(0)
-    # This sort finds the sorted parts and merges them, many times as fast as `np.unique`.
+    # A stable sort detects the sorted runs and merges them, many times as fast as `np.unique`.
     keys = np.sort(np.concatenate([np.empty(0, np.int64), *(keys for keys, _ in parts)]), kind="stable")
     is_first = np.ones(keys.size, bool)
     np.not_equal(keys[1:], keys[:-1], out=is_first[1:])

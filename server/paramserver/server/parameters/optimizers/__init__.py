@@ -18,7 +18,7 @@ __all__ = ["Optimizer", "StepInfo", "fused", "lbfgs", "make_optimizer", "slice_s
 def make_optimizer(section: OptimizerSection, fuse: bool = kernels.AVAILABLE) -> Optimizer:
     """Return the optimizer that a job asks for; schedule and clipping are separate.
 
-    With `fuse`, a compiled form is used if there is one. It is faster and has the same bits.
+    With `fuse`, a compiled form is used if there is one. It is faster and gives bit-identical results.
     """
     s = section
     if is_own(s.name):

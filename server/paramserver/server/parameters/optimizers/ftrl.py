@@ -8,22 +8,22 @@ from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer,
 
 
 def ftrl(l1: float, l2: float, beta: float) -> Optimizer:
-    """Return FTRL-proximal, whose L1 term gives real zeros: for sparse linear models.
+    """Return FTRL-proximal, whose L1 term gives exact zeros and so suits sparse linear models.
 
         σ ← (√(n + g²) − √n)/η
         z ← z + g − σ·θ
         n ← n + g²
         θ ← 0  if |z| ≤ l1,  else  −(z − sign(z)·l1) / ((beta + √n)/η + l2)
 
-    The first θ can be that of an earlier training. It stays as it is until its first gradient, and z then begins as the
-    value from which the last line computes this θ:
+    The initial θ may come from an earlier training. Each coordinate keeps its value until its first gradient. z is then
+    initialised so that the last formula gives that value:
 
         z = −θ·(beta/η + l2) − sign(θ)·l1
 
     Source: McMahan et al., "Ad Click Prediction: a View from the Trenches", 2013, algorithm 1 (α is η), which begins
     with θ = 0.
 
-    Warning: the rate η must be the same in all updates, since z has terms of all of them; scale the gradients instead.
+    Warning: the rate η must be constant, since z sums terms from all updates; scale the gradients instead.
     """
 
     def update(theta: Array, gradient: Array, state: State, step: StepInfo, scratch: Array) -> None:
@@ -48,7 +48,7 @@ def ftrl(l1: float, l2: float, beta: float) -> Optimizer:
         work += beta
         work *= inverse_rate
         work += l2
-        # z clipped to ±l1 less z is −(z − sign(z)·l1) outside the bounds and exactly zero within them.
+        # clip(z, −l1, l1) − z is −(z − sign(z)·l1) outside the bounds and exactly zero within them.
         np.clip(z, -l1, l1, out=root)
         root -= z
         if not has_fresh:
@@ -58,5 +58,5 @@ def ftrl(l1: float, l2: float, beta: float) -> Optimizer:
         np.copyto(work, theta, where=np.equal(state.square_sum, 0, out=fresh))
         np.copyto(theta, work)
 
-    # z, the sum of the gradients, each minus σ·θ, and n, the sum of their squares.
+    # `shifted_sum` is z, the sum of g − σ·θ. `square_sum` is n, the sum of g².
     return Optimizer(state_with(shifted_sum=0, square_sum=0), update, scratch_rows=3)

@@ -4,8 +4,8 @@ numpy needs one pass over the block for each operation; here every element is re
 an element and their order are those of `sgd` and `adam`, in the same dtype and without fastmath, so the bits are the
 same.
 
-SGD also sums and scales the last two gradients in the same pass. For Adam, that would be more vectors than the
-compiler checks for overlap, and it would not use SIMD.
+SGD also sums and scales the last two gradients in the same pass. Adam does not: with that many vectors, the compiler
+would stop checking them for overlap and would not use SIMD.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def fused_adam(beta1: float, beta2: float, epsilon: float, weight_decay: float, 
 def finite_check(dtype: np.dtype[Any]) -> Callable[[Array], bool]:
     """Return a compiled `wire.layout.is_finite`.
 
-    It reads in four places at once, which takes a third less time for values that another core has just written.
+    It reads four parts of the array at once. That saves a third of the time on values just written by another core.
     """
     return partial(is_finite, squares=_squares_kernel(dtype))
 
@@ -109,7 +109,7 @@ def _squares_kernel(dtype: np.dtype[Any]) -> Callable[[Array], float]:
             first += values[i] * values[i]
         return first + second + third + fourth
 
-    # `reassoc` allows SIMD. A sum with a value that is not finite stays so in any order.
+    # `reassoc` allows SIMD. A NaN or an infinity makes the sum non-finite in any order.
     return compiled(kernel, _given(scalar), fastmath={"reassoc"})
 
 

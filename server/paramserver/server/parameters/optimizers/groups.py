@@ -16,11 +16,11 @@ from paramserver.wire.optimizer_section import OptimizerSection, TensorGroup, gr
 class Part(NamedTuple):
     """A part of a block whose tensors belong to the same group."""
 
-    #: Within the block.
+    #: Its range within the block.
     place: slice
     #: None: the tensors are averaged.
     optimizer: Optimizer | None
-    #: Learning rate of the group, as a multiple of that of the section.
+    #: The group's learning rate divided by the section's.
     rate: float
 
     def update(self, theta: Array, gradient: Array, state: State, info: StepInfo, scratch: Array) -> None:
@@ -37,9 +37,9 @@ class Part(NamedTuple):
 def optimizer_of(
     section: OptimizerSection, group: TensorGroup | None, fuse: bool = kernels.AVAILABLE
 ) -> tuple[Optimizer | None, float]:
-    """Return the optimizer of a group, and its learning rate as a multiple of that of the section.
+    """Return the optimizer of a group, and the ratio of its learning rate to the section's.
 
-    The optimizer is None if the tensors are averaged. Without a group, both are those of the section.
+    The optimizer is None if the tensors are averaged. Without a group, the section's settings apply.
     """
     if group is None:
         return make_optimizer(section, fuse), 1.0

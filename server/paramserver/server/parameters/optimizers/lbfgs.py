@@ -1,7 +1,7 @@
-"""L-BFGS in rounds over all rows: each gives the loss and the gradient at θ, and gets the next θ for them.
+"""Full-batch L-BFGS: each round supplies the loss and the gradient at θ, and the optimizer chooses the next θ.
 
 A trial of the line search is a round like any other, and costs as much. So every point that lowers the loss is accepted
-at once, and the search continues from there. All numbers are float64, whatever θ is.
+at once, and the search continues from there. All numbers are float64, whatever the dtype of θ.
 """
 
 from __future__ import annotations
@@ -15,38 +15,38 @@ import numpy.typing as npt
 
 from paramserver.server.parameters.optimizers.optimizer import Array, Optimizer, StepInfo
 
-#: Changes of θ and of the gradient that are kept. They take 320 bytes for each element of θ.
+#: Number of stored pairs (change of θ, change of the gradient). Together they take 320 bytes per element of θ.
 MEMORY = 20
 
-#: A search has converged after this many steps in a row that lowered the loss by less than this share of it.
+#: A search has converged after `PATIENCE` consecutive steps whose relative decrease of the loss is below `FLAT`.
 PATIENCE, FLAT = 3, 1e-8
 
-#: It has also converged at a gradient of this length, see `_small`.
+#: Relative norm of the gradient at which a search has converged, see `_small`.
 SMALL = 1e-8
 
-#: Curvatures that differ by less than this factor are taken for equal. Scaling by them would mix directions that matter
-#: with others that only the penalty knows, and those take many steps.
+#: Curvatures that differ by less than this factor count as equal. Scaling by them would mix the directions that matter
+#: with directions that affect only the penalty, which converge slowly.
 ALIKE = 100
 
-#: The loss must fall by at least this share of what the slope promises (Armijo's condition).
+#: The loss must fall by at least this fraction of the decrease that the slope predicts (Armijo's condition).
 PROMISED = 1e-4
 
-#: While the loss still falls by more than this share of the first slope, the next step has the same direction.
+#: The next step keeps the direction if the slope is still steeper than this fraction of the slope before the step.
 STEEP = 0.5
 
 #: The rounding error of a mean loss, in units in the last place. It matters only where the loss hardly changes.
 ROUNDING = 8
 
-#: Trials in one direction.
+#: Maximum number of trials in one direction.
 TRIALS = 20
 
 
 class Progress(NamedTuple):
     """The scalars of the state. All are floats, so that they fit in one array."""
 
-    #: Losses and gradients so far.
+    #: Number of rounds so far, each with one loss and one gradient.
     rounds: float = 0.0
-    #: Of the loss at `point`: its value, and its slope in the direction of the search.
+    #: The loss at `point`, and its slope in the search direction.
     loss: float = 0.0
     slope: float = 0.0
     #: The present θ is `point + length · direction`; 0: the search is over.
@@ -55,11 +55,11 @@ class Progress(NamedTuple):
     failed: float = 0.0
     #: 1 if the last step had the same direction.
     continues: float = 0.0
-    #: Changes in the memory; the oldest ones are overwritten.
+    #: Number of pairs written to the memory; beyond `MEMORY`, the oldest are overwritten.
     pairs: float = 0.0
     #: Steps in a row that hardly lowered the loss.
     flat: float = 0.0
-    #: Absolute value of the first loss, and length of the first gradient; 0 until there is one.
+    #: Absolute value of the first loss, and norm of the first gradient; 0 until there is one.
     first_loss: float = 0.0
     first_norm: float = 0.0
     #: 1 if the minimum was found.
@@ -67,7 +67,7 @@ class Progress(NamedTuple):
 
 
 class LbfgsState(NamedTuple):
-    """The state of a search: float64 vectors, each a multiple of θ long, and the fields of `Progress`."""
+    """The state of a search: float64 vectors whose lengths are multiples of θ's, and the fields of `Progress`."""
 
     #: The best θ so far, and the gradient there.
     point: Array
@@ -75,19 +75,19 @@ class LbfgsState(NamedTuple):
     direction: Array
     #: 1 / curvature of each parameter, or 1.
     scale: Array
-    #: The last changes of θ and those of the gradient, both divided by the root of their product.
+    #: The latest changes of θ and of the gradient, both divided by the square root of their dot product.
     steps: Array
     changes: Array
     progress: Array
 
 
 def lbfgs(has_curvature: bool) -> Optimizer:
-    """Return L-BFGS with a line search by the loss, for smooth losses over all rows.
+    """Return L-BFGS with a line search on the loss, for smooth losses over all rows.
 
         d = −H·g                            H: the inverse curvature, from the last `MEMORY` changes
         θ ← θ + t·d                         t = 1, and less if the loss does not fall
 
-    With `has_curvature`, the first gradient is replaced by the diagonal of the Hessian, with which H begins.
+    With `has_curvature`, the first round supplies the Hessian's diagonal instead of a gradient, to initialise H.
 
     Source: Liu & Nocedal, "On the limited memory BFGS method for large scale optimization", 1989; Nocedal & Wright,
     "Numerical Optimization", 2006, algorithm 7.4. Where the loss changes by rounding errors only, its slope decides, as
@@ -107,7 +107,7 @@ def _init(size: int, _dtype: npt.DTypeLike) -> LbfgsState:
 
 
 def outcome(state: LbfgsState) -> str:
-    """Return why the search is over, with θ at its best; empty if it continues."""
+    """Return why the search has ended, or "" if it continues. When it ends, θ is the best point found."""
     now = Progress(*state.progress.tolist())
     if now.length or not now.rounds:
         return ""
@@ -127,7 +127,7 @@ def _update(
     now = now._replace(rounds=now.rounds + 1)
     reached, slopes, loss = theta.astype(np.float64), gradient.astype(np.float64), step.loss
     precision = ROUNDING * float(np.finfo(theta.dtype).eps)
-    # The trial of a search that went too far may have any values.
+    # A trial step that overshot may give huge or non-finite values.
     with np.errstate(over="ignore", invalid="ignore"):
         slope = _dot(state.direction, slopes)
         if has_curvature and now.rounds == 1:
@@ -148,29 +148,29 @@ def _update(
 
 
 def _take_scale(state: LbfgsState, curvature: Array) -> None:
-    """Begin with the curvature of each parameter. A feature that is always 0 may have none, and keeps its weight."""
+    """Scale each parameter by its inverse curvature. An all-zero feature may have none; its weight stays as it is."""
     is_curved = curvature > 0
     if is_curved.any() and curvature.max() > ALIKE * curvature[is_curved].min():
         np.divide(1, curvature, out=state.scale, where=is_curved)
 
 
 def _error(now: Progress, loss: float, precision: float) -> float:
-    """Return how much of a loss may be rounding errors.
+    """Estimate the rounding error of a loss.
 
-    For a squared loss that has become tiny, these are the squared errors of the labels.
+    For a squared loss that has become tiny, the squared rounding errors of the labels dominate.
     """
     return precision * abs(loss) + precision**2 * now.first_loss
 
 
 def _falls(now: Progress, loss: float, slope: float, precision: float) -> bool:
-    """Return whether the loss has fallen by a share of what its slope promised."""
+    """Return whether the loss has fallen by enough of the decrease that its slope predicted."""
     if not loss <= now.loss + PROMISED * now.length * now.slope + _error(now, now.loss, precision):
         return False
     return loss < now.loss or slope <= -0.8 * now.slope
 
 
 def _shorten(state: LbfgsState, now: Progress, loss: float, slope: float, precision: float) -> Progress:
-    """Shorten a step that went too far, or leave its direction."""
+    """Shorten a step that overshot, or abandon its direction."""
     now = now._replace(failed=now.failed + 1)
     if now.failed == TRIALS or -now.length * now.slope <= _error(now, now.loss, precision):
         # The memory may be wrong. If the gradient itself leads nowhere, the search is over.
@@ -179,7 +179,7 @@ def _shorten(state: LbfgsState, now: Progress, loss: float, slope: float, precis
     if not math.isfinite(loss):
         factor = 0.1
     elif slope > now.slope:
-        # To where the slope is 0 if it changes evenly, as that of a squared loss does.
+        # Step to where the slope would be 0 if it changed linearly, as it does for a squared loss.
         factor = min(max(now.slope / (now.slope - slope), 0.01), 0.5)
     return now._replace(length=now.length * factor)
 
@@ -187,7 +187,7 @@ def _shorten(state: LbfgsState, now: Progress, loss: float, slope: float, precis
 def _accept(
     state: LbfgsState, now: Progress, reached: Array, loss: float, gradient: Array, slope: float, precision: float
 ) -> Progress:
-    """Take over a better point, and choose the next one."""
+    """Accept a better point, and choose the next one."""
     pairs = _remember(state, now, reached - state.point, gradient - state.gradient)
     state.point[:], state.gradient[:] = reached, gradient
     error = _error(now, loss, precision)
@@ -196,29 +196,29 @@ def _accept(
     if flat >= PATIENCE or abs(loss) <= error or _norm(gradient) <= _small(now):
         return now._replace(length=0.0, has_converged=1.0)
     if before.slope < slope < STEEP * before.slope:
-        # On to where the slope is 0 if it changes evenly.
+        # Continue to where the slope would be 0 if it changed linearly.
         factor = min(slope / (before.slope - slope), 100.0)
         return now._replace(length=now.length * factor, slope=slope, failed=0.0, continues=1.0)
     return _turn(state, now)
 
 
 def _small(now: Progress) -> float:
-    """Return the length of a gradient at which a search has converged.
+    """Return the gradient norm at which a search has converged.
 
-    The gradient of a squared loss shrinks with the root of the loss. Compared with the first gradient alone, labels far
-    from 0, whose gradient is first that of the intercept, would end the search before it has begun.
+    The bound shrinks with the square root of the loss, as the gradient of a squared loss does. A fixed fraction of the
+    first gradient would stop too early if the labels are far from 0, because the intercept dominates that gradient.
     """
     share = min(1.0, abs(now.loss) / now.first_loss) if now.first_loss else 1.0
     return SMALL * math.sqrt(share) * now.first_norm
 
 
 def _remember(state: LbfgsState, now: Progress, step: Array, change: Array) -> float:
-    """Keep a change of θ and of the gradient, and return how many there are."""
+    """Store a change of θ and of the gradient, and return the new number of pairs."""
     curvature = _dot(step, change)
     if curvature <= 1e-14 * _norm(step) * _norm(change):
         # The loss is not convex here.
         return now.pairs
-    # A second step in the same direction knows more than the first, and replaces it.
+    # A second step in the same direction is more informative than the first, and replaces it.
     number = now.pairs - now.continues
     place = _place(state, number)
     state.steps[place] = step / math.sqrt(curvature)
@@ -243,7 +243,7 @@ def _turn(state: LbfgsState, now: Progress) -> Progress:
     for place in places:
         direction += (factors.pop() - _dot(state.changes[place], direction)) * state.steps[place]
     slope = _dot(direction, state.gradient)
-    # Without a memory there is no scale: in the first trial the loss would fall by half if its slope stayed the same.
+    # Without stored pairs the scale is unknown, so try the step that would halve the loss at a constant slope.
     length = 1.0 if places else 0.5 * (abs(now.loss) or 1.0) / -slope
     return now._replace(slope=slope, length=length, failed=0.0, continues=0.0)
 

@@ -2,7 +2,7 @@
 
 Optimizers do no I/O, keep nothing between calls and allocate no arrays.
 Every update is elementwise, so the bits do not depend on where the vector is cut into blocks.
-An optimizer that `takes_whole` is the exception: it gets the whole vector, and allocates some.
+An optimizer that `takes_whole` is the exception: it gets the whole vector, and may allocate arrays.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class StepInfo(NamedTuple):
     learning_rate: float
     #: Mean loss at θ. NaN unless the optimizer is L-BFGS.
     loss: float = math.nan
-    #: Updates since the oldest θ at which one of the gradients was computed.
+    #: Staleness of the oldest gradient: the number of updates since the θ at which it was computed.
     delay: int = 0
     #: Seed of the job.
     seed: int = 0
@@ -75,7 +75,7 @@ def slice_state(state: S, start: int, stop: int) -> S:
 def drop_subnormal(state: State, work: Array) -> None:
     """Set subnormal values of a state to zero in place, since arithmetic with them is many times slower.
 
-    State that decays without gradients ends there and, because of rounding, never at zero. Overwrites `work`.
+    Without gradients, a decaying state becomes subnormal, and rounding keeps it from reaching zero. Overwrites `work`.
     """
     for values in state:
         magnitudes = np.abs(values, out=work[: values.size])

@@ -9,7 +9,7 @@ from paramserver.wire.methods import Step, checked, explained, generator, new
 
 
 def own_optimizer(name: str) -> Optimizer:
-    """Return the optimizer that a class of the user defines."""
+    """Return the optimizer defined by a user's class."""
     method, what = new(name), f"{name}.update"
     init = state_with(**dict.fromkeys(getattr(method, "state", ()), 0))
 
@@ -23,7 +23,7 @@ def own_optimizer(name: str) -> Optimizer:
                 Step(step.number, step.learning_rate, step.delay, step.tensors),
                 generator(step.seed, step.number),
             )
-        # Only when all values are known to be valid.
+        # Check all values before changing θ or the state.
         values = checked(found, theta.shape, theta.dtype, what)
         kept = [checked(arrays.get(key), theta.shape, theta.dtype, f"{what}: state {key!r}") for key in state._fields]
         np.copyto(theta, values)

@@ -25,7 +25,7 @@ from paramserver.worker.models.builtin.value_loss import LossOptions
 from paramserver.worker.models.model import Axes, Params
 from paramserver.worker.shards.batches import Batch
 
-#: Values of dense x that are processed together. They stay in the cache between the score and the gradient.
+#: Number of values of dense x in a block, which stays in the cache between the score and the gradient.
 BLOCK_VALUES = 1 << 18
 
 
@@ -33,7 +33,7 @@ def _mean_loss(loss: Loss, params: Params, batch: Batch, labels: NDArray[Any]) -
     """Return the mean loss of the scores x · w + b, and its gradient."""
     x, weights, w, b = batch.flat, batch.weights, params["w"], params["b"]
     total, grad = 0.0, {"w": np.zeros_like(w), "b": np.zeros_like(b)}
-    # The gradient of sparse x may have many more values than a block.
+    # Sparse x is not split, because its gradient may be much larger than a block.
     rows = max(1, BLOCK_VALUES // x.shape[1]) if isinstance(x, np.ndarray) else batch.n
     for start in range(0, batch.n, rows):
         block = slice(start, start + rows)
@@ -55,8 +55,8 @@ def _scores(params: Params, batch: Batch) -> NDArray[Any]:
 class LinearRegression(LossOptions):
     """A loss of x · w + b, by default the mean squared error, plus (l2 + alpha / rows) · ‖w‖².
 
-    w (features,) starts at zero, and b (1,) where it suits the labels of the first batch, so that labels far from zero
-    do not move weights that only the penalty holds. Some losses have a parameter `scale`.
+    w (features,) starts at zero. b (1,) is initialised from the labels of the first batch, so that labels far from zero
+    do not move weights that only the penalty constrains. Some losses add a parameter `scale`.
     """
 
     def init(self, rng: np.random.Generator, batch: Batch) -> Params:  # noqa: ARG002
@@ -76,7 +76,7 @@ class LinearRegression(LossOptions):
         return [Layer("w", "b", batch.flat, loss(_scores(params, batch), batch.y, None)[1])]
 
     def curvature(self, params: Params, batch: Batch) -> Params:
-        """Return the second derivative of the loss by each parameter."""
+        """Return the second derivative of the loss with respect to each parameter."""
         return linear_curvature(self, params, "w", batch, self.value_loss.curvature(params, params["b"][0]))
 
     def axes(self, batch: Batch) -> Axes:  # noqa: ARG002
@@ -84,7 +84,7 @@ class LinearRegression(LossOptions):
         return {"w": ("features",)}
 
     def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
-        """Return False: whole numbers are values too."""
+        """Return False: even integer labels are treated as values."""
         return False
 
     def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
@@ -106,7 +106,7 @@ class _LinearClassifier(Penalty):
         return [Layer("w", "b", batch.flat, loss(_scores(params, batch), batch.labels)[1])]
 
     def curvature(self, params: Params, batch: Batch) -> Params:
-        """Return the second derivative of the loss by each parameter, where all classes are equally likely."""
+        """Return the second derivative of the loss for each parameter, assuming equally likely classes."""
         share = 1 / params["b"].size if params["w"].ndim == 2 else 0.5
         return linear_curvature(self, params, "w", batch, share * (1 - share))
 
@@ -161,8 +161,8 @@ class SoftmaxRegression(_LinearClassifier):
 class LogisticRegression(_LinearClassifier):
     """Mean log loss of the classes, plus (l2 + alpha / rows) · ‖w‖². Parameters start at zero.
 
-    With two classes, w (features,) and b (1,) score the second: x · w + b above 0 predicts it. More classes have the
-    parameters of `SoftmaxRegression`.
+    With two classes, the parameters are w (features,) and b (1,), and x · w + b > 0 predicts the second class. With
+    more classes, they are the same as in `SoftmaxRegression`.
     """
 
     def init(self, rng: np.random.Generator, batch: Batch) -> Params:

@@ -13,14 +13,14 @@ from paramserver.worker.models.builtin.option_checks import check_l2
 from paramserver.worker.models.model import Params
 from paramserver.worker.shards.batches import Batch
 
-#: Examples whose numbers fit in the cache together.
+#: Number of examples in a block, small enough to fit in the cache.
 _BLOCK = 1 << 14
-#: Numbers up to 2 whose product is taken before its logarithm. It cannot overflow.
+#: Number of factors that share one logarithm. Each is at most 2, so their product cannot overflow.
 _FACTORS = 256
-#: A mean loss that needs the precise sum.
+#: A mean up to this value is recomputed precisely, see `_sum_of_log1p`.
 _TINY = 1e-4
 
-#: From scores, labels and weights of examples to their mean loss, and its gradient with respect to the scores.
+#: Maps the scores, labels and weights of examples to their mean loss and its gradient with respect to the scores.
 Loss: TypeAlias = Callable[[NDArray[Any], NDArray[Any], NDArray[Any] | None], tuple[float, NDArray[Any]]]
 
 
@@ -68,7 +68,7 @@ def softmax(scores: NDArray[Any]) -> NDArray[Any]:
 
 
 def two_classes(scores: NDArray[Any]) -> NDArray[Any]:
-    """Return the probabilities of class 0 and 1, shape (n, 2), from scores of shape (n,) above 0 for class 1."""
+    """Return the probabilities of class 0 and 1, shape (n, 2), from the logits of class 1, shape (n,)."""
     return softmax(np.column_stack([np.zeros_like(scores), scores]))
 
 
@@ -89,8 +89,8 @@ class Penalty:
 def penalise(options: Penalty, batch: Batch, w: NDArray[Any], grad: NDArray[Any], *, of_two: bool = False) -> float:
     """Return λ · ‖w‖² and add its gradient, 2 · λ · w, to `grad` in place.
 
-    If `w` has the weights `of_two` classes, only their difference matters. `alpha` is then the penalty on this
-    difference, whose square is twice as large.
+    `of_two` means that `w` has a column for each of two classes, so only the difference of the columns matters. `alpha`
+    then penalises this difference, whose squared norm is twice ‖w‖².
     """
     l2 = _strength(options, batch, of_two)
     if not l2:
@@ -105,14 +105,14 @@ def _strength(options: Penalty, batch: Batch, of_two: bool) -> float:
 
 
 def linear_curvature(options: Penalty, params: Params, weight: str, batch: Batch, of_score: float) -> Params:
-    """Return the second derivative of the loss of a linear model by each parameter.
+    """Return the second derivative of the loss of a linear model with respect to each parameter.
 
     Args:
         options: the penalties.
         params: the parameters. All but the weights get the curvature of the intercept.
         weight: the name of the weights, whose shape is (features,) or (features, outputs).
         batch: the examples.
-        of_score: the second derivative of the loss of an example by its score.
+        of_score: the second derivative of the loss of an example with respect to its score.
     """
     x, weights = batch.flat, batch.weights
     each = np.ones(batch.n, batch.y.dtype) if weights is None else weights
@@ -159,7 +159,7 @@ def _sum_of_log1p(values: NDArray[Any]) -> float:
     rest = len(values) % _FACTORS
     products = np.multiply.reduce((1 + values[rest:]).reshape(_FACTORS, -1).astype(np.float64), axis=0)
     total = float(np.add.reduce(np.log(products)) + np.add.reduce(np.log1p(values[:rest]), dtype=np.float64))
-    # Of tiny numbers, 1 + x has lost most digits.
+    # If x is tiny, 1 + x loses most of its digits.
     return total if total > _TINY * len(values) else float(np.add.reduce(np.log1p(values), dtype=np.float64))
 
 

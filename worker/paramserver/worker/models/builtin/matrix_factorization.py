@@ -19,7 +19,7 @@ from paramserver.worker.shards.batches import Batch
 
 @dataclass(frozen=True)
 class MatrixFactorization:
-    """Squared error of mean + deviation · (bias of one + bias of the other + the product of their factors).
+    """Squared error of mean + deviation · (user bias + item bias + the dot product of their factors).
 
     A row of the embedding table `factors` holds a bias and `rank` factors, initially uniform in [−scale, scale).
     Two hashed columns name the two sides, `data.hash = ["user", "item"]`; since the column's name is part of
@@ -75,7 +75,7 @@ class MatrixFactorization:
         """Return the loss and its gradient."""
         rows, deviation, scores = params["factors"], params["deviation"], _scores(params["factors"])
         loss, delta = squared_loss(params["mean"] + deviation * scores, batch.y, batch.weights)
-        # The derivative of the product by the factors of one side is the other side.
+        # The derivative of the product with respect to one side's factors is the other side's factors.
         grad = (deviation * delta)[:, None, None] * rows[:, ::-1]
         grad[:, :, 0] = (deviation * delta)[:, None]
         of_deviation = np.sum(delta * scores, keepdims=True)
@@ -93,16 +93,16 @@ class MatrixFactorization:
         return loss * float(params["deviation"][0]) ** 2
 
     def evidence(self, rows: NDArray[Any]) -> NDArray[Any]:
-        """Return numbers that are proportional to how many examples each row has learnt from; ones if it is unknown."""
+        """Return a weight for each row, proportional to the number of examples it has learnt from; ones if unknown."""
         # The sum of the squared gradients of the bias.
         return rows[:, 1 + self.rank] if rows.shape[1] == 3 + self.rank else np.ones(len(rows))
 
     def axes(self, batch: Batch) -> Axes:  # noqa: ARG002
-        """Return nothing: only the tables grow."""
+        """Return no axes: only the tables grow."""
         return {}
 
     def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
-        """Return False: whole numbers are values too."""
+        """Return False: even integer labels are treated as values."""
         return False
 
     def predict(self, params: Params, batch: Batch) -> NDArray[Any]:  # noqa: ARG002

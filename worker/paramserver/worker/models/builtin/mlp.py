@@ -23,7 +23,7 @@ OUTPUTS = ("auto", "classes", "value")
 
 @dataclass(frozen=True)
 class Mlp(LossOptions):
-    """Fully connected layers: softmax and cross-entropy for class labels, else one value and a loss of it.
+    """Fully connected layers: softmax and cross-entropy for class labels, otherwise one output and a regression loss.
 
     Layer i has the tensors `w{i}` (inputs, outputs) and `b{i}` (outputs,). Initial weights are normally distributed
     with variance 2 / inputs before a relu (He et al. 2015) and 2 / (inputs + outputs) before a tanh and at
@@ -35,7 +35,7 @@ class Mlp(LossOptions):
     hidden: Sequence[int] = (256,)
     activation: str = "relu"
     #: Kind of the output. "auto": the type of the labels decides, see `wire.labels`. Any `loss` but "squared"
-    #: says that the output is a value.
+    #: implies that the output is a value.
     output: str = "auto"
 
     def __post_init__(self) -> None:
@@ -53,7 +53,7 @@ class Mlp(LossOptions):
         """Return random weights, and biases at zero or in the middle of the labels.
 
         Raises:
-            ModelError: if the labels do not fit `output`, or may be classes and values.
+            ModelError: if the labels do not fit `output`, or could be either classes or values.
         """
         if self.output == "auto" and self.loss == "squared" and batch.kind == "unknown":
             raise ModelError(
@@ -93,7 +93,7 @@ class Mlp(LossOptions):
         return self._backward(params, batch, {})[1]
 
     def _backward(self, params: Params, batch: Batch, grad: Params) -> tuple[float, list[Layer]]:
-        """Return the loss and the layers. If the loss has parameters itself, their gradient is put in `grad`."""
+        """Return the loss and the layers. If the loss has its own parameters, their gradient is put in `grad`."""
         *inputs, output = self._forward(params, batch)
         if self.classifies(batch):
             loss, delta = cross_entropy(output, batch.labels, batch.weights)
@@ -111,7 +111,7 @@ class Mlp(LossOptions):
         return loss, layers
 
     def curvature(self, params: Params, batch: Batch) -> Params:
-        """Return the second derivative of the loss by each parameter, where all classes are equally likely.
+        """Return the second derivative of the loss for each parameter, assuming equally likely classes.
 
         Raises:
             ModelError: if there are hidden layers.
@@ -147,7 +147,7 @@ class Mlp(LossOptions):
         return batch.classes > 0 and (self.output == "classes" or (self.output == "auto" and batch.kind == "classes"))
 
     def _forward(self, params: Params, batch: Batch) -> list[Any]:
-        """Return the input of every layer, and last the output, before any softmax."""
+        """Return the input of every layer, followed by the output before any softmax."""
         values = [batch.flat]
         for layer in range(len(self.hidden) + 1):
             value = np.asarray(values[-1] @ params[f"w{layer}"])
@@ -159,7 +159,7 @@ class Mlp(LossOptions):
 
     def _activate(self, values: NDArray[Any]) -> None:
         if self.activation == "relu":
-            # A row of zeros is three times as fast here as the number 0.
+            # Comparing with a row of zeros is three times as fast as comparing with the scalar 0.
             np.maximum(values, np.zeros(values.shape[-1], values.dtype), out=values)
         else:
             np.tanh(values, out=values)

@@ -1,8 +1,8 @@
 """Trains models with embedding tables example by example, with compiled loops.
 
-Every parameter has its own learning rate, rate / √(1 + sum of its squared gradients), as in AdaGrad. The sums are in
-the last columns of each row, the memory of the table. The factors of a row share one sum, of their mean squared
-gradients.
+Every parameter has its own learning rate, rate / √(1 + sum of its squared gradients), as in AdaGrad. The sums are
+stored in the last columns of each row, which are the table's `memory`. The factors of a row share one sum, which
+accumulates their mean squared gradient.
 
 Sources: Duchi, Hazan & Singer, "Adaptive Subgradient Methods for Online Learning and Stochastic Optimization", 2011;
 sums that start at 1, from Juan et al., "Field-aware Factorization Machines for CTR Prediction", 2016, section 3.1; one
@@ -30,7 +30,7 @@ _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
 
 def distinct(keys: Keys) -> tuple[Keys, NDArray[np.int32]]:
-    """Return the sorted different keys, shape (n,), and the place of each key among them, in the shape of `keys`.
+    """Return the sorted unique keys, shape (n,), and the index of each key among them, in the shape of `keys`.
 
     This is several times as fast as `np.unique`, which sorts all keys.
     """
@@ -55,7 +55,7 @@ def learn_scores(
     is_logistic: bool,
     l2: float = 0.0,
 ) -> float:
-    """Learn a linear model, or with the table `v` a factorization machine, and return the mean loss.
+    """Train a linear model, or a factorization machine if there is a table `v`, and return the mean loss.
 
     Args:
         params: the intercept `b` (1,), `w` (rows, 2) and `v` (rows, rank + 1), which are changed in place.
@@ -63,7 +63,7 @@ def learn_scores(
         batch: the examples.
         rate: the learning rate.
         is_logistic: whether the loss is the log loss of two classes. Otherwise it is the squared error.
-        l2: factor of the squares of the rows that an example uses.
+        l2: strength of the L2 penalty on the rows that an example uses.
     """
     x, dtype = batch.x, params["b"].dtype
     weights = np.empty(0, dtype) if batch.weights is None else batch.weights
@@ -74,14 +74,14 @@ def learn_scores(
 
 
 def learn_pairs(rows: NDArray[Any], places: NDArray[np.int32], batch: Batch, rate: float, l2: float) -> float:
-    """Learn a matrix factorization, and return the mean loss.
+    """Train a matrix factorization, and return the mean loss.
 
     Args:
-        rows: bias, factors, and the sums for both, shape (rows, rank + 3), which are changed in place.
+        rows: bias, factors, and their two AdaGrad sums, shape (rows, rank + 3), which are changed in place.
         places: the two rows of each example, shape (n, 2).
         batch: the examples, whose labels have a mean of 0.
         rate: the learning rate.
-        l2: factor of the squares of the rows that an example uses.
+        l2: strength of the L2 penalty on the rows that an example uses.
     """
     weights = np.empty(0, rows.dtype) if batch.weights is None else batch.weights
     return float(_loop("pairs", rows.dtype)(rows, places, batch.y, weights, rate, l2))
@@ -109,7 +109,7 @@ def _loop(name: str, dtype: np.dtype[Any] | None = None) -> Callable[..., Any]:
 
 
 def _distinct(keys: Any, slots: Any, shift: Any, found: Any, places: Any) -> int:
-    """Number the different keys in the order of their first occurrence, and return how many there are."""
+    """Number the unique keys in the order of their first occurrence, and return how many there are."""
     count, mask = 0, slots.size - 1
     for i in range(keys.size):
         slot = np.int64((keys[i] * _GOLDEN) >> shift)

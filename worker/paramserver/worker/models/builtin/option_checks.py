@@ -16,7 +16,7 @@ def check_l2(l2: Any, option: str = "l2") -> None:
 
 
 def check_scale(scale: Any) -> None:
-    """Check that a bound of random numbers is a number above 0."""
+    """Check that the scale of the random initial values is a number above 0."""
     if isinstance(scale, bool) or not isinstance(scale, int | float) or not 0 < scale < float("inf"):
         raise ModelError(f"option 'scale' is {scale!r}; a finite number above 0 is expected")
 

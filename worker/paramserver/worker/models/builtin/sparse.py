@@ -1,4 +1,4 @@
-"""Models of sparse data with a row of an embedding table per feature: the column numbers of csr x are the keys."""
+"""Models for sparse data, with one embedding row per feature. The keys are the column indices of the csr matrix x."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class SparseLogisticRegression:
         return learn_scores(params, places, batch, learning_rate, is_logistic=True)
 
     def axes(self, batch: Batch) -> Axes:  # noqa: ARG002
-        """Return nothing: only the tables grow."""
+        """Return no axes: only the tables grow."""
         return {}
 
     def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
@@ -84,12 +84,12 @@ class FactorizationMachine:
 
         s(x) = b + Σᵢ wᵢ·xᵢ + Σ_{i<j} ⟨vᵢ, vⱼ⟩·xᵢ·xⱼ
 
-    The loss is the log loss for labels of two classes, else the squared error; `loss` chooses. Each example adds
+    The loss is the log loss for labels of two classes, else the squared error; `loss` overrides this. Each example adds
     `l2`·(Σᵢ wᵢ² + ‖vᵢ‖²) over its features. Weights start at zero, factors uniform in [−scale, scale).
 
     Source: Rendle, "Factorization Machines", 2010, equation 1, computed as in lemma 3.1.
 
-    Warning: not convex; with scale = 0 all factors have the gradient zero and stay there.
+    Warning: not convex; with scale = 0 all factors have a zero gradient and stay at zero.
     """
 
     rank: int = 8
@@ -108,7 +108,7 @@ class FactorizationMachine:
         return {"w": Table(2, memory=1), "v": Table(self.rank + 1, self.scale, memory=1)}
 
     def keys(self, batch: Batch) -> dict[str, Keys]:
-        """Return the key of every stored entry of x, for both."""
+        """Return the key of every stored entry of x, for both tables."""
         keys = _keys(batch)
         return {"w": keys, "v": keys}
 
@@ -164,7 +164,7 @@ class FactorizationMachine:
         return _weighted_sum(params, batch) + pairs / 2 + params["b"], weighted, totals
 
     def axes(self, batch: Batch) -> Axes:  # noqa: ARG002
-        """Return nothing: only the tables grow."""
+        """Return no axes: only the tables grow."""
         return {}
 
     def classifies(self, batch: Batch) -> bool:
@@ -177,9 +177,9 @@ def _weighted_sum(params: Params, batch: Batch) -> NDArray[Any]:
 
 
 def sum_rows(values: NDArray[Any], starts: NDArray[Any]) -> NDArray[Any]:
-    """Return the sums of the entries, shape (entries, …), of each row of a csr matrix with these starts of rows."""
+    """Sum `values`, shape (entries, …), over each row of a csr matrix whose `indptr` is `starts`."""
     sums = np.zeros((starts.size - 1, *values.shape[1:]), values.dtype)
-    # A row without entries has no sum that `reduceat` could start.
+    # `reduceat` cannot sum an empty row.
     filled = starts[1:] > starts[:-1]
     if filled.any():
         sums[filled] = np.add.reduceat(values, starts[:-1][filled], axis=0)

@@ -1,8 +1,8 @@
-"""The losses of models that predict values: what each of them measures, predicts and is scored by.
+"""Regression losses, each with its way of predicting values and the scores that suit it.
 
-Some losses need to know which errors are large. They learn this limit with the model, as a parameter `scale`, so it
-suits labels of any unit. With fewer errors below the limit, the loss comes closer to the absolute error, but stays
-smooth.
+Some losses need a limit above which an error counts as large. This limit is learnt with the model, as the parameter
+`scale`, so it suits labels in any unit. The fewer errors are below the limit, the closer the loss is to the absolute
+error, but it stays smooth.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from paramserver.worker.shards.batches import Batch
 
 LOSSES = ("squared", "huber", "absolute", "quantile", "poisson")
 
-#: The mean of min((error / limit)², 1) that the limit is adjusted to. For "huber", it is that of HuberRegressor in
-#: scikit-learn, whose errors count as large from 1.35 deviations. For the others, few errors are below the limit; for
-#: quantiles near 0 and 1, whose errors are mostly on one side, even fewer.
+#: The target for the mean of min((error / limit)², 1), which determines the limit. "huber" matches HuberRegressor in
+#: scikit-learn, where errors are large from 1.35 deviations. The other losses leave few errors below the limit, and
+#: even fewer for quantiles near 0 and 1, whose errors are mostly on one side.
 _LARGE = {"huber": 1.35**-2, "absolute": 0.98, "quantile": 0.98}
-#: The first limit, as a share of the spread of the labels. Small steps hardly change it if the labels are large.
+#: The initial limit, relative to the spread of the labels. Small steps hardly change it if the labels are large.
 _FIRST = {"huber": 1.0, "absolute": 0.05, "quantile": 0.05}
 #: The smallest limit, as a share of the same spread. It matters if most errors are 0.
 _LEAST = 1e-3
-#: Above this score, the exponential continues as a straight line, so that a trial that goes too far stays finite.
+#: Above this score, the exponential continues as a straight line, so that an overshooting trial step stays finite.
 _LARGEST_SCORE = 50.0
 
 
@@ -56,7 +56,7 @@ class ValueLoss:
         return 2 * self.quantile - 1
 
     def start(self, batch: Batch) -> tuple[float, Params]:
-        """Return the first intercept, which suits the labels of a batch, and the parameters of the loss itself."""
+        """Return an initial intercept that suits the labels of a batch, and the loss's own parameters."""
         if self.name == "poisson":
             _check_counts(batch.y)
             mean = float(batch.mean_label[0])
@@ -69,11 +69,11 @@ class ValueLoss:
         return float(np.quantile(y, self.quantile)), {"scale": scale}
 
     def of(self, params: Params, rows: int) -> tuple[Loss, Params]:
-        """Return the loss at these parameters, and the gradient of its own ones, to which each call of it adds.
+        """Return the loss function, and the gradient of the loss's own parameters, which accumulates over its calls.
 
         Args:
             params: the parameters of the model.
-            rows: number of examples in all calls.
+            rows: the total number of examples over all calls.
         """
         if self.name == "squared":
             return squared_loss, {}
@@ -81,7 +81,7 @@ class ValueLoss:
             return poisson_loss, {}
         length, least = params["scale"].tolist()
         limit, grad = float(np.hypot(length, least)), np.zeros_like(params["scale"])
-        # Above the square of the tilt, or the loss would fall without end.
+        # Must exceed half the square of the tilt, or the loss would be unbounded below.
         inside = (1 - (1 - _LARGE[self.name]) * (1 - self._tilt**2)) / 2
 
         def loss(
@@ -101,7 +101,7 @@ class ValueLoss:
         return loss, {"scale": grad}
 
     def curvature(self, params: Params, intercept: float) -> float:
-        """Return the second derivative of the loss of a typical example by its score, at the first parameters."""
+        """Return the second derivative of a typical example's loss with respect to its score, at initialisation."""
         if self.name == "squared":
             return 2.0
         return float(np.exp(intercept)) if self.name == "poisson" else 1 / float(params["scale"][0])
@@ -135,7 +135,7 @@ class LossOptions(Penalty):
 
     @cached_property
     def value_loss(self) -> ValueLoss:
-        """The loss of a value."""
+        """The regression loss that the options select."""
         return ValueLoss(self.loss, self.quantile)
 
 

@@ -1,1 +1,1 @@
-"""Modules of PyTorch and functions of JAX as models, and the examples that they read."""
+"""PyTorch modules and JAX functions as models, and the examples that they read."""

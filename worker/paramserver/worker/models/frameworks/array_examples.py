@@ -1,4 +1,4 @@
-"""Arrays as JAX functions get them: with their own types and shapes, also pairs and dicts of them."""
+"""Examples for JAX functions: arrays, or pairs and dicts of arrays, with their original dtypes and shapes."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class ArrayExamples(Examples):
 
     @property
     def label_type(self) -> str:
-        """What the targets are, by the type of their array."""
+        """The type of the targets, "whole" or "float", judged by their dtype."""
         is_whole = isinstance(self._y, np.ndarray) and self._y.dtype.kind in "biu"
         return "whole" if is_whole else "float"
 
@@ -46,7 +46,7 @@ class ArrayExamples(Examples):
 def array_examples(data: Any, has_targets: bool = True, names: Sequence[str] = ()) -> ArrayExamples:
     """Return a pair (X, y) of arrays, or of pairs and dicts of arrays, as examples.
 
-    Text in y becomes class numbers: those of `names`, or in alphabetical order.
+    Text labels in y are numbered by their position in `names`, or else in alphabetical order.
 
     Raises:
         DataError: if the data are something else.
@@ -85,7 +85,7 @@ def as_tree(data: Any, as_leaf: Callable[[Any], Any], rows: int = 0) -> Any:
 
 
 def as_array(values: Any) -> NDArray[Any]:
-    """Return values as an array with their own type.
+    """Return values as an array, keeping their dtype.
 
     Raises:
         DataError: if they are neither numbers nor text.

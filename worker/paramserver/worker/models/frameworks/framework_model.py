@@ -1,4 +1,4 @@
-"""What modules of PyTorch and functions of JAX have in common as models: they get the data as they are."""
+"""The base class of PyTorch and JAX models, which get the user's data unconverted."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from paramserver.wire.embeddings import Keys
 from paramserver.worker.models.scores import accuracy, probabilistic, regression
 from paramserver.worker.shards.batches import Batch
 
-#: Examples that are evaluated or predicted at once.
+#: Number of examples that are evaluated or predicted at once.
 BLOCK = 256
 
 
@@ -23,7 +23,7 @@ class FrameworkModel(ABC):
 
     @abstractmethod
     def init(self, rng: np.random.Generator, batch: Batch) -> dict[str, NDArray[Any]]:
-        """Return the present parameters."""
+        """Return the current parameters."""
 
     @abstractmethod
     def loss_and_grad(self, params: dict[str, NDArray[Any]], batch: Batch) -> tuple[float, dict[str, NDArray[Any]]]:
@@ -31,7 +31,7 @@ class FrameworkModel(ABC):
 
     @abstractmethod
     def examples(self, data: Any, has_targets: bool = True) -> Examples:
-        """Return data that a user of the framework would give to a loop of their own.
+        """Convert data to examples. It may have any form that the framework's users pass to their own loops.
 
         Raises:
             DataError: if it is something else.
@@ -47,7 +47,7 @@ class FrameworkModel(ABC):
 
     @property
     def description(self) -> str:
-        """What the model computes, in words that are the same in every process."""
+        """A description of what the model computes, identical in every process."""
         return ""
 
     def example_gradients(self, _params: Any, _singles: list[Batch], /) -> dict[str, NDArray[Any]] | None:
@@ -68,7 +68,7 @@ class FrameworkModel(ABC):
 
 
 def reads_examples(model: object) -> TypeGuard[FrameworkModel]:
-    """Return whether a model gets data as they are, except tables."""
+    """Return whether a model gets non-tabular data unconverted."""
     return isinstance(model, FrameworkModel)
 
 
@@ -78,12 +78,12 @@ def blocks_of(batch: Batch) -> list[Batch]:
 
 
 def scores_of(target: NDArray[Any], predicted: NDArray[Any], probabilities: NDArray[Any] | None) -> dict[str, float]:
-    """Return the scores of predictions: those of classes if they are whole numbers, else rmse and r2.
+    """Return classification scores if the predictions are integers, otherwise rmse and r2.
 
     Args:
         target: shape (n, …).
         predicted: the same shape.
-        probabilities: of each class, shape (n, classes); None if they are not known.
+        probabilities: the class probabilities, shape (n, classes); None if unknown.
     """
     numbers = target.astype(np.int64) if predicted.dtype.kind in "biu" else None
     batch = Batch(np.empty((len(target), 0)), target.astype(np.float64), numbers=numbers)

@@ -1,4 +1,4 @@
-"""A loss function of JAX, over any tree of arrays, as a model."""
+"""A JAX loss function, over any tree of arrays, as a model."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class JaxFunction(FrameworkModel):
         return self.__dict__ | {"_compiled": None, "_has_x64": jax.config.jax_enable_x64}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        # The program may have set it in Python, which other processes do not see.
+        # The program may have set this flag in Python, which other processes do not see.
         jax.config.update("jax_enable_x64", state.pop("_has_x64"))
         self.__dict__ |= state
 
@@ -72,7 +72,7 @@ class JaxFunction(FrameworkModel):
 
 
 class JaxPredictor(JaxFunction):
-    """The same with `predict`, a function (params, x) that returns class numbers or values."""
+    """A `JaxFunction` with `predict`, a function (params, x) that returns class numbers or values."""
 
     def __init__(self, predict: Callable[[Any, Any], Any], *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -95,13 +95,13 @@ class JaxPredictor(JaxFunction):
 
 
 def _takes_key(loss: Callable[..., Any]) -> bool:
-    """Return whether a loss function has a fourth parameter, for a random key. One with a default is an option."""
+    """Return whether a loss function takes a random key, that is, has a fourth parameter without a default."""
     parameters = [*inspect.signature(loss).parameters.values()][3:]
     return any(each.default is each.empty and each.kind is not each.VAR_KEYWORD for each in parameters)
 
 
 def _with_jax_integers(values: NDArray[Any]) -> NDArray[Any]:
-    """Return whole numbers as the integers of JAX, which would silently truncate larger ones."""
+    """Convert integers to the dtype that JAX uses, and refuse any that JAX would silently truncate."""
     if values.dtype.kind not in "iu":
         return values
     found = values.astype(jax.dtypes.canonicalize_dtype(values.dtype))
@@ -136,5 +136,5 @@ def arrays_of(tree: Any) -> Params:
 
 
 def tree_of(like: Any, arrays: Params) -> Any:
-    """Return a tree of the same structure with other arrays, which have the names of `arrays_of`."""
+    """Return a tree with the structure of `like`, filled from `arrays`, which are named as in `arrays_of`."""
     return jax.tree.unflatten(jax.tree.structure(like), [arrays[name] for name in arrays_of(like)])

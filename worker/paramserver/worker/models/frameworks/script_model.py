@@ -1,7 +1,7 @@
-"""Loads what a script gives to `train`, and checks that it is the same as where the job was submitted.
+"""Loads what a script gives to `train`, and checks that it matches what was submitted.
 
-The files that the script imports are compared before, see `file_versions`. Checksums find what they cannot show: other
-random numbers, and other files that the script reads.
+The files that the script imports are compared earlier, see `file_versions`. Checksums catch what that comparison
+misses: different random numbers, and differences in files that the script reads.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from paramserver.worker.models.frameworks.framework_model import FrameworkModel
 from paramserver.worker.models.frameworks.trees import tree_leaves
 from paramserver.worker.shards.batches import Batch
 
-#: Processors of different kinds draw the same random numbers except for their last bits, so a hash would not do.
-#: Checksums of other random numbers differ by about 1.
+#: Random numbers differ in their last bits between kinds of processors, so an exact hash would not work.
+#: Checksums of unrelated random numbers differ by about 1.
 _TOLERANCE = 1e-3
 
 #: How many examples of each data set are compared.
 _COMPARED = 20
-#: A prime number of different weights, so that a checksum shows the order of the values.
+#: Position weights, which make a checksum depend on the order of the values. Their count is prime.
 _PLACES = np.cos(np.arange(1009))
 
-#: What differs if a checksum does.
+#: How error messages describe a mismatch of each checksum.
 _WHAT = {
     "model": "other initial parameters",
     "layers": "a module with other layers or options",
@@ -54,7 +54,7 @@ def load_script_model(use: str, options: Mapping[str, Any], base: Path | None) -
         base: the folder of the script.
 
     Raises:
-        ModelError: if the script cannot be run, or gives something else than the one that submitted the job.
+        ModelError: if the script cannot be run, or gives `train` something other than what was submitted.
     """
     program = program_of(use)
     objects = given_by(program, options.get("arguments", []), options.get("seed"), base)
@@ -103,7 +103,7 @@ def checksums(objects: Mapping[str, Any]) -> dict[str, float]:
 
 
 def _same_random_numbers() -> Any:
-    """Return a context in which transforms of PyTorch draw the same numbers in every process."""
+    """Return a context in which PyTorch transforms draw the same numbers in every process."""
     if "torch" not in sys.modules:
         return nullcontext()
     from paramserver.worker.models.frameworks.torch_module import seeded
@@ -112,10 +112,10 @@ def _same_random_numbers() -> Any:
 
 
 def _checksum(arrays: Iterable[Any]) -> float:
-    """Return the checksum of arrays. Each counts alike, so that a new last layer shows beside a large trained body."""
+    """Return the checksum of arrays. Each has equal weight, so that a large body cannot hide a new last layer."""
     total = 0.0
     for array in arrays:
-        # Text has none.
+        # Skip text, which has no checksum.
         with suppress(TypeError, ValueError):
             values = np.asarray(array, np.float64).ravel()
             values = values[np.isfinite(values)]

@@ -19,7 +19,7 @@ from paramserver.wire.errors import ModelError
 def sparse_weights(module: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
     """Return the trainable weights of embeddings with `sparse=True`, by their names in the `state_dict`.
 
-    A weight that a layer of another kind shares is left out, since that layer needs all rows in every step.
+    A weight that is shared with another kind of layer is left out, since that layer needs all rows in every step.
 
     Raises:
         ModelError: if an embedding changes its rows while it looks them up.
@@ -50,7 +50,7 @@ def with_whole_weights(theta: Mapping[str, NDArray[Any]], module: torch.nn.Modul
 
 
 class _AllKnown(Exception):
-    """The rest of a forward pass looks up nothing."""
+    """Ends a forward pass early, once all of its lookups are known."""
 
 
 class SparseEmbeddings:
@@ -62,7 +62,7 @@ class SparseEmbeddings:
 
     def __init__(self, module: torch.nn.Module) -> None:
         self.weights = sparse_weights(module)
-        #: The weights during a step. All rows that it does not look up are NaN, so that it cannot use old values.
+        #: The weights used during a step. Rows that the step does not look up are NaN, so it cannot use stale values.
         self._of_steps = {name: torch.full_like(weight, torch.nan) for name, weight in self.weights.items()}
         self._parts = [
             (name, part)
@@ -76,7 +76,7 @@ class SparseEmbeddings:
     def keys(self, forward: Callable[[], object]) -> dict[str, Keys]:
         """Return the rows that a step looks up, sorted and without duplicates, by table.
 
-        To find them, the forward pass is run with earlier values. It ends as soon as they are known.
+        This runs the forward pass with stale values, and stops it as soon as the rows are known.
         """
         found = {name: list[NDArray[Any]]() for name in self.weights}
         called: list[torch.nn.Module] = []
@@ -115,10 +115,10 @@ class SparseEmbeddings:
                 weight.data = whole[name]
 
     def check(self, loss: Callable[[], float]) -> None:
-        """Find out why the loss of a step is not finite, in `with_rows`.
+        """Find out why the loss of a step is not finite. Call this inside `with_rows`.
 
         Raises:
-            ModelError: if the step uses other rows than those that it looked up before.
+            ModelError: if the step uses rows that it did not look up before.
         """
         for weight in self.weights.values():
             weight.data = weight.data.nan_to_num(nan=0.0)
@@ -129,7 +129,7 @@ class SparseEmbeddings:
         """Return the gradient of these rows after a step.
 
         Raises:
-            ModelError: if other rows have one.
+            ModelError: if any other row has a gradient.
         """
         weight = self.weights[name]
         known, gradient = torch.from_numpy(keys).to(weight.device), weight.grad
@@ -153,7 +153,7 @@ class SparseEmbeddings:
 
 
 def _distinct(rows: list[NDArray[Any]]) -> Keys:
-    """Return the different numbers in ascending order. `np.unique` takes several times as long."""
+    """Return the unique values in ascending order. `np.unique` takes several times as long."""
     found = np.sort(np.concatenate([np.empty(0, np.int64), *rows]))
     is_first = np.ones(found.size, bool)
     np.not_equal(found[1:], found[:-1], out=is_first[1:])

@@ -1,4 +1,4 @@
-"""Reads batches of examples as a `DataLoader` of PyTorch does, from tensors or from a `Dataset`."""
+"""Reads batches of examples as a PyTorch `DataLoader` does, from tensors or from a `Dataset`."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from paramserver.wire.errors import DataError
 from paramserver.worker.models.frameworks.array_examples import as_array, inputs_and_targets
 from paramserver.worker.models.frameworks.trees import rows_in, tree_map
 
-#: The names that datasets of Hugging Face give to targets.
+#: The names that Hugging Face datasets give to targets.
 TARGETS = ("labels", "label")
 
 Tree = Any
 
 
 class TorchExamples(Examples):
-    """Examples that a module gets as they are.
+    """Examples that are passed to a module unconverted.
 
     Args:
         source: tensors with one row for each example, or pairs and dicts of them; or a `Dataset`.
@@ -73,7 +73,7 @@ class TorchExamples(Examples):
 
     @property
     def label_type(self) -> str:
-        """What the targets are, by the first example."""
+        """The type of the targets, "whole" or "float", judged by the first example."""
         if not self._label_type:
             first = self.take(np.zeros(1, np.int64))
             target = None if not self.needs_targets and not has_target(first) else split(first)[1]
@@ -92,10 +92,10 @@ def has_repeats(data: Any) -> bool:
 def examples_of(data: Any, has_targets: bool = True, names: Sequence[str] = ()) -> TorchExamples:
     """Return tensors or arrays (X, y), a `Dataset` or a `DataLoader` as examples.
 
-    X can be a pair or a dict of tensors. Text in y becomes class numbers: those of `names`, or in alphabetical order.
+    X can be a pair or a dict of tensors. Text labels are numbered by `names`, or else in alphabetical order.
 
     Raises:
-        DataError: if the data are something else, or cannot be read in any order.
+        DataError: if the data are something else, or do not support random access.
     """
     if isinstance(data, TorchExamples):
         return data
@@ -107,7 +107,7 @@ def examples_of(data: Any, has_targets: bool = True, names: Sequence[str] = ()) 
             "Dataset with __len__ and __getitem__"
         )
     rows, inner = None, data
-    # Not subclasses, which may change the examples.
+    # Do not unwrap subclasses, which may change the examples.
     while type(inner) is Subset:
         if np.asarray(inner.indices).dtype == bool:
             raise DataError("the indices of the Subset are truth values: give the numbers of the examples")
@@ -121,11 +121,11 @@ def examples_of(data: Any, has_targets: bool = True, names: Sequence[str] = ()) 
 
 
 def is_dataset(data: Any) -> bool:
-    """Return whether data yields examples by their number, unlike tensors, arrays and tuples of them."""
+    """Return whether data is a map-style dataset. Tensors, arrays and tuples of them are not."""
     if isinstance(data, tuple | Mapping | np.ndarray | torch.Tensor) or hasattr(data, "iloc"):
         return False
     if isinstance(data, list):
-        # A list of examples; tensors and arrays for each row are an input.
+        # A list of tuples or dicts is a dataset. A list with a tensor or array for each row is just an input.
         return len(data) > 0 and isinstance(data[0], tuple | Mapping)
     return hasattr(data, "__getitem__") and hasattr(data, "__len__")
 
@@ -156,7 +156,7 @@ def split(batch: Any) -> tuple[Any, Any]:
 
 
 def inputs_of(batch: Any) -> Any:
-    """Return the inputs of a batch that may have targets or not."""
+    """Return the inputs of a batch, with or without targets."""
     if isinstance(batch, tuple | list):
         return batch[0] if len(batch) == 1 else split(batch)[0]
     if isinstance(batch, Mapping):
@@ -191,7 +191,7 @@ def _of_arrays(data: Any, has_targets: bool, names: Sequence[str]) -> TorchExamp
 
 
 def _as_leaf(data: Any) -> Any:
-    """Return data as one tensor on the CPU or as one array, with its own type."""
+    """Return data as one tensor on the CPU or as one array, keeping its dtype."""
     if isinstance(data, list) and data and isinstance(data[0], torch.Tensor):
         data = torch.stack(data)
     return data.detach().cpu() if isinstance(data, torch.Tensor) else as_array(data)

@@ -1,4 +1,4 @@
-"""Calls a module of PyTorch with the inputs of a batch, as a loop of the user would."""
+"""Calls a PyTorch module with the inputs of a batch, as the user's own loop would."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ import torch
 
 
 class Forward:
-    """Calls a module with one input, or with several as its parameters take them.
+    """Calls a module, and unpacks the inputs to match the signature of its `forward`.
 
-    A pair goes to two parameters of `forward`, and a dict to the parameters with these names. If `forward` has none of
-    them, it gets the whole pair or dict as one input.
+    A pair goes to two parameters of `forward`, and a dict to the parameters with these names. If `forward` has no such
+    parameters, it gets the whole pair or dict as one input.
 
     Args:
         module: the module to call.
@@ -26,7 +26,7 @@ class Forward:
         try:
             parameters = [*inspect.signature(plain.forward).parameters.values()]
         except ValueError:
-            # A module of `torch.jit` has no signature.
+            # A `torch.jit` module has no signature.
             parameters = [inspect.Parameter("inputs", inspect.Parameter.VAR_POSITIONAL)]
         by_place = [each for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
         takes_all = any(each.kind is each.VAR_POSITIONAL for each in parameters)
@@ -47,7 +47,7 @@ class Forward:
         return self._module(inputs)
 
     def _name_others(self, names: Set[str]) -> None:
-        """Warn once of columns that the module does not take. Datasets of Hugging Face often have some."""
+        """Warn once about columns that the module does not take. Hugging Face datasets often have some."""
         if names and not self._has_warned:
             self._has_warned = True
             warnings.warn(

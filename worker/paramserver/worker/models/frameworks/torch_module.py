@@ -35,9 +35,9 @@ from paramserver.worker.shards.batches import Batch
 
 #: A buffer of batch normalisation that only counts the steps.
 COUNTER = "num_batches_tracked"
-#: Gives the random numbers of numpy while a step is computed.
+#: The bit generator behind numpy's global random functions during a step.
 _OF_STEPS = np.random.MT19937()
-#: What float64 values may lose in the precision of the module, as a share of their deviation.
+#: Maximum error from casting float64 values to the module's precision, relative to their standard deviation.
 _MOST_LOST = 0.001
 #: The relative error of sums in float64.
 _ROUNDING = 1e-12
@@ -57,14 +57,14 @@ class TorchModule(FrameworkModel):
     Other parameters and buffers stay on the worker.
 
     Args:
-        module: the module, whose present parameters are the initial ones.
+        module: the module, whose current parameters are the initial ones.
         loss: a function of output and target, such as `torch.nn.CrossEntropyLoss()`; None if the module returns its
             own loss.
         device: such as "cuda:1"; by default a GPU, if there is one.
         amp: compute in bfloat16 where PyTorch considers it safe.
-        weight_decay: of the local steps.
+        weight_decay: the weight decay in the local steps.
         groups: other settings for some tensors in the local steps.
-        metrics: scores on validation and test data by name: functions of all outputs and all targets.
+        metrics: named functions that score validation and test data, given all outputs and all targets.
     """
 
     def __init__(
@@ -84,11 +84,11 @@ class TorchModule(FrameworkModel):
         self._frozen_parts = _frozen_parts(without_compiler(module))
         #: The module on its device, with its tensors of θ; None until it is first used in this process.
         self._placed: _OnDevice | None = None
-        #: The step that `keys` was called for; None if it is over.
+        #: The step that `keys` was called for; None once that step is over.
         self._step: _Step | None = None
-        #: Whether the first step has shown that nothing else changes.
+        #: Whether the first step has been checked for changes that would be lost, see `_OnDevice.checking`.
         self._is_checked = False
-        #: Whether the module needs gradients for its output, as for an equation with derivatives.
+        #: Whether evaluation needs autograd, for example because the module computes a differential equation.
         self._needs_gradients = False
 
     def __getstate__(self) -> dict[str, Any]:
@@ -107,13 +107,13 @@ class TorchModule(FrameworkModel):
         self.__dict__ |= state
 
     def release(self) -> None:
-        """Give the module back as it was before the training."""
+        """Restore the module to its state before training."""
         if self._placed is not None:
             self._placed.release()
             self._placed = None
 
     def keep_copy(self) -> None:
-        """Copy the module, which its owner may change from now on."""
+        """Switch to a copy of the module, so that its owner is free to change the original."""
         self.release()
         # Some modules cannot be copied, for example if a method has set an attribute to a tensor with a gradient.
         with suppress(Exception):
@@ -127,7 +127,7 @@ class TorchModule(FrameworkModel):
     @property
     def description(self) -> str:
         """The layers of the module with their options, and those of the loss."""
-        # Without memory addresses.
+        # Remove memory addresses, which differ between processes.
         return re.sub(r" at 0x[0-9a-f]+", "", f"{without_compiler(self._module)!r} {self._loss!r}")
 
     def examples(self, data: Any, has_targets: bool = True) -> TorchExamples:
@@ -137,7 +137,7 @@ class TorchModule(FrameworkModel):
         return found
 
     def init(self, rng: np.random.Generator, batch: Batch) -> Params:  # noqa: ARG002
-        """Return the present parameters of the module, and its running statistics."""
+        """Return the current parameters of the module, and its running statistics."""
         tensors = theta_tensors(without_compiler(self._module), self._frozen_parts)
         initial = {} if self._placed is None else self._placed.initial
         return {name: initial.get(name, tensor).detach().cpu().numpy().copy() for name, tensor in tensors.items()}
@@ -232,7 +232,7 @@ class TorchModule(FrameworkModel):
         with seeded(0):
             found = stacked_gradients(placed.plain, placed.tensors, loss, examples)
             if (random.random(), np.random.random()) != untouched:
-                # The examples have shared random numbers, so their gradients would depend on who else is in the block.
+                # The examples have shared random numbers, so their gradients would depend on the rest of the block.
                 return None
         return found and {name: _numpy(values) for name, values in found.items()}
 
@@ -271,7 +271,7 @@ class TorchModule(FrameworkModel):
             torch.autograd.backward(loss)
         for tensor in placed.tensors.values():
             if tensor.grad is not None and tensor.grad.is_sparse:
-                # As that of an embedding with `sparse=True`.
+                # For example, the gradient of an embedding with `sparse=True`.
                 tensor.grad = tensor.grad.to_dense()
         if not self._is_checked:
             self._is_checked = True
@@ -324,7 +324,7 @@ class TorchModule(FrameworkModel):
         return float(np.average(losses, weights=sizes)) if sizes else math.nan, scores
 
     def _size_of(self, target: Any, rows: int) -> float:
-        """Return how much a block counts in the mean loss: its rows, except for a loss that weights or ignores some."""
+        """Return a block's weight in the mean loss: its row count, unless the loss weights or ignores some targets."""
         if not isinstance(self._loss, torch.nn.CrossEntropyLoss | torch.nn.NLLLoss) or target.is_floating_point():
             return rows
         counted = target[target != self._loss.ignore_index]
@@ -339,7 +339,7 @@ class TorchModule(FrameworkModel):
         if scores.ndim == target.ndim + 1 and scores.shape[-1] == 1:
             scores = scores[..., 0]
         if not target.is_floating_point() and target.ndim == 1 and scores.ndim == 2:
-            # The usual mark of examples that the loss ignores.
+            # -100 is the usual marker for examples that the loss ignores.
             known = target != getattr(self._loss, "ignore_index", -100)
             target, scores = target[known], scores[known]
             return _numpy(target), _numpy(scores.argmax(dim=1)), _numpy(scores.float().softmax(dim=1))
@@ -349,7 +349,7 @@ class TorchModule(FrameworkModel):
         return _numpy(target), _numpy(scores if threshold is None else (scores > threshold).long())
 
     def _threshold(self) -> float | None:
-        """Return the output above which the prediction is "true"; None unless the loss compares truth values."""
+        """Return the output above which the prediction is "true"; None unless the loss is binary."""
         return _THRESHOLDS.get(self._loss, _THRESHOLDS.get(type(self._loss)))
 
     def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
@@ -392,7 +392,7 @@ class TorchModule(FrameworkModel):
         self.release()
         module, theta = without_compiler(self._module), self.whole_tables(theta)
         first = {id(parameter): name for name, parameter in module.named_parameters()}
-        # Tied weights have several names, of which θ has the first.
+        # Tied weights have several names, and θ uses the first.
         names = {name: first[id(each)] for name, each in module.named_parameters(remove_duplicate=False)}
         found = {}
         for name, tensor in module.state_dict().items():
@@ -505,7 +505,7 @@ class _OnDevice:
 
     @contextmanager
     def checking(self) -> Iterator[None]:
-        """Check that a step changes only what travels between workers.
+        """Check that a step modifies no parameters, and only those buffers that workers exchange.
 
         Raises:
             ModelError: if the module changes something else, which would be lost.
@@ -544,7 +544,7 @@ class _OnDevice:
         """Return the tensors of a tree on the device, and floats in the precision of the module.
 
         Raises:
-            ModelError: if the values would lose what makes them differ, such as times in seconds since 1970.
+            ModelError: if the conversion would erase the differences between values, such as Unix timestamps.
         """
 
         def move(each: torch.Tensor) -> torch.Tensor:
@@ -553,7 +553,7 @@ class _OnDevice:
             found = each.to(self.like if each.is_floating_point() else self.like.device)
             if not self._is_precise and each.is_floating_point() and each.numel() > 1:
                 lost, deviation = (found.to(each) - each).abs().max(), each.std()
-                # Rounding also lets equal values seem to differ.
+                # The second condition ignores values that differ only by float64 rounding.
                 if lost > _MOST_LOST * deviation and deviation > _ROUNDING * each.abs().max():
                     raise ModelError(
                         f"the data have float64 values such as {each.flatten()[0]:.10g}, which differ by less than the "
@@ -589,13 +589,13 @@ def set_state(module: torch.nn.Module, state: Mapping[str, NDArray[Any]]) -> Non
 
 
 def _scores_in(output: Any) -> torch.Tensor | None:
-    """Return the output of a module that has one, also of Hugging Face."""
+    """Return a module's output tensor, or the logits of a Hugging Face output; None for anything else."""
     found = getattr(output, "logits", output)
     return found if isinstance(found, torch.Tensor) else None
 
 
 def _joined(blocks: Sequence[Any]) -> Any:
-    """Return the outputs or the targets of all blocks as one; anything but tensors stays a list."""
+    """Concatenate the outputs or the targets of all blocks; anything but tensors stays a list."""
     scores = [_scores_in(each) for each in blocks]
     return torch.cat(scores).cpu() if all(isinstance(each, torch.Tensor) for each in scores) else [*blocks]
 
@@ -627,17 +627,17 @@ def theta_tensors(module: torch.nn.Module, frozen_parts: Collection[str]) -> dic
 def _normalise_single(part: torch.nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
     """Let a batch normalisation use its running statistics if each channel has a single value, which has no variance.
 
-    The last batch of an epoch can have one row. PyTorch raises an error then, and its users leave out the row.
+    The last batch of an epoch can have one row. PyTorch would raise an error, so its users usually drop that row.
     """
     if part.training and any(values.numel() == values.shape[1] for values in inputs[:1]):
-        # Until the next step, which sets the training mode.
+        # The next step restores the training mode.
         part.eval()
 
 
 def running_statistics(module: torch.nn.Module, frozen_parts: Collection[str]) -> dict[str, torch.Tensor]:
     """Return the running means and variances of the batch normalisations that learn them.
 
-    Some modules keep them in evaluation mode while they train.
+    Some modules keep their batch normalisations in evaluation mode during training. Those are left out.
     """
     modes = [(part, part.training) for part in module.modules()]
     module.train()
@@ -657,7 +657,7 @@ def running_statistics(module: torch.nn.Module, frozen_parts: Collection[str]) -
 
 
 def _default_device() -> str:
-    """Return a GPU for this process, or the processor. The workers of a machine take turns."""
+    """Return a GPU for this process, or else the CPU. A machine's GPUs go to its workers round-robin."""
     count = torch.cuda.device_count()
     return f"cuda:{int(os.environ.get('LOCAL_RANK', 0)) % count}" if count else "cpu"
 
@@ -668,7 +668,7 @@ def seeded(seed: int) -> Iterator[None]:
     # `torch.manual_seed` takes a millisecond, even without a GPU.
     generators = [torch.default_generator, *(torch.cuda.default_generators if torch.cuda.is_available() else ())]
     states = random.getstate(), [each.get_state() for each in generators]
-    # Copying its state would take longer.
+    # Swapping numpy's generator is faster than copying its state.
     of_numpy = np.random.mtrand.get_bit_generator()
     np.random.mtrand.set_bit_generator(_OF_STEPS)
     for generator in generators:

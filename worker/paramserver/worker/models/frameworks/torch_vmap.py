@@ -1,4 +1,4 @@
-"""The gradients of single examples of a PyTorch module, computed together by `torch.func`."""
+"""Per-example gradients of a PyTorch module, computed together by `torch.func`."""
 
 from __future__ import annotations
 
