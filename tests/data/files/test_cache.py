@@ -152,3 +152,11 @@ def test_a_cache_folder_that_cannot_be_made_is_no_error(tmp_path, monkeypatch):
     (tmp_path / "file").touch()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "file"))
     assert open_source("data.csv", base=tmp_path).rows == ROWS
+
+
+@pytest.mark.usefixtures("parsed")
+@pytest.mark.parametrize("first", [2**53, -(2**53) - 1, 2**63 - 2])
+def test_labels_of_a_large_file_keep_all_their_digits(tmp_path, first):
+    labels = [0] * ROWS + [first, first + 1]
+    (tmp_path / "data.csv").write_text("a,y\n" + "".join(f"0.5,{label}\n" for label in labels))
+    assert open_source("data.csv", base=tmp_path).read(0, len(labels))[1].tolist() == labels

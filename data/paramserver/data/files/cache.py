@@ -25,7 +25,7 @@ from paramserver.data.tables.column_roles import Choice
 #: Smaller files are not cached: every process parses them.
 LARGE_BYTES = 1 << 24
 #: Must change when the format of the files or the interpretation of cells changes.
-VERSION = 6
+VERSION = 7
 #: Entries that were not used for this time are removed.
 MAX_AGE_S = 7 * 86400
 #: Maximum number of entries for one file. Another choice of columns creates a new entry, and so does a change of the
@@ -57,8 +57,7 @@ def cached_source(
         states = [(str(part), part.stat().st_size, part.stat().st_mtime_ns) for part in parts]
         # `allow_missing` only matters when the table is read, so it must not change the cache key.
         state = states, replace(choice, allow_missing=True)
-        # All blocks need one label type, and a missing value or a fraction makes some of them floats.
-        rows = (each._replace(y=each.y.astype(np.float64)) for each in blocks())
+        rows = map(_with_float_labels, blocks())
         try:
             folder = entry(str(path.resolve()), state, lambda folder: save(folder, rows, describe))
             return open_saved(str(path), folder, choice)
@@ -67,9 +66,18 @@ def cached_source(
                 f"{path.name}: every worker holds the whole table in memory, because the cache cannot be written: "
                 f"{error}. Set XDG_CACHE_HOME to a folder with more space.",
             )
+        except OverflowError:
+            notes = (f"{path.name}: every worker holds the whole table in memory, because a label exceeds 2**53",)
     source = describe(joined([*blocks()]))
     source.notes += notes
     return source
+
+
+def _with_float_labels(rows: Rows) -> Rows:
+    """Give all blocks one label type, since a missing value or a fraction makes the labels of some blocks floats."""
+    if rows.y.dtype.kind in "iu" and ((rows.y > 2**53) | (rows.y < -(2**53))).any():
+        raise OverflowError("as floats, different classes would become equal")
+    return rows._replace(y=rows.y.astype(np.float64))
 
 
 def entry(name: str, state: object, make: Callable[[Path], None]) -> Path:
