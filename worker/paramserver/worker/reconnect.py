@@ -62,7 +62,7 @@ async def work(locate: Locate, worker_session: WorkerSession, patience_s: float)
 async def _work_and_reconnect(locate: Locate, worker_session: WorkerSession, patience_s: float) -> None:
     backoff_s, alone_since = FIRST_BACKOFF_S, time.monotonic()
     addresses: Sequence[str] = ()
-    #: Why no server answers at these addresses; None if unknown.
+    #: Why no server answers. None: not looked up yet. Empty: none was found, or the worker has joined since.
     cause: str | None = None
     #: Reasons that were logged since the worker last joined. Each is logged once.
     said: set[str] = set()
@@ -92,12 +92,12 @@ async def _work_and_reconnect(locate: Locate, worker_session: WorkerSession, pat
         if now - alone_since > patience_s:
             if taken is not None:
                 raise taken
-            # The server answered before, so the cause was not looked up yet.
+            # If no cause is known yet, look for one before giving up.
             cause = cause or await _likely_cause(addresses)
             raise Unreachable(f"no server answers{where} for {patience_s:g} s: {cause or reason}")
         # Jitter spreads the load when many workers reconnect.
         delay = backoff_s * random.uniform(0.5, 1.0)
-        # A server that starts at the same time writes its address a moment later.
+        # Do not warn about a missing address at once: the server may still be starting.
         if reason not in said and (addresses or backoff_s == LONGEST_BACKOFF_S):
             said.add(reason)
             log.warning("%s; trying again", reason)

@@ -57,7 +57,7 @@ class Column:
         self._typed = partial(formatted_numbers if is_formatted else typed, decimal=decimal or ".")
         #: The code of each category. Codes count up in the order in which the categories were read.
         self.categories: dict[str, int] = {}
-        #: Whether all cells are whole numbers. Only for hashed columns.
+        #: Whether all cells so far were whole numbers. `reader` updates this only for the columns in `data.hash`.
         self.is_whole = True
         #: The label types seen so far, see `Source.label_type`.
         self.label_types: set[str] = set()

@@ -60,7 +60,7 @@ class WorkerState:
     last_seen: float
     #: Current interval of its heartbeats.
     heartbeat_s: float
-    #: When it joined or was last given work. Unless it is `parked`, the server has awaited its pull since then.
+    #: When it joined or was last given work. The wait for its next pull is measured from this time.
     assigned_at: float
     #: Connected and not silent.
     alive: bool = True
@@ -116,8 +116,8 @@ class Leases:
         self._joined = 0
         #: `distribute` may have something to do: shards or workers have changed, or a busy shard has to move.
         self.unbalanced = True
-        #: Shards that became free, and workers that became available, since `distribute` last ran. No other available
-        #: worker can read any of the other free shards.
+        #: Shards that became free, and workers that became available, since `distribute` last ran. It tries only pairs
+        #: with one of these, because it has already ruled out the rest.
         self._freed = set(range(shards))
         self._arrived: set[str] = set()
 
@@ -241,7 +241,7 @@ class Leases:
         return self.shards[shard].pinned_to in (None, name) and (worker.accepts is None or shard in worker.accepts)
 
     def _next_move(self, busy: bool) -> tuple[int, str] | None:
-        """Return an idle or busy shard to move, and the worker to take it; None if there is no such move.
+        """Return a shard to move and the worker to take it, or None. `busy` selects busy shards instead of idle ones.
 
         The taker can read the shard and has at least two shards fewer than the holder. The most loaded holders are
         tried first.
