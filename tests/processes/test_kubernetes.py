@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 import paramserver as ps
-from paramserver.wire.security import new_key
+from paramserver.wire.security import KEY_VARIABLE, new_key
 from processes.cluster import DEADLINE_S, Cluster
 from processes.forked import Process
 
@@ -57,3 +57,21 @@ def test_the_commands_of_the_pods_train_the_job(cluster: Cluster, monkeypatch: p
     pods.append(start(first))
     assert [pod.wait(DEADLINE_S) for pod in pods] == [0, 0, 0, 0], cluster.logs()
     assert calm.theta_sha256 in (cluster.folder / "training/result.json").read_text(encoding="utf-8")
+
+
+def test_the_objects_agree_on_names_and_numbers() -> None:
+    """The test above cannot see these, because it replaces the host name, the volumes and the secret."""
+    (generated,), (first, claim, service), (others,) = (
+        yaml.safe_load_all((EXAMPLE / f"{name}.yaml").read_bytes()) for name in ("kustomization", "server", "workers")
+    )
+    (files,), (secret,) = generated["configMapGenerator"], generated["secretGenerator"]
+    assert all((EXAMPLE / name).exists() for name in (*generated["resources"], *files["files"]))
+    pods = [job["spec"]["template"]["spec"] for job in (first, others)]
+    server, worker = (pod["containers"][0] for pod in pods)
+    for pod, container in zip(pods, (server, worker), strict=True):
+        assert {"name": "files", "configMap": {"name": files["name"]}} in pod["volumes"]
+        source = {"secretKeyRef": {"name": secret["name"], "key": secret["files"][0]}}
+        assert {"name": KEY_VARIABLE, "valueFrom": source} in container["env"]
+    assert {"name": "runs", "persistentVolumeClaim": {"claimName": claim["metadata"]["name"]}} in pods[0]["volumes"]
+    assert f"--server={service['metadata']['name']}:{service['spec']['ports'][0]['port']}" in worker["args"]
+    assert {"name": "WORLD_SIZE", "value": str(others["spec"]["parallelism"] + 1)} in server["env"]
