@@ -64,6 +64,11 @@ def test_the_summary_of_an_idle_server_says_that_there_is_no_job() -> None:
     assert (found["job"], found["mode"], found["loss"], found["clock"]) == (None, None, None, [])
 
 
+def test_the_view_shows_no_traffic_if_all_tensors_are_in_shared_memory(status: pb.StatusResponse) -> None:
+    status.bytes_received = status.bytes_sent = 0
+    assert "B in" not in text_of(render(status))
+
+
 def test_the_view_shows_job_workers_and_whom_the_barrier_waits_for(status: pb.StatusResponse) -> None:
     shown = text_of(render(status, steps_per_s=2.0))
     for part in (
