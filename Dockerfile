@@ -2,21 +2,32 @@
 FROM python:3.12-slim AS build
 WORKDIR /src
 COPY pyproject.toml README.md LICENSE ./
+COPY src src
 COPY protos protos
 COPY wire wire
-COPY data data
+COPY models models
 COPY server server
 COPY worker worker
+COPY tabular tabular
+COPY frameworks frameworks
 COPY client client
+COPY training training
+COPY lab lab
 # Comma-separated extras of the package; fewer make a smaller image.
 ARG EXTRAS=all
 RUN pip wheel --no-cache-dir --wheel-dir /dist ".[${EXTRAS}]"
+
+# Empty, unless the build names your folder: --build-context folder=DIR
+FROM scratch AS folder
 
 FROM python:3.12-slim
 ARG EXTRAS=all
 # The wheels are mounted, not copied, so no layer keeps them.
 RUN --mount=type=bind,from=build,source=/dist,target=/dist \
     pip install --no-cache-dir --no-index --find-links /dist "paramserver[${EXTRAS}]"
+# The brackets make a pattern, which may match nothing.
+COPY --from=folder requirements.tx[t] /opt/
+RUN if [ -e /opt/requirements.txt ]; then pip install --no-cache-dir --requirement /opt/requirements.txt; fi
 # A new volume takes the owner of the directory that it is mounted on.
 RUN useradd --uid 10001 --create-home paramserver && install -d -o paramserver /job/runs /job/state /job/key
 USER paramserver

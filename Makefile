@@ -10,7 +10,7 @@ PROTO := protos/paramserver/v1
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test oldest accounting simulate long bench clicks durability peers frameworks experiments chaos kills large-csv leaks soak check lint types proto check-proto clean
+.PHONY: help setup demo test test-all oldest accounting simulate long machines compose kubernetes bench network memory clicks durability peers frameworks experiments chaos kills large-csv leaks soak check lint types proto check-proto clean
 
 help: ## show the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
@@ -29,10 +29,11 @@ $(READY): pyproject.toml
 demo: $(READY) ## show what a parameter server does: 1 server and 4 workers as processes (under a minute)
 	$(BIN)/paramserver demo
 
-# Most of a test of processes is starting them, on one core after the other. Long tests stand next to each other, so
-# whichever half is done first takes tests over from the other.
+# Long tests stand next to each other, so whichever half is done first takes tests over from the other.
+PARALLEL := -n 2 --dist worksteal
+
 test: $(READY) ## run the whole test suite, on two cores
-	$(BIN)/python -m pytest -n 2 --dist worksteal
+	$(BIN)/python -m pytest $(PARALLEL)
 
 # pip always takes the newest; what newer libraries warn old ones of is nothing new.
 oldest: ## run the test suite with the oldest libraries that pyproject.toml allows
@@ -42,7 +43,7 @@ oldest: ## run the test suite with the oldest libraries that pyproject.toml allo
 	    $$uv pip install --quiet --resolution lowest-direct --editable '.[all]'; \
 	    $$uv pip freeze --exclude-editable > .venv-oldest/oldest.txt; \
 	    $$uv pip install --quiet --constraint .venv-oldest/oldest.txt --group dev
-	.venv-oldest/bin/python -m pytest -n 2 --dist worksteal -W ignore::DeprecationWarning
+	.venv-oldest/bin/python -m pytest $(PARALLEL) -W ignore::DeprecationWarning
 
 accounting: $(READY) ## exact accounting under kill -9, 20 seeds of 20 kills (some minutes)
 	ACCOUNTING_SEEDS=20 ACCOUNTING_KILLS=20 $(BIN)/python -m pytest -q tests/processes/test_accounting.py
@@ -51,14 +52,34 @@ accounting: $(READY) ## exact accounting under kill -9, 20 seeds of 20 kills (so
 SEEDS ?= 10000
 FIRST ?= 0
 simulate: $(READY) ## simulate training under faults: SEEDS=10000, or SEED=7 with its trace
-	@PYTHONPATH=tests $(BIN)/python -m simulation \
+	@$(BIN)/python -m tests.simulation \
 	    $(if $(SEED),--seed $(SEED),--seeds $(SEEDS) --first $(FIRST))
 
 long: $(READY) ## the tests that take long: planted errors, every feature over every transport (ten minutes)
-	$(BIN)/python -m pytest -n 2 --dist worksteal -m long
+	$(BIN)/python -m pytest $(PARALLEL) -m long
+
+test-all: $(READY) ## `test` and `long` in one run
+	$(BIN)/python -m pytest $(PARALLEL) -m 'not (machines or compose or kubernetes)'
+
+machines: $(READY) ## the same bits on 1 to 3 machines, with every codec and three kinds of kill (some minutes)
+	$(BIN)/python -m pytest -m machines tests/machines
+
+compose: $(READY) ## interrupt and continue jobs in Docker Compose; needs a Docker engine (some minutes)
+	$(BIN)/python -m pytest -m compose tests/containers
+
+# The tests work in namespaces of their own, in the cluster that kubectl uses.
+kubernetes: $(READY) ## examples/kubernetes with evictions and mistakes; needs a cluster that can pull IMAGE (ten minutes)
+	$(if $(IMAGE),,$(error name an image of this repository that the cluster can pull: make kubernetes IMAGE=NAME:TAG))
+	IMAGE=$(IMAGE) $(BIN)/python -m pytest -m kubernetes tests/containers
 
 bench: $(READY) ## time rounds beside other programs, for docs/performance.md (under ten minutes on an idle machine)
 	$(BIN)/python -m benchmarks --write
+
+network: $(READY) ## time steps between machines beside gloo, for docs/performance.md; needs namespaces (ten minutes)
+	$(BIN)/python -m benchmarks.network --write
+
+memory: .venv-frameworks/.ready ## peak memory in multiples of the model, for docs/performance.md (some minutes, 4 GB)
+	.venv-frameworks/bin/python -m benchmarks.memory --write
 
 clicks: $(READY) ## time a sparse model beside Vowpal Wabbit and scikit-learn, for docs/performance.md (ten minutes)
 	$(BIN)/python -m benchmarks.clicks --write
@@ -73,7 +94,7 @@ peers: .venv-peers/.ready ## install what benchmarks compare with: gloo (torch),
 
 # PyTorch, JAX and Ray are large, so the usual tests do without them.
 frameworks: .venv-frameworks/.ready ## test with PyTorch, JAX and Ray, in an environment of their own
-	.venv-frameworks/bin/python -m pytest -q -n 2 --dist worksteal tests/frameworks
+	.venv-frameworks/bin/python -m pytest -q $(PARALLEL) tests/frameworks
 
 .venv-frameworks/.ready: pyproject.toml
 	$(PYTHON) -m venv .venv-frameworks
@@ -91,7 +112,7 @@ durability: $(READY) ## what snapshots and the log cost, and how soon a death is
 	$(BIN)/python -m benchmarks.durability --write
 
 JOB ?= examples/chaos.toml
-CHAOS = PYTHONPATH=tests $(BIN)/python -m chaos $(JOB) --kills 50
+CHAOS = $(BIN)/python -m tests.chaos $(JOB) --kills 50
 chaos: $(READY) ## train JOB twice, once with 50 kill -9, and compare the parameters (some minutes)
 	$(CHAOS)
 

@@ -1,20 +1,45 @@
 # docker compose up --build --scale worker=4 --exit-code-from client
-# docs/compose.md shows the output, and what happens when workers or the server are killed.
+# FOLDER=~/mine JOB=mine.toml docker compose up --build --scale worker=4 --exit-code-from client
+#
+# The results appear in ./runs. After an interruption, the same command continues. See docs/compose.md.
 #
 # --exit-code-from stops everything when an attached container ends. Only the client is attached, so workers and server
 # may be killed. `docker compose logs` shows their output.
 
 name: paramserver
 
+x-folder: &folder { type: bind, source: "${FOLDER:-./examples}", target: /job/folder, read_only: true }
+x-owner: &owner ./docker-compose.yml:/job/owner:ro
+
 x-paramserver: &paramserver
   image: paramserver
+  # The service `server` builds it.
+  pull_policy: never
   init: true
   read_only: true
   tmpfs: [/tmp]
+  # Every command runs as the owner of this file, who can then read private data and owns the results. Compose does not
+  # know that user, and creates a missing ./runs for root. So a container starts as root, and changes the user itself.
+  user: root
+  entrypoint:
+    - sh
+    - -ec
+    - |
+      user=$$(stat -c %u owner) group=$$(stat -c %g owner)
+      for volume in state key; do [ ! -w $$volume ] || chown -R $$user:$$group $$volume; done
+      if [ -w runs ] && [ -O runs ]; then chown $$user:$$group runs; fi
+      exec setpriv --reuid $$user --regid $$group --clear-groups --bounding-set -all "$$@"
+    - entrypoint
+  # For the entrypoint, for the init process that forwards signals, and for `exec`. The command has none of them.
+  cap_add: [CHOWN, DAC_OVERRIDE, KILL, SETGID, SETPCAP, SETUID]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  # The server makes the key when it starts for the first time.
-  environment: { PARAMSERVER_KEY_FILE: /job/key/key }
+  environment:
+    # The server makes the key when it starts for the first time.
+    PARAMSERVER_KEY_FILE: /job/key/key
+    # The image has no account for the user.
+    HOME: /tmp
+    USER: paramserver
   # Limits for a shared machine:
   # cpus: 1.0
   # mem_limit: 1g
@@ -22,10 +47,13 @@ x-paramserver: &paramserver
 services:
   server:
     <<: *paramserver
-    build: .
+    build:
+      context: .
+      additional_contexts: { folder: "${FOLDER:-./examples}" }
+      args: { EXTRAS: "${EXTRAS:-all}" }
     attach: false
     command: [python, -m, paramserver.server, --listen, "0.0.0.0:50051", --state, state, --address-file, /tmp/address]
-    restart: on-failure
+    restart: unless-stopped
     healthcheck:
       # The server writes this file when it has read its state. The port accepts connections earlier.
       test: [CMD, test, -e, /tmp/address]
@@ -36,33 +64,27 @@ services:
       start_interval: 1s
     # For clients on this machine, after: export PARAMSERVER_KEY=$(docker compose exec server paramserver key)
     ports: ["127.0.0.1:50051:50051"]
-    volumes: ["state:/job/state", "key:/job/key"]
+    volumes: [*owner, "key:/job/key", "state:/job/state"]
 
   worker:
     <<: *paramserver
     attach: false
-    # The relative paths of the example jobs start in their folder.
-    command: [python, -m, paramserver.worker, --server, "server:50051", --base, examples]
-    restart: on-failure
+    command: [python, -m, paramserver.worker, --server, "server:50051", --base, folder]
+    restart: unless-stopped
     depends_on:
       server: { condition: service_healthy }
-    volumes: ["./examples:/job/examples:ro", "key:/job/key:ro"]
+    volumes: [*owner, "key:/job/key:ro", *folder]
 
   client:
     <<: *paramserver
-    command: [paramserver, train, "${JOB:-examples/digits.toml}", --server, "server:50051"]
+    command: [paramserver, train, "folder/${JOB:-digits.toml}", --server, "server:50051"]
     restart: "no"
     depends_on:
       server: { condition: service_healthy }
-    volumes:
-      - ./examples:/job/examples:ro
-      - key:/job/key:ro
-      - runs:/job/runs
+    volumes: [*owner, "key:/job/key:ro", *folder, "./runs:/job/runs"]
 
 volumes:
   # What lets these processes, and no others, connect to each other.
   key:
   # Snapshots: a restarted server continues its job.
   state:
-  # Results: a directory for each run, with the job, the loss history and the parameters.
-  runs:

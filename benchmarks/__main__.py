@@ -18,7 +18,7 @@ from pathlib import Path
 from benchmarks.page import ROOT, environment, number, table, write_between
 from benchmarks.rounds import time_rounds
 from benchmarks.sockets import time_sockets
-from paramserver.wire.security import use_no_key
+from paramserver.wire.security.keys import use_no_key
 
 PAGE = ROOT / "docs/performance.md"
 

@@ -22,7 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 import paramserver as ps
-from paramserver.data import open_source
+from paramserver.tabular.readers.formats import open_source
 from paramserver.worker.blas_threads import single_threaded_blas
 
 FOLDER = Path("/usr/share/datasets/fashion-mnist")

@@ -12,10 +12,12 @@ import time
 import numpy as np
 
 from paramserver.server.engine.events import GradientHeader
-from paramserver.server.parameters.update import BLOCK_BYTES, Updater
-from paramserver.wire import kernels
-from paramserver.wire.job import Job
-from paramserver.wire.layout import Layout
+from paramserver.server.partition.round_sum import Held, PendingGradients
+from paramserver.server.partition.update import BLOCK_BYTES, Updater
+from paramserver.wire.job.methods import BUILT_IN
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors import kernels
+from paramserver.wire.tensors.layout import Layout
 
 
 def time_updates(size: int, workers: int, updates: int, optimizer: str, momentum: float, numba: bool) -> list[float]:
@@ -28,14 +30,16 @@ def time_updates(size: int, workers: int, updates: int, optimizer: str, momentum
         }
     )
     block = BLOCK_BYTES // 4
-    update = Updater(job, Layout([("theta", (size,))], "float32"), block, updates, numba)
+    layout = Layout([("theta", (size,))], "float32")
+    update, pending = Updater(job, BUILT_IN, layout, block, updates, numba), PendingGradients(job, layout, block)
     theta, *gradients = (np.full(size, 0.5, np.float32) for _ in range(workers + 1))
-    blocks = [[gradient[start : start + block] for gradient in gradients] for start in range(0, size, block)]
+    for shard, gradient in enumerate(gradients):
+        pending.hold((shard, 1), Held([gradient[start : start + block] for start in range(0, size, block)]))
     headers = [GradientHeader("worker", shard, 1, 0, 0, 1, 1.0) for shard in range(workers)]
     times = []
     for number in range(updates + 1):
         started = time.perf_counter()
-        update.apply(theta, [list(terms) for terms in blocks], number + 1, number, headers)
+        update.apply(theta, pending.summed(headers), number + 1, number, headers)
         times.append(time.perf_counter() - started)
     # The first one touches memory for the first time.
     return times[1:]

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.worker.shards.batches import Batch
+from paramserver.models.batches import Batch
 
 #: Each element of the gradient. Sums of it are exact in float32.
 VALUE = 2.0**-10

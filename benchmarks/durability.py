@@ -19,7 +19,7 @@ from benchmarks.page import ROOT, environment, number, table, write_between
 from benchmarks.rounds import constant_job
 from paramserver import Client, Job
 from paramserver.client.local.cluster import LocalCluster
-from paramserver.client.planner.trials import run_locally
+from paramserver.lab.planner.trials import run_locally
 from paramserver.wire.errors import ParamserverError
 
 PAGE = ROOT / "docs/guarantees.md"

@@ -13,11 +13,12 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from paramserver.server.job.job_manager import JobManager
-from paramserver.server.job.worker_session import Session
+from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.partition.worker_session import Session
 from paramserver.server.rpc.status import describe
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.job import Job
+from paramserver.wire.job.schema import Job
+from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import decode_server_message, whole
 
 GRADIENT = np.ones(2, "<f4").tobytes()
@@ -50,7 +51,7 @@ class Crowd:
         """Let the next worker join and ask for work."""
         number = len(self.sessions)
         pinned = () if self._sites is None else self._sites(number)
-        session = Session(pb.Join(protocol=1, worker=f"w{number}", pinned=pinned))
+        session = Session(pb.Join(protocol=PROTOCOL, worker=f"w{number}", pinned=pinned))
         self.sessions.append(session)
         self.jobs.join(session)
         self._send(session, pb.TrainRequest(pull=pb.PullWork(job_id="crowd")))

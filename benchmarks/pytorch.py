@@ -1,126 +1,164 @@
-"""Examples per second of ordinary PyTorch projects, beside PyTorch's own ways to train them.
+"""Compares `paramserver.torch.join` with `DistributedDataParallel` over gloo: `python -m benchmarks.pytorch --help`.
 
-    python -m benchmarks.pytorch [PROJECT ...]      needs PyTorch, see `make frameworks`
-
-The projects are those in `tests/frameworks/projects`.
+Both train with two processes of one thread each, see `pytorch_loops.py`. It needs PyTorch (`make frameworks`) and,
+for two machines, namespaces (`benchmarks.machines`). Our traffic is encrypted, and that of gloo is not. Takes about
+three minutes on an idle machine with two cores.
 """
 
 from __future__ import annotations
 
-import importlib
+import argparse
+import json
 import os
 import statistics
+import subprocess
 import sys
-import tempfile
+import textwrap
 import time
-from collections.abc import Iterator
-from itertools import count
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
-import torch
-from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, DistributedSampler
+from benchmarks.machines import Network
+from benchmarks.memory import SAMPLE_EVERY_S, family, proportional_bytes
+from benchmarks.page import ROOT, environment, number, table, write_between
+from paramserver.client.local.process import child_environment
+from paramserver.wire.security.keys import KEY_VARIABLE, new_key
+from paramserver.wire.system.temporary import TemporaryFolder
 
-from paramserver.torch import train
+SCRIPT = str(ROOT / "benchmarks/pytorch_loops.py")
+COMMAND = [sys.executable, "-m", "paramserver.client.cli"]
 
-PROJECTS = Path(__file__).parents[1] / "tests/frameworks/projects"
-#: The rows of a step, over all processes.
-BATCHES = {"pictures": 64, "sentences": 64, "language_model": 64, "recommender": 512}
-WARM_UP, STEPS, TURNS = 10, 150, 5
+#: The description of each model, and its timed steps in a turn.
+MODELS = {
+    "small": ("perceptron, 0.1 M parameters", 200),
+    "convolutions": ("convolutional network, 0.1 M", 20),
+    "transformer": ("transformer, 1.1 M", 10),
+    "wide": ("perceptron, 25 M", 5),
+}
 
+#: DDP, and `join` with one shard for each process and with the default.
+WAYS = ("ddp", "2", "4")
 
-class Project:
-    """A project by name."""
-
-    def __init__(self, name: str) -> None:
-        sys.path.insert(0, str(PROJECTS / name))
-        sys.modules.pop("project", None)
-        found = importlib.import_module("project")
-        del sys.path[0]
-        torch.set_num_threads(1)
-        torch.manual_seed(0)
-        self.batch, self.data, self.module = BATCHES[name], found.datasets()[0], found.Net()
-        usual = torch.nn.MSELoss() if name == "recommender" else torch.nn.CrossEntropyLoss()
-        self.loss, self.collate = getattr(found, "loss", usual), getattr(found, "collate", None)
-
-    def optimizers(self) -> list[Any]:
-        """Return Adam, and SparseAdam for embeddings that need it."""
-        parts = self.module.modules()
-        sparse = [part.weight for part in parts if isinstance(part, torch.nn.Embedding) and part.sparse]
-        others = [each for each in self.module.parameters() if all(each is not weight for weight in sparse)]
-        return [torch.optim.Adam(others, 0.001), *([torch.optim.SparseAdam(sparse, 0.001)] if sparse else [])]
-
-    def batches(self, processes: int) -> Iterator[Any]:
-        """Yield the batches of this process."""
-        sampler = DistributedSampler(self.data) if processes > 1 else None
-        size = self.batch // processes
-        loader = DataLoader(self.data, size, shuffle=sampler is None, sampler=sampler, collate_fn=self.collate)
-        for epoch in count():
-            if sampler is not None:
-                sampler.set_epoch(epoch)
-            yield from loader
+#: Examples per second in each turn, by model and way.
+Speeds = dict[tuple[str, str], list[float]]
 
 
-def own_loop(name: str, processes: int = 1) -> float:
-    """Train in a loop, and return the seconds that the steps after the first ones took."""
-    project = Project(name)
-    optimizers = project.optimizers()
-    module = project.module if processes == 1 else DistributedDataParallel(project.module)
-    start = 0.0
-    for step, (inputs, target) in enumerate(project.batches(processes)):
-        if step == WARM_UP:
-            start = time.perf_counter()
-        if step == WARM_UP + STEPS:
-            break
-        module.zero_grad()
-        project.loss(module(inputs), target).backward()
-        for optimizer in optimizers:
-            optimizer.step()
-    return time.perf_counter() - start
+def turns_of(models: Sequence[str], turns: int) -> list[str]:
+    """Return the arguments of the script."""
+    return [f"{model}:{way}:{MODELS[model][1]}" for model in models for _ in range(turns) for way in WAYS]
 
 
-def _member(rank: int, name: str, folder: str) -> None:
-    torch.distributed.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=2)
-    seconds = own_loop(name, 2)
-    if rank == 0:
-        Path(folder, "seconds").write_text(f"{seconds}", encoding="utf-8")
-    torch.distributed.barrier()
-    # An ordinary end aborts now and then, because a thread of PyTorch still runs.
-    os._exit(0)
+def speeds_in(folder: Path, turns: Sequence[str]) -> Speeds:
+    """Add up what the two processes have measured."""
+    found: Speeds = {}
+    ranks = [json.loads((folder / f"speeds-{rank}.json").read_text(encoding="utf-8")) for rank in range(2)]
+    for turn, *speeds in zip(turns, *ranks, strict=True):
+        if None in speeds:
+            raise RuntimeError(f"a process has missed timed steps of {turn}")
+        model, way, _ = turn.split(":")
+        found.setdefault((model, way), []).append(sum(speeds))
+    return found
 
 
-def ddp(name: str) -> float:
-    """Train with two processes of `DistributedDataParallel`, and return the seconds."""
-    os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
-    with tempfile.TemporaryDirectory() as folder:
-        torch.multiprocessing.spawn(_member, (name, folder), nprocs=2)
-        return float(Path(folder, "seconds").read_text(encoding="utf-8"))
+def launch(folder: Path, turns: Sequence[str]) -> subprocess.Popen[bytes]:
+    """Start both processes on this machine."""
+    command = [*COMMAND, "launch", "--processes", "2", "--listen", "127.0.0.1:0", SCRIPT, ".", *turns]
+    return subprocess.Popen(command, cwd=folder, env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"})
 
 
-def ours(name: str, workers: int) -> float:
-    """Train with worker processes, and return the seconds of the steps after the first ones."""
-    project = Project(name)
-    loader = DataLoader(project.data, project.batch, shuffle=True, collate_fn=project.collate)
-    how: dict[str, Any] = {"workers": workers, "shards": workers, "steps": WARM_UP + STEPS, "run": False}
-    history = train(project.module, project.loss, loader, **how).history
-    return history[-1].seconds - history[WARM_UP - 1].seconds
+def on_one_machine(turns: Sequence[str]) -> Speeds:
+    """Measure two processes on this machine."""
+    with TemporaryFolder() as folder:
+        launch(folder, turns).wait()
+        return speeds_in(folder, turns)
+
+
+def on_two_machines(turns: Sequence[str], mbit: float, servers: int) -> Speeds:
+    """Measure one process on each of two machines, with the server of `launch`, or with one on each machine."""
+    with TemporaryFolder() as folder, Network(folder) as network:
+        machines = [network.add(mbit) for _ in range(2)]
+        addresses, listen = [machine.at(50051) for machine in machines[:servers]], ["--listen", "0.0.0.0:50051"]
+        joining = ["--server", ",".join(addresses)]
+        if servers > 1:
+            for machine, options in zip(machines, (["0/2", "--peers", addresses[1]], ["1/2"]), strict=True):
+                serve = [*COMMAND, "serve", *listen, "--state", machine.home / "state", "--partition", *options]
+                machine.start(serve, stderr=subprocess.DEVNULL)
+        launchers = [
+            machine.start(
+                [
+                    *COMMAND,
+                    "launch",
+                    "--processes",
+                    1,
+                    *(joining if rank or servers > 1 else listen),
+                    SCRIPT,
+                    ".",
+                    *turns,
+                ],
+                {"FIRST_RANK": str(rank), "GLOO_SOCKET_IFNAME": "eth0"},
+            )
+            for rank, machine in enumerate(machines)
+        ]
+        while None in (codes := [each.poll() for each in launchers]) and not any(codes):
+            time.sleep(0.2)
+        return speeds_in(folder, turns)
+
+
+def peak_bytes(model: str, way: str) -> int:
+    """Return the peak memory of all processes together. For `join`, that includes the launcher and the server."""
+    turns, peak = [f"{model}:{way}:2"], 0
+    with TemporaryFolder() as folder:
+        if way == "ddp":
+            variables = [child_environment({"GLOO_SOCKET_IFNAME": "lo", "LOCAL_RANK": rank}) for rank in "01"]
+            started = [subprocess.Popen([sys.executable, SCRIPT, str(folder), *turns], env=each) for each in variables]
+        else:
+            started = [launch(folder, turns)]
+        while None in [each.poll() for each in started]:
+            peak = max(peak, sum(proportional_bytes(pid) for each in started for pid in family(each.pid)))
+            time.sleep(SAMPLE_EVERY_S)
+        speeds_in(folder, turns)
+    return peak
+
+
+def speed_rows(place: str, speeds: Speeds) -> Iterator[list[str]]:
+    """Yield a row for each model: the medians, and the median and the range of the ratios to DDP."""
+    for model in dict.fromkeys(model for model, _ in speeds):
+        cells = [number(statistics.median(speeds[model, "ddp"]))]
+        for way in WAYS[1:]:
+            ratios = sorted(a / b for a, b in zip(speeds[model, way], speeds[model, "ddp"], strict=True))
+            cells.append(f"{statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})")
+        yield [place, MODELS[model][0], *cells]
 
 
 def main() -> None:
-    """Print the medians of some turns, and the range of their ratios to PyTorch's own ways."""
-    for name in sys.argv[1:] or BATCHES:
-        batch = BATCHES[name]
-        found = {"plain loop": list[float](), "one worker": [], "DDP, 2 processes": [], "two workers": []}
-        for _ in range(TURNS):
-            for way, seconds in zip(found, (own_loop(name), ours(name, 1), ddp(name), ours(name, 2)), strict=True):
-                found[way].append(batch * STEPS / seconds)
-        ratios = {
-            f"{mine} / {theirs}": sorted(a / b for a, b in zip(found[mine], found[theirs], strict=True))
-            for mine, theirs in (("one worker", "plain loop"), ("two workers", "DDP, 2 processes"))
-        }
-        print(name, {way: round(statistics.median(values)) for way, values in found.items()})
-        print("   ", {way: f"{statistics.median(v):.2f} ({v[0]:.2f} to {v[-1]:.2f})" for way, v in ratios.items()})
+    """Measure and print the tables."""
+    parts = ["one", "two", "memory"]
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.pytorch", description="Compare join with DDP.")
+    parser.add_argument("--parts", nargs="+", choices=parts, default=parts, help="one machine, two machines, memory")
+    parser.add_argument("--models", nargs="+", choices=MODELS, help="default: those that suit each part")
+    parser.add_argument("--turns", type=int, default=3)
+    parser.add_argument("--mbit", type=float, default=1000.0, help="Mbit/s of the link, in each direction")
+    parser.add_argument("--write", action="store_true", help="put the tables into docs/launch.md")
+    chosen, where, rows, lines = parser.parse_args(), environment(), list[list[str]](), list[str]()
+    os.environ[KEY_VARIABLE] = new_key()
+    if "one" in chosen.parts:
+        rows += speed_rows("one machine", on_one_machine(turns_of(chosen.models or [*MODELS], chosen.turns)))
+    if "two" in chosen.parts:
+        turns, place = turns_of(chosen.models or ["transformer"], chosen.turns), f"two machines, {chosen.mbit:g} Mbit/s"
+        rows += speed_rows(place, on_two_machines(turns, chosen.mbit, 1))
+        rows += speed_rows(f"{place}, a server on each", on_two_machines(turns, chosen.mbit, 2))
+    if rows:
+        lines += [*table(["where", "model", "DDP, examples/s", "`shards=2` / DDP", "`shards=4` / DDP"], rows), ""]
+    if "memory" in chosen.parts:
+        rows = []
+        for model in chosen.models or ["wide"]:
+            theirs, *ours = (peak_bytes(model, way) for way in WAYS)
+            rows.append([MODELS[model][0], number(theirs / 1e6), *(f"{each / theirs:.2f}" for each in ours)])
+        lines += [*table(["model", "DDP, peak memory in MB", "`shards=2` / DDP", "`shards=4` / DDP"], rows), ""]
+    lines += textwrap.wrap(where, 120)
+    print("\n".join(lines))
+    if chosen.write:
+        write_between(ROOT / "docs/launch.md", "ddp", lines)
 
 
 if __name__ == "__main__":

@@ -14,10 +14,10 @@ import typer
 from benchmarks import constant
 from benchmarks.sockets import time_sockets
 from paramserver.client.local.cluster import check_counts, check_transport
-from paramserver.client.planner.trials import run_locally
+from paramserver.lab.planner.trials import run_locally
 from paramserver.wire.errors import RequestError
-from paramserver.wire.job import Job, WireSection
-from paramserver.wire.layout import MAX_ELEMENTS
+from paramserver.wire.job.schema import Job, WireSection
+from paramserver.wire.tensors.layout import MAX_ELEMENTS
 
 #: Share of the rounds that are not counted: the first ones touch memory for the first time.
 WARM_UP = 0.2

@@ -21,8 +21,7 @@ from numpy.typing import NDArray
 
 from paramserver import Client, Job
 from paramserver.client.local.cluster import START_S, LocalCluster
-from paramserver.wire.fingerprint import theta_sha256
-from paramserver.wire.layout import Array
+from paramserver.wire.tensors.layout import Array, theta_sha256
 
 #: θ has 3 MB, which is two chunks in messages.
 TASK = """

@@ -84,6 +84,7 @@ def measure(seeds: Sequence[int], tiny: bool) -> list[Row]:
         batch_size=32,
         batch_of="shard",
         standardize=False,
+        alpha=0,
         optimizer="sgd",
         learning_rate=0.5,
     )

@@ -17,7 +17,7 @@ from matplotlib.figure import Figure
 import paramserver as ps
 from benchmarks.page import table
 from experiments.report import COLOURS, EVERY_ROUND, Experiment, Row, command, distinct, spread, tidy
-from paramserver.wire.job import WireSection
+from paramserver.wire.job.schema import WireSection
 
 METHODS = Path(__file__).parents[1] / "examples/methods"
 SHARDS, TARGET, RATE, MOST_ROUNDS = 4, 0.95, 0.2, 3000

@@ -8,7 +8,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from paramserver.data import open_source
+from paramserver.tabular.readers.formats import open_source
 
 FOLDER = Path("/usr/share/datasets/fashion-mnist")
 AVAILABLE = FOLDER.is_dir()

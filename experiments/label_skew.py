@@ -9,17 +9,21 @@ import numpy as np
 from numpy.typing import NDArray
 
 import paramserver as ps
-from paramserver.data import open_source
+from paramserver.tabular.readers.formats import open_source
+from paramserver.wire.job.schema import DataSection
+from paramserver.worker.data.batch_order import dealt_rows
 
 
 def digits(shards: int, concentration: float | None, seed: int) -> tuple[NDArray[Any], NDArray[Any]]:
-    """Return the training digits in an order that makes their shards skewed; with None, in their usual order."""
+    """Return the training digits in an order that makes the shards of a job with this seed skewed; alike with None."""
     source = open_source("builtin:digits/train")
     x, y = source.read(0, source.rows)
-    if concentration is None:
-        return x, y
-    sizes = np.diff(np.arange(shards + 1) * len(y) // shards).tolist()
-    order = np.concatenate(deal_by_label(y, sizes, concentration, seed))
+    places = [dealt_rows(DataSection(source="digits", shards=shards), seed, shard, len(y)) for shard in range(shards)]
+    order = np.arange(len(y))
+    if concentration is not None:
+        order = np.concatenate(deal_by_label(y, [*map(len, places)], concentration, seed))
+    # Put the rows of each shard where the job will take them from.
+    order = order[np.argsort(np.concatenate(places))]
     return x[order], y[order]
 
 

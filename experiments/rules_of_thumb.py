@@ -8,7 +8,6 @@ The first three time real processes, so keep the machine idle.
 from __future__ import annotations
 
 import argparse
-import os
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -21,6 +20,7 @@ from matplotlib.figure import Figure
 import paramserver as ps
 from benchmarks.page import environment, write_between
 from experiments.report import RESULTS, Spread, curve, tidy
+from paramserver.wire.system.cores import usable_cores
 
 PAGE = Path(__file__).parents[1] / "docs/choosing.md"
 
@@ -84,7 +84,7 @@ def cores(axes: Axes) -> None:
     """Draw the speed over the number of workers."""
     points = [(count, Spread.of([1 / step_s(count, 4096, 12) for _ in range(REPEATS)])) for count in WORKERS]
     curve(axes, 1, "measured speed", points)
-    count = len(os.sched_getaffinity(0))
+    count = usable_cores()
     axes.axvline(count, color="black", linewidth=0.8, linestyle="--", label=f"the machine has {count} cores")
     tidy(axes, "More workers than cores do not help", "worker processes", "steps per second")
     axes.legend(frameon=False)

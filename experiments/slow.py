@@ -7,9 +7,9 @@ import time
 
 import numpy as np
 
-from paramserver.worker.models.builtin.mlp import Mlp
-from paramserver.worker.models.model import Params
-from paramserver.worker.shards.batches import Batch
+from paramserver.models.batches import Batch
+from paramserver.models.model import Params
+from paramserver.tabular.models.mlp import Mlp
 
 #: Environment variable with a factor for the duration of all steps of a worker process.
 SLOWNESS = "SLOWNESS"

@@ -27,11 +27,11 @@ from experiments.slow import SLOWNESS
 from paramserver import Client, Job
 from paramserver.client.local.cluster import LocalCluster
 from paramserver.client.local.process import LocalProcess
-from paramserver.data import open_source
+from paramserver.models.batches import Batch
+from paramserver.models.loading.model_names import load_model
+from paramserver.models.model import Model, loss_and_gradient
+from paramserver.tabular.readers.formats import open_source
 from paramserver.wire.errors import NotReady
-from paramserver.worker.models import Model, load_model
-from paramserver.worker.models.model import loss_and_gradient
-from paramserver.worker.shards.batches import Batch
 
 HERE = Path(__file__).parent
 
@@ -71,6 +71,7 @@ def make_job(seed: int, mode: str, source: Path) -> Job:
             },
             "train": {"steps": 10**6, "seed": seed, **MODES[mode].train},
             "optimizer": {"learning_rate": MODES[mode].rate},
+            "server": {"balance": "processes"},
         }
     )
 
@@ -82,7 +83,7 @@ def cluster() -> Iterator[Client]:
         os.environ[SLOWNESS] = str(TIMES_SLOWER)
         try:
             arguments = ("--server", fast.address, "--base", str(HERE), "--shards", f"pinned:{FAST_WORKERS}")
-            slow = LocalProcess("slow", Path(folder), "paramserver.worker", "--unrestricted", *arguments)
+            slow = LocalProcess("slow", Path(folder), "paramserver.worker", "--unrestricted", *arguments, key=fast.key)
         finally:
             del os.environ[SLOWNESS]
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from paramserver.data import Source
+from paramserver.tabular.source import Source
 
 
 def cells(source: Source) -> tuple[list[Any], list[Any]]:

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
+from collections.abc import Iterator
 
+import pytest
 from hypothesis import settings
 
-from paramserver.wire.security import KEY_VARIABLE, new_key
+from paramserver.wire.security.keys import KEY_VARIABLE, new_key
+from tests.processes import forked
+
+pytest_plugins = ["tests.scripted_control"]
 
 # A busy machine must not fail a property; how long the whole may take is pytest's business. What CI says of a commit
 # it says again; elsewhere every run looks at other examples.
@@ -23,3 +29,24 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
+
+
+def pytest_collection_finish() -> None:
+    """Spare the garbage collector the libraries and the thousands of tests, which stay until the end anyway."""
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.fixture
+def new_interpreters(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start local servers and workers as they start for users, see `forked`."""
+    monkeypatch.setattr(forked, "FORKS_LOCAL_PROCESSES", False)
+
+
+@pytest.fixture(autouse=True)
+def _restored_signals() -> Iterator[None]:
+    """Remove the handlers that a command installs if a test runs it in this process."""
+    kept = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT)}
+    yield
+    for number, handler in kept.items():
+        signal.signal(number, handler)

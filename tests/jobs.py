@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from paramserver.wire.job import Job
+from paramserver.wire.job.schema import Job
 
 
 def make_job(**sections: dict[str, Any]) -> Job:

@@ -1,143 +1,149 @@
-"""The house: which way imports point, what stays pure, and what the wheel holds."""
+"""The direction of imports, the purity of the engine, and the content of the wheel."""
 
 from __future__ import annotations
 
 import ast
 import re
-import sys
+import shutil
 import zipfile
 from collections.abc import Iterator
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
 
-HOUSE = Path(__file__).parent.parent
-ROOTS = {"v1": "protos", "wire": "wire", "data": "data", "server": "server", "worker": "worker", "client": "client"}
+ROOT = Path(__file__).parent.parent
+PACKAGE = ROOT / "src/paramserver"
 
-#: What each part may import of the others.
+_CORE = {"v1", "wire", "models", "server", "worker"}
+#: What each package may import of the others.
 ALLOWED = {
     "v1": set(),
     "wire": {"v1"},
+    "models": {"v1", "wire"},
     "server": {"v1", "wire"},
-    "data": {"v1", "wire"},
-    "worker": {"v1", "wire", "data"},
-    "client": {"v1", "wire", "data", "server", "worker"},
+    "worker": {"v1", "wire", "models"},
+    "tabular": _CORE,
+    "frameworks": _CORE,
+    "client": _CORE | {"tabular"},
+    "training": _CORE | {"tabular", "frameworks", "client"},
+    "lab": _CORE | {"tabular", "frameworks", "client", "training"},
 }
 
-#: The rooms of the server from top to bottom. A room imports only from rooms below it.
-ROOMS = ("cluster", "rpc", "job", "storage", "parameters", "engine")
+#: Interfaces for users. They may import any package, and only other interfaces import them.
+INTERFACES = ("paramserver.client.cli", "paramserver.tabular.estimators")
 
-#: Modules of the server that decide and do nothing else, besides those of the room `engine`.
-CORE = ("cluster.arrivals", "cluster.follower_engine")
+#: The subpackages of the server from top to bottom. Each imports only from those below it.
+SERVER_LAYERS = ("rpc", "follower", "controller", "storage", "partition", "engine")
+
+#: Modules of the server that only decide, besides those in `engine`.
+PURE = ("controller.arrivals", "follower.follower_engine")
 
 
-def sources(part: str) -> list[Path]:
-    found = sorted((HOUSE / ROOTS[part] / "paramserver").rglob("*.py"))
-    assert found, f"{part} has no sources"
-    return found
+def sources(package: str) -> list[Path]:
+    paths = sorted((PACKAGE / package).rglob("*.py"))
+    assert paths, f"{package} has no sources"
+    return paths
+
+
+def module_of(path: Path) -> str:
+    return ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__")
+
+
+MODULES = {module_of(path): path for package in ALLOWED for path in sources(package)}
 
 
 def imports(path: Path) -> Iterator[str]:
-    """Yield every module that a file imports, wherever in the file."""
+    """Yield every module that a file imports, also inside functions and for type checkers."""
     for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0, f"{path}:{node.lineno}: a relative import hides which part it names"
-            yield str(node.module)
-            # `from paramserver import server` imports a part by its name.
-            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+            assert node.level == 0, f"{path}:{node.lineno}: a relative import hides which package it names"
+            for alias in node.names:
+                submodule = f"{node.module}.{alias.name}"
+                yield submodule if submodule in MODULES else str(node.module)
 
 
-@pytest.mark.parametrize("part", ROOTS)
-def test_imports_point_one_way(part: str) -> None:
-    for path in sources(part):
-        for module in imports(path):
-            names = module.split(".")
-            if names[0] == "paramserver" and len(names) > 1:
-                assert names[1] == part or names[1] in ALLOWED[part], f"{path.relative_to(HOUSE)} imports {module}"
+@pytest.mark.parametrize("package", ALLOWED)
+def test_a_package_imports_only_the_layers_below_it(package: str) -> None:
+    wrong = [
+        f"{module_of(path)} imports {module}"
+        for path in sources(package)
+        if not module_of(path).startswith(INTERFACES)
+        for module in imports(path)
+        if module.startswith("paramserver.")
+        and (module.startswith(INTERFACES) or module.split(".")[1] not in {package, *ALLOWED[package]})
+    ]
+    assert not wrong, "\n".join(sorted({*wrong}))
 
 
-def test_rooms_of_the_server_import_only_from_those_below() -> None:
-    house = HOUSE / "server/paramserver/server"
-    for room in ROOMS:
-        above = {f"paramserver.server.{name}" for name in ROOMS[: ROOMS.index(room)]}
-        on_top = {f"paramserver.server.{path.stem}" for path in house.glob("*.py") if path.stem != "__init__"}
-        for path in (house / room).rglob("*.py"):
+def test_imports_have_no_cycle() -> None:
+    TopologicalSorter({name: {*imports(path)} & MODULES.keys() for name, path in MODULES.items()}).prepare()
+
+
+def test_a_subpackage_of_the_server_imports_only_those_below_it() -> None:
+    server = PACKAGE / "server"
+    assert {path.parent.name for path in server.glob("*/__init__.py")} == {*SERVER_LAYERS}
+    on_top = {module_of(path) for path in server.glob("*.py") if path.stem != "__init__"}
+    for number, layer in enumerate(SERVER_LAYERS):
+        above = {f"paramserver.server.{name}" for name in SERVER_LAYERS[:number]} | on_top
+        for path in (server / layer).rglob("*.py"):
             for module in imports(path):
-                assert ".".join(module.split(".")[:3]) not in above | on_top, (
-                    f"{path.relative_to(house)} imports {module}"
-                )
+                assert ".".join(module.split(".")[:3]) not in above, f"{module_of(path)} imports {module}"
 
 
-def test_the_core_touches_no_clock_no_thread_and_no_network() -> None:
-    house = HOUSE / "server/paramserver/server"
-    outside = {"grpc", "threading", "time", "random", "asyncio", "socket", "os", "datetime", "numpy", "concurrent"}
-    pure = [*(house / "engine").glob("*.py"), *(house / f"{name.replace('.', '/')}.py" for name in CORE)]
-    assert len(pure) > len(CORE) + 5
-    for path in pure:
-        found = set(imports(path))
-        assert not {module.split(".")[0] for module in found} & outside, path
-        # What the core imports of our own must be as pure; the job brings its checks, and nothing that runs.
-        for module in found:
+def test_the_engine_uses_no_clock_no_thread_and_no_network() -> None:
+    impure = {"grpc", "threading", "time", "random", "asyncio", "socket", "os", "datetime", "numpy", "concurrent"}
+    for path in [*sources("server/engine"), *(MODULES[f"paramserver.server.{name}"] for name in PURE)]:
+        for module in imports(path):
+            assert module.split(".")[0] not in impure, f"{module_of(path)} imports {module}"
             name = module.removeprefix("paramserver.server.")
-            assert name == module or name.startswith(("engine", *CORE)), f"{path.relative_to(house)} imports {module}"
-
-
-def test_only_the_client_root_holds_a_file_of_the_package_itself() -> None:
-    """Any other `paramserver/__init__.py` would hide the rest of the package, see `__path__` in the client's."""
-    for part, root in ROOTS.items():
-        found = {path.name for path in (HOUSE / root / "paramserver").iterdir()} - {"__pycache__"}
-        assert found == (
-            {part, "__init__.py", "__init__.pyi", "jax.py", "testing.py", "torch.py"} if part == "client" else {part}
-        )
-        assert (HOUSE / root / "paramserver" / part / "py.typed").exists()
+            assert name == module or name.startswith(("engine", *PURE)), f"{module_of(path)} imports {module}"
 
 
 def test_only_objects_of_the_users_own_program_are_unpickled() -> None:
-    for part in ROOTS:
-        for path in sources(part):
-            if path.name in ("session_objects.py", "own_class.py"):
-                continue
+    for path in MODULES.values():
+        # `calls.py` reads only what its own parent or child has written to their socket pair.
+        if path.name not in ("session_objects.py", "own_code.py", "calls.py"):
             modules = {module.split(".")[0] for module in imports(path)}
             assert not modules & {"pickle", "cloudpickle", "dill", "marshal", "shelve"}, path
             assert not re.search(r"allow_pickle\s*=\s*True", path.read_text(encoding="utf-8")), path
 
 
-def test_the_wheel_holds_all_four_parts_and_nothing_else(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_links", [True, False])
+def test_the_wheel_has_all_modules_even_if_a_clone_has_no_links(tmp_path: Path, has_links: bool) -> None:
     builders = pytest.importorskip("hatchling.builders.wheel", reason="hatchling builds the wheel")
-    builder = builders.WheelBuilder(str(HOUSE))
-    (wheel,) = builder.build(directory=str(tmp_path), versions=["standard"])
-    names = set(zipfile.ZipFile(wheel).namelist())
-    for part, root in ROOTS.items():
-        files = [p for p in (HOUSE / root / "paramserver").rglob("*") if p.is_file() and "__pycache__" not in p.parts]
-        expected = {str(p.relative_to(HOUSE / root)) for p in files}
-        assert expected <= names, f"of {part} is missing: {sorted(expected - names)}"
-        names -= expected
-    assert {name.split("/")[0].rsplit(".", 1)[-1] for name in names} == {"dist-info"}, names
+    clone, expected = tmp_path / "clone", set()
+    for folder in ("src", "protos", *ALLOWED.keys() - {"v1"}):
+        shutil.copytree(ROOT / folder, clone / folder, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, clone)
+    for entry in (clone / "src/paramserver").iterdir():
+        files = [path for path in (entry, *entry.rglob("*")) if path.is_file()]
+        expected |= {str(path.relative_to(clone / "src")) for path in files}
+        if entry.is_symlink() and not has_links:
+            # This is how git checks out a link on Windows.
+            target = entry.readlink()
+            entry.unlink()
+            entry.write_text(str(target))
+    (wheel,) = builders.WheelBuilder(str(clone)).build(directory=str(tmp_path), versions=["standard"])
+    assert len(expected) > len(MODULES)
+    assert {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name} == expected
 
 
-def test_the_core_and_the_wire_load_without_what_is_optional() -> None:
-    """Importing the engine must not pull in extras, which a server does not need."""
-    extras = {"scipy", "sklearn", "pandas", "polars", "matplotlib", "numba"}
-    for part in ("wire", "server", "worker"):
-        for path in sources(part):
-            tree = ast.parse(path.read_text(encoding="utf-8"))
-            for node in tree.body:
-                if isinstance(node, ast.Import | ast.ImportFrom):
-                    module = node.names[0].name if isinstance(node, ast.Import) else str(node.module)
-                    assert module.split(".")[0] not in extras, f"{path.relative_to(HOUSE)}:{node.lineno}"
+def test_the_core_loads_without_the_extras() -> None:
+    extras = {"scipy", "sklearn", "pandas", "polars", "matplotlib", "numba", "torch", "jax"}
+    for path in (path for package in _CORE for path in sources(package)):
+        for node in ast.parse(path.read_text(encoding="utf-8")).body:
+            if isinstance(node, ast.Import | ast.ImportFrom):
+                module = node.names[0].name if isinstance(node, ast.Import) else str(node.module)
+                assert module.split(".")[0] not in extras, f"{path.relative_to(ROOT)}:{node.lineno}"
 
 
 def test_no_variable_has_a_name_that_kubernetes_sets_for_a_service() -> None:
     """For a service named paramserver, every pod gets PARAMSERVER_PORT, PARAMSERVER_SERVICE_HOST and others."""
-    code = "".join(path.read_text(encoding="utf-8") for part in ROOTS for path in sources(part))
+    code = "".join(path.read_text(encoding="utf-8") for path in MODULES.values())
     names = set(re.findall(r"\bPARAMSERVER_\w+", code))
     assert "PARAMSERVER_KEY" in names
     assert not [name for name in names if re.search("_SERVICE_|_PORT", name)]
-
-
-def test_names_of_test_files_are_unique() -> None:
-    names = [path.name for path in (HOUSE / "tests").rglob("test_*.py")]
-    assert len(names) == len(set(names)), sorted(name for name in names if names.count(name) > 1)
-    assert sys.version_info >= (3, 11)

@@ -1,5 +1,6 @@
 # Trains job.toml on Kubernetes. docs/clusters.md explains the steps.
 resources:
+  - permissions.yaml
   - server.yaml
   - workers.yaml
 
@@ -9,13 +10,14 @@ images:
     newName: registry.example.com/paramserver
 
 configMapGenerator:
-  - name: training
+  - name: training-files
     # Add the files of your model and small data files here. Together they may have about 190 kB.
     files:
       - job.toml
+      - rank_0.py
 
 secretGenerator:
-  - name: training
+  - name: training-key
     # Create this file with: PARAMSERVER_KEY_FILE=key paramserver key
     files:
       - key

@@ -5,24 +5,27 @@ kind: Job
 metadata:
   name: training
 spec:
-  # The number of pods that may fail before the Job does.
-  backoffLimit: 6
+  # No limit, because evictions count as failures. rank_0.py ends the Job if training fails.
+  backoffLimit: 2147483647
   template:
     metadata:
       labels: { app.kubernetes.io/name: paramserver }
     spec:
       restartPolicy: Never
-      automountServiceAccountToken: false
+      serviceAccountName: training
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
         fsGroup: 10001
+        # Otherwise every new pod would make all files of the run group-readable.
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: paramserver
           image: paramserver
-          command: [paramserver, run, /job/files/job.toml, /job/runs/training]
+          command: [python, /job/files/rank_0.py]
+          args: [paramserver, run, /job/files/job.toml, /job/runs/training]
           env:
             # The number of workers: this pod and those of workers.yaml.
             - { name: WORLD_SIZE, value: "4" }
@@ -31,7 +34,11 @@ spec:
             - { name: MASTER_PORT, value: "50051" }
             - name: PARAMSERVER_KEY
               valueFrom:
-                secretKeyRef: { name: training, key: key }
+                secretKeyRef: { name: training-key, key: key }
+            # The key was made for this job, so the run uses it as it is.
+            - name: PARAMSERVER_RUN_KEY
+              valueFrom:
+                secretKeyRef: { name: training-key, key: key }
           # A TCP probe, because the gRPC probe of Kubernetes cannot use TLS.
           readinessProbe:
             tcpSocket: { port: 50051 }
@@ -47,7 +54,7 @@ spec:
             - { name: tmp, mountPath: /tmp }
             - { name: runs, mountPath: /job/runs }
       volumes:
-        - { name: files, configMap: { name: training } }
+        - { name: files, configMap: { name: training-files } }
         - { name: tmp, emptyDir: {} }
         - { name: runs, persistentVolumeClaim: { claimName: training } }
 ---

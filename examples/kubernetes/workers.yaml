@@ -1,16 +1,17 @@
-# The other workers. A worker exits with 0 only when training has ended. Until then, Kubernetes replaces failed pods.
-apiVersion: batch/v1
-kind: Job
+# The other workers. The server's pod sets their number when it starts, and sets it to 0 when training has ended.
+apiVersion: apps/v1
+kind: Deployment
 metadata:
   name: training-workers
 spec:
-  # One less than WORLD_SIZE in server.yaml.
-  parallelism: 3
-  # The number of pods that may fail before the Job does.
-  backoffLimit: 100
+  selector:
+    matchLabels: { app.kubernetes.io/name: paramserver-worker }
+  # Workers with the files of an earlier job must not join the new one.
+  strategy: { type: Recreate }
   template:
+    metadata:
+      labels: { app.kubernetes.io/name: paramserver-worker }
     spec:
-      restartPolicy: Never
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
@@ -25,15 +26,14 @@ spec:
           args:
             - --server=training:50051
             - --base=/job/files
-            - --once
+            # One for each core or GPU of this pod. With limits, `auto` finds their number.
+            - --processes=1
             # The job may use any code and data in the image. Only holders of this job's key can submit one.
             - --unrestricted
-            # Wait 15 minutes for the server, because moving its volume from a lost node can take 10.
-            - --connect-timeout=900
           env:
             - name: PARAMSERVER_KEY
               valueFrom:
-                secretKeyRef: { name: training, key: key }
+                secretKeyRef: { name: training-key, key: key }
           resources:
             requests: { cpu: 1 }
           securityContext:
@@ -44,5 +44,5 @@ spec:
             - { name: files, mountPath: /job/files }
             - { name: tmp, mountPath: /tmp }
       volumes:
-        - { name: files, configMap: { name: training } }
+        - { name: files, configMap: { name: training-files } }
         - { name: tmp, emptyDir: {} }

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 from benchmarks import accuracy
-from paramserver.worker.models import load_model
-from paramserver.worker.shards.batches import Batch
+from paramserver.models.batches import Batch
+from paramserver.models.loading.model_names import load_model
 
 
 def test_the_plain_gradient_is_that_of_the_model() -> None:

@@ -11,14 +11,15 @@ import pytest
 from benchmarks.constant import VALUE
 from benchmarks.rounds import constant_job, main, time_rounds
 from paramserver import RequestError
-from paramserver.wire.layout import pack
+from paramserver.models.loading.access import Access
+from paramserver.wire.tensors.layout import pack
 from paramserver.wire.transport import shared_memory
 from paramserver.worker.compute import GradientComputation, shard_gradient
 
 
 def test_workers_of_timed_rounds_write_their_gradient_once(tmp_path: Path) -> None:
     """Writing it again would be timed too."""
-    computation = GradientComputation(constant_job(5, 2, train={"steps": 2}), tmp_path)
+    computation = GradientComputation(constant_job(5, 2, train={"steps": 2}), Access.unrestricted(tmp_path))
     theta, out = computation.initial(0), {"theta": np.zeros(5, np.float32)}
     for step in range(2):
         gradient = shard_gradient(computation, theta, 0, step, out)

@@ -9,11 +9,11 @@ from typing import Annotated
 
 import typer
 
-from chaos.faults import ChaosReport, run_chaos
 from paramserver.client.cli.output import print_json
 from paramserver.client.progress.terminal import progress_on_stderr
-from paramserver.client.results.run_directory import new_run
-from paramserver.wire.job import Job
+from paramserver.training.directory.files import new_run
+from paramserver.wire.job.schema import Job
+from tests.chaos.faults import ChaosReport, run_chaos
 
 
 def chaos(

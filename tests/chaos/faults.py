@@ -14,17 +14,17 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from chaos.message_proxy import LOSE, REPEAT
 from paramserver.client.connection.client import Update
 from paramserver.client.local.cluster import LocalCluster
 from paramserver.client.local.process import LocalProcess
-from paramserver.client.privacy import refuse_repeats
-from paramserver.client.progress.callbacks import Progress
-from paramserver.client.results.result import Result
-from paramserver.client.training.train_call import train
+from paramserver.client.progress.terminal import Progress
+from paramserver.training.results.result import Result
+from paramserver.training.settings.private_calls import refuse_repeats
+from paramserver.training.train_call import train
 from paramserver.wire.errors import RequestError
-from paramserver.wire.job import Job
-from processes.cluster import until
+from paramserver.wire.job.schema import Job
+from tests.chaos.message_proxy import LOSE, REPEAT
+from tests.processes.cluster import until
 
 log = logging.getLogger(__name__)
 
@@ -153,8 +153,8 @@ def proxied(seed: int) -> Iterator[list[LocalProcess]]:
             if not proxies:
                 server = address_in(Path(server[1:])) if server.startswith("@") else server
                 own = "--server", server, "--seed", str(seed), "--address-file", str(file)
-                with patch.dict(os.environ, PYTHONPATH=str(Path(__file__).parents[1])):
-                    proxies.append(LocalProcess("proxy", logs, "chaos.message_proxy", *own, **named))
+                with patch.dict(os.environ, PYTHONPATH=str(Path(__file__).parents[2])):
+                    proxies.append(LocalProcess("proxy", logs, "tests.chaos.message_proxy", *own, **named))
             arguments[place] = ",".join([address_in(file), *others])
         return LocalProcess(name, logs, module, *arguments, **named)
 

@@ -19,7 +19,7 @@ from typing import Any
 import grpc
 
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.new_files import write_text
+from paramserver.wire.system.new_files import write_text
 from paramserver.wire.transport.grpc_channels import add_port, open_async_channel
 from paramserver.wire.transport.malloc import keep_freed_memory
 

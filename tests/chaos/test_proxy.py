@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from chaos.faults import proxied
-from chaos.message_proxy import LOSE, REPEAT, Faults, Lost
 from paramserver import Job, Update, train
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.framing import encode
+from tests.chaos.faults import proxied
+from tests.chaos.message_proxy import LOSE, REPEAT, Faults, Lost
 
 HEARTBEAT = pb.TrainRequest(heartbeat=pb.Heartbeat()).SerializeToString()
 PUSH = pb.TrainRequest(push=pb.Push(shard=1), payload=b"12345678").SerializeToString()

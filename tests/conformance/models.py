@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 from scipy.sparse import csr_array
 
-from paramserver.data.encoding import Encoding
-from paramserver.data.user import session_objects
+from paramserver.models.batches import Batch
+from paramserver.models.loading.access import Access
+from paramserver.tabular.encoding import Encoding
+from paramserver.tabular.saved_model import SavedModel
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.job import Job
-from paramserver.worker.models.saved_model import SavedModel
-from paramserver.worker.shards.batches import Batch
+from paramserver.wire.job.schema import Job
 
 ROWS = 96
 
@@ -47,6 +47,19 @@ class Wide:
         return float(mean[0]), {"a": params["a"] * mean[1], "b": np.tile(mean, (3, 1)) - params["b"]}
 
 
+class Odd:
+    """Tensors of odd sizes, so that several servers share buckets of a codec. Neighbouring values differ widely."""
+
+    SHAPES: ClassVar[dict[str, tuple[int, ...]]] = {"a": (2501,), "b": (7, 331), "c": (1999,)}
+
+    def init(self, rng: np.random.Generator, batch: Batch) -> dict[str, Any]:  # noqa: ARG002
+        return {name: (rng.standard_normal(shape) ** 3).astype(np.float32) for name, shape in self.SHAPES.items()}
+
+    def loss_and_grad(self, params: dict[str, Any], batch: Batch) -> tuple[float, dict[str, Any]]:
+        mean = batch.x.mean(axis=0)
+        return float(mean[0]), {name: values * mean[1] - mean[2] for name, values in params.items()}
+
+
 class Tally:
     """Counts in θ how often every row was in a batch: integers in float64, whose sums are exact in any order."""
 
@@ -70,6 +83,6 @@ def yesterday() -> SavedModel:
     return SavedModel(job, Encoding(job.data, pb.DatasetStats(features=80, classes=2, sparse=True)), theta)
 
 
-_named = session_objects.named("yesterday", yesterday())
-#: Its name in the jobs of this process.
-YESTERDAY = _named.__enter__()
+YESTERDAY = "session:yesterday"
+#: What the jobs of the table may use.
+ACCESS = Access.unrestricted(objects={YESTERDAY: yesterday()})

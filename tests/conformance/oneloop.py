@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import shutil
-import uuid
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -19,22 +19,22 @@ from typing import NamedTuple
 import grpc
 
 from paramserver import Client
+from paramserver.models.loading.model_names import method_loader
 from paramserver.server.app import OPTIONS, add_services, make_job_manager
-from paramserver.server.cluster.coordinator import Coordinator
-from paramserver.server.cluster.follower import Follower
+from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine.engine import Engine
-from paramserver.server.job.job_manager import JobManager
+from paramserver.server.follower.follower import Follower
 from paramserver.server.rpc.data_port import DataPort
 from paramserver.server.storage.state_directory import StateDirectory
-from paramserver.wire.fingerprint import theta_sha256
-from paramserver.wire.job import Job
-from paramserver.wire.layout import Array
-from paramserver.wire.parameter_partitions import ALONE, Place
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.layout import Array, theta_sha256
+from paramserver.wire.tensors.partitions import ALONE, Place
 from paramserver.wire.transport.grpc_channels import add_port
 from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.identity import Identity
 from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
+from tests.conformance.models import ACCESS
 
 #: Nothing in these tests takes this long unless it hangs.
 DEADLINE_S = 60.0
@@ -58,8 +58,12 @@ class Outcome(NamedTuple):
     loss: float
     #: Gradients by staleness: (versions, how many).
     staleness: tuple[tuple[int, int], ...]
-    #: Empty if there never was one.
+    #: Hash of all of θ, with the rows of its tables.
     theta_sha256: str
+    #: (step, version, loss and metrics) of every validation.
+    validations: tuple[tuple[int, int, dict[str, float]], ...]
+    #: Version and hash of the θ with the best validation score, or of the last θ if there was no validation.
+    best: tuple[int, str]
 
 
 class Server:
@@ -77,27 +81,27 @@ class Server:
         return f"127.0.0.1:{self._port}"
 
     @property
-    def _state(self) -> Path:
+    def state(self) -> Path:
         return self._folder / f"state-{self.place.partition}-{self._lives}"
 
     async def start(self, peers: list[str]) -> None:
         self._peers = peers
-        self._directory = StateDirectory(self._state)
-        self.jobs: JobManager | Follower = make_job_manager(self.place, peers, self._directory)
+        self._directory = StateDirectory(self.state)
+        self.jobs: JobManager | Follower = make_job_manager(self.place, peers, self._directory, method_loader(ACCESS))
         self._server = grpc.aio.server(options=OPTIONS)
         self._data_port = DataPort("127.0.0.1", 0)
         add_services(self._server, self.jobs, self._data_port)
         self._port = add_port(self._server, self.address)
         await self._server.start()
-        self._leading = asyncio.create_task(self.jobs.lead()) if isinstance(self.jobs, Coordinator) else None
+        self._leading = asyncio.create_task(self.jobs.lead()) if isinstance(self.jobs, JobManager) else None
 
     async def kill(self) -> None:
         """End without a word, and start again from what is on the disk at that moment."""
         await self._server.stop(None)
         await self._written()
-        before = self._state
+        before = self.state
         self._lives += 1
-        shutil.copytree(before, self._state)
+        shutil.copytree(before, self.state)
         await self.end()
         await self.start(self._peers)
 
@@ -111,8 +115,6 @@ class Server:
         if self.jobs.run is not None and self.jobs.run.wal is not None:
             await self.jobs.run.wal.until_durable()
         await self.jobs.until_idle()
-        if self.jobs._checkpointer is not None:
-            await self.jobs._checkpointer.flush_provenance()
 
     async def end(self) -> None:
         self.jobs.end_streams()
@@ -135,13 +137,15 @@ class OneLoop:
         self.servers = [Server(Place(n, partitions) if partitions > 1 else ALONE, folder) for n in range(partitions)]
         #: What the job does not allow to share, travels.
         self._transport = "auto" if transport == "shm" else transport
+        #: Whether each server shared memory with a worker, as seen when it computed.
+        self.sharing: set[tuple[bool, ...]] = set()
         self._before = before
         self._workers: dict[str, asyncio.Task[None]] = {}
-        #: Whether each worker's tensors travelled in shared memory, as seen when it computed.
-        self.shared: set[bool] = set()
         #: Which shards each worker computed, by its name.
         self.computed: dict[str, set[int]] = {}
         self.deaths = 0
+        #: The earliest step that a worker has computed.
+        self.first_step = math.inf
 
     @property
     def jobs(self) -> JobManager:
@@ -174,17 +178,16 @@ class OneLoop:
 
     def _submit_and_watch(self, job: Job) -> Outcome:
         with Client(self.servers[0].address) as client:
-            client.submit(job, uuid.uuid4().hex)
-            for _ in client.watch():
-                pass
+            client.submit(job, "job")
+            validations = tuple((v.step, v.version, v.scores) for update in client.watch() for v in update.validations)
             status = client.status()
-            theta, _ = client.pull() if status.version else ({}, 0)
+            (last, _), (best, best_version) = (client.pull(b) if status.version else ({}, 0) for b in (False, True))
         numbers = (status.state, status.reason, status.version, tuple(status.clock), status.samples, status.loss)
         staleness = tuple(sorted(status.staleness.items()))
-        return Outcome(*numbers, staleness, theta_sha256(theta) if theta else "")
+        return Outcome(*numbers, staleness, theta_sha256(last), validations, (best_version, theta_sha256(best)))
 
     def _start(self, identity: Identity) -> None:
-        worker_session = WorkerSession(identity, transport=self._transport)
+        worker_session = WorkerSession(identity, ACCESS, transport=self._transport)
         worker_session._compute = partial(self._compute, worker_session)
         addresses = [server.address for server in self.servers]
         worker = asyncio.create_task(work(lambda: addresses, worker_session, DEADLINE_S))
@@ -206,6 +209,7 @@ class OneLoop:
         out: dict[str, Array],
     ) -> Gradient:
         self.computed.setdefault(worker_session._identity.name, set()).add(shard)
+        self.first_step = min(self.first_step, step)
         await self._before(self, shard, step)
-        self.shared.add(worker_session._parameters is not None and worker_session._parameters.shares_memory)
-        return await worker_session._compute_with_model(computation, theta, shard, step, out)
+        self.sharing.add(tuple(server.shares_memory for server in worker_session.servers))
+        return await worker_session.runner.gradient(computation, theta, shard, step, out)

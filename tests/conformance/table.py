@@ -5,15 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from compressors import SIGN, TOP_K
-from conformance.models import YESTERDAY
-from paramserver.wire.job import Job
+from paramserver.wire.job.schema import Job
+from tests.compressors import SIGN, TOP_K
+from tests.conformance.models import YESTERDAY
 
 SHARDS, STEPS = 4, 6
 
 BASE: dict[str, dict[str, Any]] = {
     "task": {"use": "mlp", "options": {"hidden": [6], "activation": "tanh"}},
-    "data": {"source": "conformance.models:points", "shards": SHARDS, "batch_size": 8},
+    "data": {"source": "tests.conformance.models:points", "shards": SHARDS, "batch_size": 8},
     "train": {"steps": STEPS, "seed": 3},
     "optimizer": {"learning_rate": 0.1},
     "server": {"lease_s": 60.0},
@@ -69,8 +69,8 @@ def tally(name: str, **train: Any) -> Feature:
     return Feature(
         name,
         {
-            "task": {"use": "conformance.models:Tally", "options": {}},
-            "data": {"source": "conformance.models:numbers"},
+            "task": {"use": "tests.conformance.models:Tally", "options": {}},
+            "data": {"source": "tests.conformance.models:numbers"},
             "train": train,
             "optimizer": {"learning_rate": 1.0},
             "server": server,
@@ -81,8 +81,8 @@ def tally(name: str, **train: Any) -> Feature:
 
 
 WORDS = {
-    "task": {"use": "server.sparsetask:TwoTables", "options": {}},
-    "data": {"source": "server.sparsetask:words", "batch_size": 16},
+    "task": {"use": "tests.server.sparsetask:TwoTables", "options": {}},
+    "data": {"source": "tests.server.sparsetask:words", "batch_size": 16},
 }
 CLICKS = {
     "task": {"use": "sparse_logistic_regression", "options": {}},
@@ -95,17 +95,19 @@ CLICKS = {
 }
 NEXT_DAY = {
     "task": {"use": "factorization_machine", "options": {"rank": 3}, "start": YESTERDAY},
-    "data": {"source": "server.sparsetask:words", "batch_size": 16},
+    "data": {"source": "tests.server.sparsetask:words", "batch_size": 16},
 }
 LEARNING = {
     "train": {"local_steps": 2, "local_update": "difference", "local_learning_rate": 0.3},
     "optimizer": {"learning_rate": 1.0},
 }
-WIDE = {"task": {"use": "conformance.models:Wide", "options": {}}, "data": {"shards": 2}}
+WIDE = {"task": {"use": "tests.conformance.models:Wide", "options": {}}, "data": {"shards": 2}}
 #: In longer chunks beside a stream.
 LONG = {**WIDE, "data": {"shards": 4}}
 KEEPS_BACK = {"exact_every": 3}
 AVERAGED = {"tensors": ["b0"], "average": True}
+#: θ is scored every other step. The last validation comes without a gradient.
+VALIDATED = {"validation": "tests.conformance.models:points", "validate_every": 2 / 3}
 
 FEATURES = [
     # Policies.
@@ -169,10 +171,13 @@ FEATURES = [
     rounds("wide-bf16", **WIDE, wire={"push": "bf16", "pull": "bf16"}),
     rounds("long-chunks", **LONG, optimizer={"momentum": 0.9}),
     rounds("long-chunks-int8", **LONG, wire={"push": "int8", "pull": "bf16"}),
-    rounds("int8", wire={"push": "int8"}),
+    rounds("int8", wire={"push": "int8", "pull": "int8"}),
+    rounds("wide-int4", **WIDE, wire={"push": "int4", "pull": "int4"}),
     residuals("topk", wire={"push": TOP_K, **KEEPS_BACK}),
     residuals("sign", wire={"push": SIGN, **KEEPS_BACK}, optimizer={"learning_rate": 0.01}),
-    in_order("async-int8-log", train={"mode": "async"}, wire={"push": "int8"}, server={"durability": "log"}),
+    in_order(
+        "async-int8-log", train={"mode": "async"}, wire={"push": "int8", "pull": "int4"}, server={"durability": "log"}
+    ),
     residuals("async-topk", train={"mode": "async"}, wire={"push": TOP_K, **KEEPS_BACK}),
     residuals(
         "async-sign-log",
@@ -210,14 +215,14 @@ FEATURES = [
     rounds(
         "factorization-machine",
         task={"use": "factorization_machine", "options": {"rank": 3, "l2": 0.01}},
-        data={"source": "server.sparsetask:words", "batch_size": 16},
+        data={"source": "tests.server.sparsetask:words", "batch_size": 16},
         optimizer={"name": "adagrad"},
     ),
     rounds("tables-from-yesterday", **NEXT_DAY, optimizer={"name": "ftrl", "l1": 0.003}),
     rounds(
         "matrix-factorization",
         task={"use": "matrix_factorization", "options": {"rank": 2, "l2": 0.01}},
-        data={"source": "conformance.models:ratings"},
+        data={"source": "tests.conformance.models:ratings"},
         optimizer={"name": "adamw", "weight_decay": 0.01},
     ),
     # Models that learn between the exchanges.
@@ -227,7 +232,7 @@ FEATURES = [
     rounds(
         "learnt-factors",
         task={"use": "matrix_factorization", "options": {"rank": 2, "l2": 0.01}},
-        data={"source": "conformance.models:ratings", "validation": "conformance.models:ratings"},
+        data={"source": "tests.conformance.models:ratings", "validation": "tests.conformance.models:ratings"},
         **LEARNING,
     ),
     # Groups of tensors.
@@ -251,6 +256,26 @@ FEATURES = [
             ],
         },
     ),
+    # Validation.
+    rounds("validated", data=VALIDATED, optimizer={"name": "adam"}),
+    # Its best θ is not its last.
+    rounds("validated-overshooting", data=VALIDATED, optimizer={"learning_rate": 8.0}),
+    rounds("validated-bf16", data=VALIDATED, wire={"push": "bf16", "pull": "bf16"}),
+    rounds("validated-lbfgs", data={**VALIDATED, "batch_size": 0, "validate_every": 2}, optimizer={"name": "lbfgs"}),
+    in_order("validated-async", data=VALIDATED, train={"mode": "async"}),
+    rounds(
+        "validated-tables",
+        task=WORDS["task"],
+        data={**WORDS["data"], **VALIDATED, "validation": WORDS["data"]["source"]},
+        optimizer={"name": "adam"},
+    ),
+    # Sums: three workers hold unequal subtrees, and servers share buckets of the codec.
+    rounds(
+        "odd-int8",
+        task={"use": "tests.conformance.models:Odd", "options": {}},
+        data={"shards": 7},
+        wire={"push": "int8"},
+    )._replace(workers=3),
 ]
 
 #: Features that several servers refuse, with the message.

@@ -10,7 +10,8 @@ Cells that the product refuses are in `REFUSED`: they pass only while they are r
 there.
 
 What every cell must give is what one worker and one server make of the job without sockets, files or cuts: the hash of
-θ as a client pulls it, and version, clocks, samples, loss and the histogram of staleness as the status tells them.
+the last and of the best θ as a client pulls them, the scores of all validations, and version, clocks, samples, loss and
+the histogram of staleness as the status tells them.
 """
 
 from __future__ import annotations
@@ -19,25 +20,32 @@ import asyncio
 import functools
 import re
 from collections.abc import Callable, Iterator, Sequence
-from itertools import product
+from contextlib import closing
+from itertools import cycle, product
 from pathlib import Path
 
 import pytest
 from threadpoolctl import threadpool_limits
 
-from conformance.oneloop import Killed, OneLoop, Outcome
-from conformance.table import FEATURES, REFUSED, SHARDS, STEPS, Feature, make_job
-from paramserver.client.local.in_process import Training, at_once
-from paramserver.server.cluster import coordinator
+from paramserver.server.controller import followers
 from paramserver.server.engine.engine import Engine
+from paramserver.server.storage.repartition import repartition
 from paramserver.server.storage.snapshot import named
-from paramserver.wire.errors import JobError
-from paramserver.wire.fingerprint import theta_sha256
-from paramserver.wire.layout import Array
+from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import JobError, ProtocolError
+from paramserver.wire.tensors.codecs import codec_named
+from paramserver.wire.tensors.layout import Array, Layout, theta_sha256
+from paramserver.wire.tensors.partitions import divide
 from paramserver.worker import reconnect
 from paramserver.worker.compute import Gradient, GradientComputation
+from paramserver.worker.exchange import servers
+from paramserver.worker.exchange.stream import prove
 from paramserver.worker.identity import Identity
-from paramserver.worker.methods import load_own_methods
+from tests.conformance.models import ACCESS, Odd
+from tests.conformance.oneloop import Killed, OneLoop, Outcome
+from tests.conformance.table import FEATURES, REFUSED, SHARDS, STEPS, Feature, make_job
+from tests.in_process import Training, at_once, read_snapshots
 
 Theta = dict[str, Array]
 
@@ -46,13 +54,15 @@ RECOVERIES = ("undisturbed", "server", "worker")
 
 #: (shard, step) before which a snapshot is taken, and before which the victim dies.
 SAVED_AT, KILLED_AT = (0, 2), (1, 4)
+#: (shard, step) before which a job moves to another number of servers. Every job is still training then.
+MOVED_AT = (0, 4)
 
 
 @pytest.fixture(autouse=True)
 def _at_once(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Whoever looks for a server again does so soon; sums have one order."""
     monkeypatch.setattr(reconnect, "FIRST_BACKOFF_S", 0.01)
-    monkeypatch.setattr(coordinator, "FIRST_PAUSE_S", 0.01)
+    monkeypatch.setattr(followers, "FIRST_PAUSE_S", 0.01)
     with threadpool_limits(limits=1):
         yield
 
@@ -88,7 +98,7 @@ class Turns:
 def reference(number: int) -> Outcome:
     """Train with one worker, or in turns, without sockets, files, cuts or deaths."""
     feature = FEATURES[number]
-    training = Training(make_job(feature, 1))
+    training = Training(make_job(feature, 1), ACCESS)
     turns, switches = Turns(feature.turns, lambda: training.run.engine), dict(feature.switches)
 
     async def compute(computation: GradientComputation, theta: Theta, shard: int, step: int, out: Theta) -> Gradient:
@@ -102,11 +112,20 @@ def reference(number: int) -> Outcome:
     assert not switches
     run, engine = training.run, training.run.engine
     assert run.store is not None
-    theta = named(run.store.layout, run.store.theta, {} if run.store.tables is None else run.store.tables.contents())
+    last = run.store.frozen(best=False)
+    best = run.store.best or last
+    last_hash, best_hash = (theta_sha256(named(run.store.layout, each.theta, each.tables)) for each in (last, best))
+    validations = tuple(
+        (v.step, v.version, {"loss": v.loss} | {metric.name: metric.value for metric in v.metrics})
+        for v in run.history.validations
+    )
+    assert bool(validations) == bool(run.job.data.validation)
     return Outcome(
         *(engine.phase, engine.reason, engine.version, tuple(engine.clocks), engine.samples, engine.loss),
         tuple(sorted(engine.staleness.items())),
-        theta_sha256(theta),
+        last_hash,
+        validations,
+        (best.version, best_hash),
     )
 
 
@@ -180,7 +199,73 @@ def test_the_bits_are_the_same(
     if recovery != "undisturbed":
         assert faults.done == {SAVED_AT, KILLED_AT}
         assert loop.deaths == (recovery == "worker")
-    assert loop.shared == {transport == "shm"}
+    assert {each[0] for each in loop.sharing} == {transport == "shm"}
+
+
+@pytest.mark.parametrize("near", [0, 1, 2])
+@pytest.mark.parametrize("name", ["adam", "bf16", "int8", "odd-int8", "tables-int8", "async-int8-log"])
+def test_a_worker_that_shares_memory_with_one_of_three_servers_gives_the_same_bits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, near: int
+) -> None:
+    number = [feature.name for feature in FEATURES].index(name)
+    feature = FEATURES[number]
+    loop = OneLoop(tmp_path, "shm", 3, Faults(feature, "worker", 0))
+
+    def prove_if_near(welcome: pb.Welcome, address: str) -> object:
+        if address != loop.servers[near].address:
+            raise ProtocolError(f"{address} is on another machine")
+        return prove(welcome, address)
+
+    monkeypatch.setattr(servers, "prove", prove_if_near)
+    workers = [Identity(f"w{n}") for n in range(feature.workers)]
+    assert asyncio.run(loop.train(make_job(feature, 3), workers)) == reference(number)
+    assert loop.sharing == {tuple(server == near for server in range(3))}
+    assert loop.deaths == 1
+
+
+@pytest.mark.parametrize("partitions", [2, 3])
+def test_the_servers_of_odd_int8_are_cut_within_buckets(partitions: int) -> None:
+    layout = Layout(list(Odd.SHAPES.items()), "float32")
+    codec = codec_named("int8")
+    assert codec is not None
+    assert all(part.start > codec.block and part.start % codec.block for part in divide(layout, partitions)[1:])
+
+
+def moves() -> Iterator[pytest.param]:
+    usual = {"adam", "lbfgs", "tables-forgetting", "validated-overshooting", "validated-tables", "switched", "wide"}
+    pairs = cycle([(1, 3), (3, 2), (2, 1), (2, 3), (1, 2), (3, 1), (2, 7)])
+    for number, feature in enumerate(FEATURES):
+        if feature.recovers and feature.name not in REFUSED and not (feature.pinned or feature.delays_vary):
+            before, after = next(pairs)
+            marks = () if feature.name in usual else pytest.mark.long
+            yield pytest.param(number, before, after, id=f"{feature.name}-{before}-{after}", marks=marks)
+
+
+@pytest.mark.parametrize(("number", "before", "after"), list(moves()))
+def test_a_snapshot_continues_on_another_number_of_servers_with_the_same_bits(
+    tmp_path: Path, number: int, before: int, after: int
+) -> None:
+    feature, saved = FEATURES[number], []
+    faults = Faults(feature, "undisturbed", 0)
+    workers = [Identity(f"w{n}") for n in range(feature.workers)]
+
+    async def save(loop: OneLoop, shard: int, step: int) -> None:
+        await faults(loop, shard, step)
+        if (shard, step) == MOVED_AT:
+            await loop.jobs.save()
+            saved.extend(read_snapshots(server.state)[-1] for server in loop.servers)
+            await loop.jobs.stop("it is saved")
+            await asyncio.Future()
+
+    asyncio.run(OneLoop(tmp_path / "before", "stream", before, save).train(make_job(feature, before), workers))
+    assert 0 < saved[0].finished_steps < STEPS
+    loop = OneLoop(tmp_path / "after", "stream", after, faults)
+    for server, snapshot in zip(loop.servers, repartition(saved, after), strict=True):
+        with closing(StateDirectory(server.state)) as directory:
+            directory.begin(snapshot)
+    outcome = asyncio.run(loop.train(make_job(feature, after), workers))
+    assert outcome == reference(number)
+    assert loop.first_step == saved[0].finished_steps
 
 
 def test_only_features_are_refused() -> None:
@@ -195,8 +280,3 @@ def assert_refused(loop: OneLoop, feature: Feature, partitions: int, message: st
     else:
         reason = asyncio.run(loop.train(job, [Identity("w")])).reason
     assert re.search(message, reason), f"{feature.name} is not refused as expected; it ended with: {reason!r}"
-
-
-@pytest.fixture(autouse=True)
-def _servers_load_methods(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paramserver.wire.methods._load", lambda job: load_own_methods(job, None))

@@ -19,9 +19,10 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
-from paramserver.data import open_source
-from paramserver.wire.job import Job
-from paramserver.worker.models import load_model
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.model_names import load_model
+from paramserver.tabular.readers.formats import open_source
+from paramserver.wire.job.schema import Job
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 JOBS = sorted(EXAMPLES.glob("*.toml"))
@@ -32,7 +33,7 @@ def test_a_job_file_names_a_task_that_loads(path: Path) -> None:
     if path.stem == "gan":
         pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
     job = Job.from_toml(path)
-    assert load_model(job.task.use, job.task.options, EXAMPLES)
+    assert load_model(job.task.use, job.task.options, Access.unrestricted(EXAMPLES))
 
 
 @pytest.mark.parametrize("model", ["huber.py", "clicks.py"])
@@ -62,16 +63,14 @@ def test_a_model_of_ones_own_on_tables_finds_the_columns_that_tell_something(tmp
 
 
 def test_the_modes_are_drawn(tmp_path: Path) -> None:
-    path = ":".join(str(EXAMPLES.parent / part) for part in ("protos", "wire", "data", "server", "worker", "client"))
-    subprocess.run([sys.executable, EXAMPLES / "modes.py"], cwd=tmp_path, env={"PYTHONPATH": path}, check=True)
+    subprocess.run([sys.executable, EXAMPLES / "modes.py"], cwd=tmp_path, check=True)
     assert "<svg" in (tmp_path / "modes.svg").read_text(encoding="utf-8")
 
 
 def trained(job: str, folder: Path, *options: str) -> dict[str, Any]:
     """Train an example from another directory, since the job's paths start in its own folder."""
     command = [sys.executable, "-m", "paramserver.client.cli", "train", str(EXAMPLES / job), "--json", *options]
-    path = ":".join(str(EXAMPLES.parent / part) for part in ("protos", "wire", "data", "server", "worker", "client"))
-    environment = {"PYTHONPATH": path, "PATH": "/usr/bin:/bin", "HOME": str(folder)}
+    environment = {"PATH": "/usr/bin:/bin", "HOME": str(folder)}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr
     result: dict[str, Any] = json.loads(done.stdout)

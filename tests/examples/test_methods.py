@@ -16,11 +16,12 @@ from sklearn.datasets import load_digits
 
 import paramserver as ps
 from paramserver.client.local.process import LocalProcess
-from paramserver.data.user.user_code import load_object
-from processes.cluster import until
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.user_code import load_object
+from tests.processes.cluster import until
 
 METHODS = Path(__file__).parents[2] / "examples/methods"
-StalenessAware: Any = load_object("staleness_aware.py:StalenessAware", METHODS, ps.ModelError)
+StalenessAware: Any = load_object("staleness_aware.py:StalenessAware", Access.unrestricted(METHODS), ps.ModelError)
 X = np.random.default_rng(0).normal(size=(400, 5))
 Y = X @ np.arange(5.0)
 LINE: dict[str, Any] = {"shards": 4, "optimizer": "sgd", "learning_rate": 0.1, "batch_size": 40, "steps": 60}
@@ -249,7 +250,7 @@ def test_a_server_loads_methods_only_from_the_folder_of_its_owner(tmp_path: Path
         found = ps.train(*job, server=server, **settings, **MEDIAN)
         assert found.theta_sha256 == ps.train(*job, workers=0, **settings, **MEDIAN).theta_sha256
         # A compressor runs on the workers too, and a class of this program is loaded from its file.
-        aware = load_object("staleness_aware.py:StalenessAware", tmp_path, ps.ModelError)
+        aware = load_object("staleness_aware.py:StalenessAware", Access.unrestricted(tmp_path), ps.ModelError)
         mixed = settings | RANDOM | {"optimizer": aware}
         found = ps.train(*job, server=server, **mixed)
         assert found.theta_sha256 == ps.train(*job, workers=0, **mixed).theta_sha256
@@ -279,5 +280,5 @@ def test_a_compressor_may_overwrite_the_numbers_that_it_decodes() -> None:
 
 
 def test_an_option_that_would_not_reach_the_class_is_refused_even_with_its_default_value() -> None:
-    with pytest.raises(ps.JobError, match=r"momentum=0\.0 has no meaning .* set it in the class"):
+    with pytest.raises(ps.JobError, match=r"momentum = 0\.0 has no meaning .* set it in the class"):
         ps.train("linear_regression", (X, Y), optimizer="lars.py:Lars", momentum=0.0, base=METHODS)

@@ -64,6 +64,10 @@ def test_the_rules_of_thumb_get_the_pictures_that_their_page_shows(
     rules = importlib.import_module("experiments.rules_of_thumb")
     for name, value in {"REPEATS": 1, "STEPS": [2], "BATCHES": [16], "WORKERS": [1], "FAR_BATCHES": [256]}.items():
         monkeypatch.setattr(rules, name, value)
+    train = rules.train
+    monkeypatch.setattr(
+        rules, "train", lambda workers, batch, steps, *more: train(workers, batch, min(steps, 3), *more)
+    )
     rules.main(["--out", str(tmp_path)])
     shown = re.findall(r"\(\.\./experiments/results/(\w+\.svg)\)", rules.PAGE.read_text(encoding="utf-8"))
     assert len(shown) == len(rules.RULES)

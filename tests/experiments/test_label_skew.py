@@ -3,8 +3,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from experiments.label_skew import deal_by_label
-from paramserver.worker.shards.row_split import shard_range
+from experiments.label_skew import deal_by_label, digits
+from paramserver.wire.job.schema import DataSection
+from paramserver.worker.data.batch_order import dealt_rows, shard_range
 
 
 @given(
@@ -46,6 +47,13 @@ def test_the_first_shards_vary_as_a_dirichlet_distribution_does():
     first = np.array([shares(4.0, seed)[0] for seed in range(300)])
     assert first.mean() == pytest.approx(0.2)
     assert first.var() == pytest.approx(0.2 * 0.8 / 5, rel=0.15)
+
+
+@pytest.mark.parametrize(("concentration", "least", "most"), [(None, 0.1, 0.2), (0.01, 0.5, 1)])
+def test_the_shards_of_a_job_on_the_digits_are_as_skewed_as_asked(concentration, least, most):
+    _, y = digits(8, concentration, seed=3)
+    shards = [y[dealt_rows(DataSection(source="any", shards=8), 3, shard, len(y))] for shard in range(8)]
+    assert least < np.median([np.bincount(labels.astype(int)).max() / len(labels) for labels in shards]) <= most
 
 
 def test_another_seed_deals_otherwise():

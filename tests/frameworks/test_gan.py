@@ -11,7 +11,7 @@ import pytest
 pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 
 import paramserver as ps
-from processes.cluster import DEADLINE_S, Cluster
+from tests.processes.cluster import DEADLINE_S, Cluster
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -103,3 +104,59 @@ def test_several_inputs_and_targets_reach_the_loss_as_they_are(workers: int) -> 
 def test_whole_numbers_cannot_be_trained() -> None:
     with pytest.raises(ps.RequestError, match=r"'count' is int64, and cannot be trained"):
         train(loss, {"count": np.arange(3)}, (X, Y), workers=0)
+
+
+#: Weights of the rows, most of which are 0.
+WEIGHTS = (RNG.exponential(size=200) * (RNG.random(200) < 0.3)).astype(np.float32)
+ONE_STEP: dict[str, Any] = {"optimizer": "sgd", "learning_rate": 1.0, "batch_size": 0, "steps": 1, "workers": 0}
+
+
+def weighted(w: Any, x: Any, weights: Any) -> Any:
+    return (weights * (x @ w - 1) ** 2).sum() / weights.sum()
+
+
+@pytest.mark.filterwarnings("default:a shard's part of a batch has no target")
+@pytest.mark.parametrize("shards", [3, 50])
+def test_a_loss_that_states_its_denominator_gives_the_gradient_of_the_whole_batch(shards: int) -> None:
+    def stated(w: Any, x: Any, weights: Any) -> Any:
+        return {"loss": weighted(w, x, weights), "denominator": weights.sum()}
+
+    start, test = np.ones(5, np.float32), (np.r_[X, 2 * X], np.r_[WEIGHTS, WEIGHTS**2])
+    trained, result = train(stated, start, (X, WEIGHTS), test=test, shards=shards, **ONE_STEP)
+    np.testing.assert_allclose(trained, start - jax.grad(weighted)(start, X, WEIGHTS), atol=1e-5)
+    assert result.metrics["test_loss"] == pytest.approx(float(weighted(trained, *test)), rel=1e-5)
+    assert not any("may differ" in note for note in result.data.notes)
+
+
+@pytest.mark.filterwarnings("default:.*may differ")
+@pytest.mark.parametrize("is_weighted", [False, True])
+def test_only_a_loss_that_is_no_mean_over_rows_gets_a_note_even_with_dropout(is_weighted: bool) -> None:
+    def dropped(w: Any, x: Any, weights: Any, key: Any) -> Any:
+        return weighted(w, x * jax.random.bernoulli(key, 0.5, x.shape), weights if is_weighted else 0 * weights + 1)
+
+    _, result = train(dropped, np.ones(5, np.float32), (X, WEIGHTS), shards=4, **ONE_STEP)
+    assert any('"denominator": count' in note for note in result.data.notes) == is_weighted
+
+
+def test_a_pair_is_not_taken_for_a_loss_and_its_denominator() -> None:
+    with pytest.raises(ps.ParamserverError, match='a dict with "loss" and "denominator"'):
+        train(lambda *arguments: (loss(*arguments), 0.5), PARAMS, (X, Y), **ONE_STEP)
+
+
+NAMED = """
+import numpy as np
+from paramserver.jax import Model
+
+def model():
+    return Model(lambda params, x, y: ((x @ params["w"] - y) ** 2).mean(), {"w": np.zeros(2, np.float32)})
+
+def data():
+    x = np.random.default_rng(0).normal(size=(100, 2)).astype(np.float32)
+    return x, x @ np.float32([1, 2])
+"""
+
+
+def test_a_job_names_a_function_and_its_data(tmp_path: Path) -> None:
+    (tmp_path / "fit.py").write_text(NAMED)
+    result = ps.train("fit.py:model", "fit.py:data", base=tmp_path, optimizer="sgd", steps=100, workers=0)
+    np.testing.assert_allclose(*result.theta.values(), [1, 2], atol=1e-3)

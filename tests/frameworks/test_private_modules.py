@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from typing import Any
 
 import numpy as np
@@ -11,9 +12,9 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 from torch import nn  # noqa: E402
 
 import paramserver as ps  # noqa: E402
-from paramserver.torch import train  # noqa: E402
-from paramserver.worker.models.frameworks.torch_module import TorchModule  # noqa: E402
-from paramserver.worker.privacy import clipped_sum  # noqa: E402
+from paramserver.frameworks.pytorch.module import TorchModule  # noqa: E402
+from paramserver.worker.steps.private import clipped_sum  # noqa: E402
+from tests.frameworks.on_server import train  # noqa: E402
 
 X = torch.randn(400, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
@@ -83,6 +84,8 @@ def test_a_function_of_jax_learns() -> None:
 
     params, _ = train_jax(loss, {"w": np.zeros(4, np.float32)}, (X.numpy(), X[:, 0].numpy()), workers=0, **PRIVATE)
     np.testing.assert_allclose(params["w"], [1, 0, 0, 0], atol=0.3)
+    with pytest.raises(ps.RequestError, match="already trained with privacy"):
+        train_jax(loss, params, (X.numpy(), X[:, 0].numpy()), workers=0, **PRIVATE)
 
 
 def test_examples_never_share_random_numbers_of_numpy() -> None:
@@ -97,3 +100,50 @@ def test_rows_that_are_used_twice_are_refused() -> None:
         train(nn.Linear(4, 2), LOSS, data, validation=data, **PRIVATE)
     with pytest.raises(ps.RequestError, match="repeated indices"):
         train(nn.Linear(4, 2), LOSS, torch.utils.data.Subset(data, [0, 1, 0]), **PRIVATE)
+
+
+def test_repeats_are_found_however_the_dataset_was_put_together() -> None:
+    from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
+
+    data, pairs = TensorDataset(X, Y), [*zip(X, Y, strict=True)]
+    for repeated in (
+        ConcatDataset([data, data]),
+        ConcatDataset([TensorDataset(X[:201], Y[:201]), TensorDataset(X[200:], Y[200:])]),
+        DataLoader(ConcatDataset([Subset(Subset(data, [5, 6]), [1]), Subset(data, range(6, 400))]), batch_size=100),
+        Subset(data, [399, -1]),
+        pairs + pairs[:1],
+    ):
+        with pytest.raises(ps.RequestError, match="an example more than once"):
+            train(nn.Linear(4, 2), LOSS, repeated, **PRIVATE)
+    for distinct in (
+        ConcatDataset([TensorDataset(X[:200], Y[:200]), TensorDataset(X[200:], Y[200:])]),
+        Subset(ConcatDataset([data, data]), range(200, 600)),
+        pairs,
+    ):
+        assert train(nn.Linear(4, 2), LOSS, distinct, workers=0, **PRIVATE | {"steps": 1}).privacy.sampling_rate == 0.25
+
+
+def test_a_second_private_call_must_continue_the_run(tmp_path: Any) -> None:
+    net, how = nn.Linear(4, 2), PRIVATE | {"workers": 0, "steps": 2}
+    first = train(net, LOSS, (X, Y), run=tmp_path / "run", **how)
+    for module, run in (net, None), (copy.deepcopy(net), None), (net, tmp_path / "other"):
+        with pytest.raises(ps.RequestError, match="already trained with privacy"):
+            train(module, LOSS, (X, Y), run=run, **how)
+    longer = train(net, LOSS, (X, Y), run=tmp_path / "run", **how | {"steps": 4})
+    assert longer.privacy.steps == 4
+    assert longer.privacy.epsilon > first.privacy.epsilon
+    net.reset_parameters()
+    assert train(net, LOSS, (X, Y), **how).privacy.epsilon == first.privacy.epsilon
+
+
+@pytest.mark.parametrize("times", [1, 2])
+def test_repeats_inside_a_dataset_get_a_warning(times: int) -> None:
+    class Repeated(torch.utils.data.Dataset):  # type: ignore[misc,name-defined]
+        def __len__(self) -> int:
+            return times * len(X)
+
+        def __getitem__(self, index: int) -> Any:
+            return X[index % len(X)], Y[index % len(X)]
+
+    result = train(nn.Linear(4, 2), LOSS, Repeated(), workers=0, **PRIVATE | {"steps": 1})
+    assert any("ε is too low" in note for note in result.data.notes) == (times > 1)

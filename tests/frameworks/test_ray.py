@@ -20,9 +20,12 @@ pytestmark = [pytest.mark.filterwarnings("default"), pytest.mark.timeout(300)]
 #: Ray notices a lost node after one second instead of fifteen.
 HEALTH = {"health_check_initial_delay_ms": 500, "health_check_period_ms": 500, "health_check_failure_threshold": 2}
 
+#: The built-in name would choose another problem than the subclass below, see the recipes.
+FAST = "paramserver.tabular.models.linear:SoftmaxRegression"
+
 SLOW = """
 import time
-from paramserver.worker.models.builtin.linear import SoftmaxRegression
+from paramserver.tabular.models.linear import SoftmaxRegression
 
 class Slow(SoftmaxRegression):
     def loss_and_grad(self, params, batch):
@@ -81,19 +84,22 @@ def test_ray_gets_the_bits_of_a_local_run_even_if_it_loses_nodes(
     def lose_nodes(update: ps.Update) -> None:
         at = cluster().partition(":")[0]
         if len(left) == 2 and update.step >= 100:
-            # First the node that has only workers, then that of the server.
+            # First a node with a follower, then that of the coordinator.
             left.pop(next(address for address in left if address != at))()
         elif len(left) == 1 and update.step >= 200:
             left.pop(at)()
 
-    calm, left = ps.train(job("softmax_regression"), workers=0), dict(nodes)
-    with ps.RayCluster(workers=4, state=tmp_path / "state") as cluster:
+    calm, left = ps.train(job(FAST), workers=0), dict(nodes)
+    with ps.RayCluster(workers=4, state=tmp_path / "state", server_per_machine=True) as cluster:
+        with ps.Client(cluster) as client:
+            assert len(client.status().workers) <= len(client.status().partitions) == 3
         result = ps.train(job("slow.py:Slow"), server=cluster, base=code, run=False, progress=lose_nodes)
         assert cluster().startswith("127.0.0.2:")
     assert not left
     assert result.theta_sha256 == calm.theta_sha256
     # Without `state`, the server runs on the head node, the only one that is left.
-    with ps.RayCluster(workers=1) as cluster:
-        assert ps.train(job("softmax_regression"), server=cluster, run=False).theta_sha256 == calm.theta_sha256
+    with ps.RayCluster(workers=2) as cluster:
+        result = ps.train(job(FAST), server=cluster, run=False)
+    assert (result.theta_sha256, len(result.gradient_counts)) == (calm.theta_sha256, 1)
     with pytest.raises(ps.RequestError, match="does not run"):
         cluster()

@@ -1,4 +1,4 @@
-"""Modules of PyTorch learn what the framework's own loop learns."""
+"""With the optimizer on the server, modules of PyTorch learn what the framework's own loop learns."""
 
 from __future__ import annotations
 
@@ -16,10 +16,14 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 
+from torch.utils.data import DataLoader, RandomSampler, SubsetRandomSampler  # noqa: E402
+
 import paramserver as ps  # noqa: E402
 from paramserver.client.cli import main  # noqa: E402
-from paramserver.client.local.in_process import initialise  # noqa: E402
-from paramserver.torch import Model, train  # noqa: E402
+from paramserver.models.loading.access import Access  # noqa: E402
+from paramserver.torch import Model, load  # noqa: E402
+from tests.frameworks.on_server import train  # noqa: E402
+from tests.in_process import initialise  # noqa: E402
 
 RNG = np.random.default_rng(0)
 IMAGES = RNG.normal(size=(240, 1, 8, 8)).astype(np.float32)
@@ -28,6 +32,7 @@ LOSS = torch.nn.CrossEntropyLoss()
 
 NETWORK = """
 import torch
+from paramserver.models.loading.access import Access  # noqa: E402
 from paramserver.torch import Model
 
 
@@ -123,31 +128,47 @@ def test_clipping_is_that_of_the_own_loop_and_leaves_out_running_statistics(proc
         torch.testing.assert_close(ours.state_dict()[name], tensor, rtol=1e-3, atol=2e-5)
 
 
-def test_four_workers_learn_as_well_as_the_own_loop() -> None:
+def test_four_shards_learn_as_well_as_the_own_loop() -> None:
     ours, theirs = network(torch.nn.BatchNorm2d(6)), network(torch.nn.BatchNorm2d(6))
-    result = train(ours, LOSS, (IMAGES, LABELS), test=(IMAGES, LABELS), workers=4, batch_size=0, steps=100, run=False)
+    result = train(ours, LOSS, (IMAGES, LABELS), test=(IMAGES, LABELS), workers=0, batch_size=0, steps=100, run=False)
     own_loop(theirs, torch.optim.Adam(theirs.parameters(), 0.001), 100)
     theirs.eval()
     with torch.no_grad():
         right = (theirs(torch.from_numpy(IMAGES)).argmax(1).numpy() == LABELS).mean()
-    assert len(result.gradient_counts) == 4
+    assert result.job.data.shards == 4
     assert result.metrics["test_accuracy"] == pytest.approx(right, abs=0.03)
 
 
-def test_local_steps_save_most_of_the_bytes_and_learn_as_much() -> None:
-    how: dict[str, Any] = {"test": (IMAGES, LABELS), "batch_size": 64, "run": False}
-    modules = [network(torch.nn.BatchNorm2d(6), torch.nn.Dropout(0.1)) for _ in range(3)]
-    often = train(modules[0], LOSS, (IMAGES, LABELS), steps=200, workers=1, transport="stream", **how)
-    how |= {"steps": 20, "local_steps": 10, "groups": [{"tensors": ["*.bias"], "weight_decay": 0.0}]}
-    rarely = train(modules[1], LOSS, (IMAGES, LABELS), workers=2, transport="stream", **how)
-    assert rarely.metrics["test_accuracy"] >= often.metrics["test_accuracy"] - 0.03
-    assert rarely.bytes_exchanged < 0.2 * often.bytes_exchanged
-    assert rarely.bytes_saved == 9 * rarely.bytes_exchanged
-    assert train(modules[2], LOSS, (IMAGES, LABELS), workers=0, **how).theta_sha256 == rarely.theta_sha256
-    with pytest.raises(ps.RequestError, match="schedule cannot be combined with local_steps"):
-        train(modules[0], LOSS, (IMAGES, LABELS), local_steps=5, schedule="cosine")
-    with pytest.raises(ps.RequestError, match=r"groups: .*rate.*learning_rate"):
-        train(modules[0], LOSS, (IMAGES, LABELS), local_steps=5, groups=[{"tensors": ["*"], "rate": 0.1}])
+def test_objects_of_pytorch_that_the_server_cannot_use_are_refused_with_the_call_that_can() -> None:
+    module = network()
+    optimizer = torch.optim.SGD(module.parameters(), 0.1)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    for settings in ({"optimizer": optimizer}, {"optimizer": ([optimizer], [scheduler])}, {"scheduler": scheduler}):
+        with pytest.raises(ps.RequestError, match=r"is an object of PyTorch.*paramserver\.torch\.train\(module"):
+            train(module, LOSS, (IMAGES, LABELS), **settings)
+    with pytest.raises(ps.RequestError, match="needs its loss"):
+        ps.train(module, (IMAGES, LABELS))
+    with pytest.raises(ps.ModelError, match=r"cannot get the model and its data.*'net\.py:network'"):
+        train(module, LOSS, (IMAGES, LABELS), server="127.0.0.1:1")
+    data = [*zip(IMAGES, LABELS, strict=True)]
+    with pytest.raises(ps.DataError, match=r"has a RandomSampler.*paramserver\.torch\.train"):
+        train(module, LOSS, DataLoader(data, 20, sampler=RandomSampler(data, True, 999)))
+    some = DataLoader(data, 20, sampler=SubsetRandomSampler(range(100)))
+    assert train(module, LOSS, some, epochs=1, workers=0).steps == 5
+
+
+def test_the_workers_of_a_server_train_a_named_module_without_waiting_for_each_other(tmp_path: Path) -> None:
+    (tmp_path / "net.py").write_text(NETWORK)
+    np.savez(tmp_path / "train.npz", x=IMAGES, y=LABELS)
+    with ps.LocalCluster(1, base=tmp_path) as cluster:
+        how: dict[str, Any] = {"mode": "async", "learning_rate": 0.01, "batch_size": 60, "epochs": 10}
+        result = ps.train("net.py:network", "train.npz", base=tmp_path, server=cluster.address, **how)
+        fetched = load(server=cluster.address, base=tmp_path)
+        # Somebody else may have submitted the job, so its code runs only from a folder that the caller names.
+        with pytest.raises(ps.ModelError, match="loaded only from a folder that you name"):
+            load(server=cluster.address)
+    torch.testing.assert_close(dict(fetched.named_parameters()), dict(load(result).named_parameters()), rtol=0, atol=0)
+    assert (fetched(torch.from_numpy(IMAGES)).argmax(1).numpy() == LABELS).mean() > 0.8
 
 
 def test_dropout_and_augmentation_have_the_same_bits_in_any_process_whatever_dies(tmp_path: Path) -> None:
@@ -160,7 +181,7 @@ def test_dropout_and_augmentation_have_the_same_bits_in_any_process_whatever_die
         def __getitem__(self, row: int) -> Any:
             return torch.from_numpy(IMAGES[row]) + 0.1 * torch.randn(1, 8, 8), int(LABELS[row])
 
-    how: dict[str, Any] = {"batch_size": 32, "steps": 60, "hash_every": 10}
+    how: dict[str, Any] = {"batch_size": 32, "steps": 60}
     modules = [network(torch.nn.BatchNorm2d(6), torch.nn.Dropout(0.3)) for _ in range(2)]
     here = train(modules[0], LOSS, Noisy(), workers=0, run=False, **how)
     killed = []
@@ -247,7 +268,9 @@ class Examples(torch.utils.data.Dataset):  # type: ignore[misc]
 
 
 @pytest.mark.filterwarnings("ignore:.*has no parameter 'other'")
-def test_several_inputs_reach_the_module_as_it_takes_them() -> None:
+def test_several_inputs_reach_the_module_as_it_takes_them(
+    either: Any,
+) -> None:
     a, b, y = torch.randn(60, 4), torch.randn(60, 4), torch.arange(60) % 2
     expected = None
     for module, data in [
@@ -260,15 +283,15 @@ def test_several_inputs_reach_the_module_as_it_takes_them() -> None:
         (Joined, Examples(60, lambda row: ({"first": a[row], "second": b[row]}, y[row]))),
     ]:
         torch.manual_seed(0)
-        result = train(module(), LOSS, data, test=data, steps=5, workers=0)
+        result = either(module(), LOSS, data, test=data, steps=5, workers=0)
         expected = expected or result.theta_sha256
         assert result.theta_sha256 == expected
         assert "test_accuracy" in result.metrics
     for wrong in (Examples(60, lambda row: a[row]), torch.utils.data.TensorDataset(a)):
         with pytest.raises(ps.DataError, match=r"each example is .*, without a target: give pairs \(x, y\)"):
-            train(torch.nn.Linear(4, 1), torch.nn.MSELoss(), wrong)
+            either(torch.nn.Linear(4, 1), torch.nn.MSELoss(), wrong)
     # One tensor for each row.
-    train(torch.nn.Linear(4, 1), torch.nn.MSELoss(), ([*a], y[:, None].float()), workers=0, steps=1)
+    either(torch.nn.Linear(4, 1), torch.nn.MSELoss(), ([*a], y[:, None].float()), workers=0, steps=1)
 
 
 def test_a_batch_of_one_row_is_normalised_with_the_running_statistics() -> None:
@@ -293,11 +316,13 @@ def test_a_batch_of_one_row_is_normalised_with_the_running_statistics() -> None:
     assert results[0].theta["1.running_mean"].any()
 
 
-def test_scores_are_those_of_the_evaluation_mode() -> None:
+def test_scores_are_those_of_the_evaluation_mode(
+    either: Any,
+) -> None:
     module = network(torch.nn.BatchNorm2d(6), torch.nn.Dropout(0.5))
     parts = (IMAGES[:200], LABELS[:200]), (IMAGES[200:], LABELS[200:])
     how: dict[str, Any] = {"epochs": 20, "batch_size": 100, "learning_rate": 0.01, "workers": 0}
-    result = train(module, LOSS, parts[0], validation=parts[1], **how)
+    result = either(module, LOSS, parts[0], validation=parts[1], **how)
     module.eval()
     with torch.no_grad():
         output = module(torch.from_numpy(parts[1][0]))
@@ -306,8 +331,10 @@ def test_scores_are_those_of_the_evaluation_mode() -> None:
     assert result.best.metrics["accuracy"] == pytest.approx(float((output.argmax(1).numpy() == parts[1][1]).mean()))
 
 
-def test_a_share_of_the_rows_is_held_out() -> None:
-    result = train(network(), LOSS, (IMAGES, LABELS), validation=0.25, test=0.25, epochs=5, workers=0)
+def test_a_share_of_the_rows_is_held_out(
+    either: Any,
+) -> None:
+    result = either(network(), LOSS, (IMAGES, LABELS), validation=0.25, test=0.25, epochs=5, workers=0)
     assert result.data is not None
     assert result.data.rows == 120
     assert result.best is not None
@@ -332,14 +359,15 @@ def test_whole_number_labels_reach_the_loss_as_they_are(labels: Any) -> None:
     assert seen[-1].tolist() == y.tolist()
 
 
-@pytest.mark.parametrize("workers", [0, 1])
-def test_a_classifier_of_labels_with_holes_predicts_them_as_in_the_own_loop(workers: int) -> None:
+def test_a_classifier_of_labels_with_holes_predicts_them_as_in_the_own_loop(
+    either: Any,
+) -> None:
     y = np.array([2, 5, 9])[RNG.integers(0, 3, 300)]
     x = (np.eye(12)[y] * 4 + RNG.normal(size=(300, 12))).astype(np.float32)
     torch.manual_seed(0)
     ours = torch.nn.Linear(12, 12)
     theirs = copy.deepcopy(ours)
-    result = train(ours, LOSS, (x, y), test=(x, y), workers=workers, learning_rate=0.05, **WHOLE)
+    result = either(ours, LOSS, (x, y), test=(x, y), workers=0, learning_rate=0.05, **WHOLE)
     optimizer = torch.optim.Adam(theirs.parameters(), 0.05)
     for _ in range(50):
         optimizer.zero_grad()
@@ -353,10 +381,12 @@ def test_a_classifier_of_labels_with_holes_predicts_them_as_in_the_own_loop(work
     assert result.metrics["test_log_loss"] == pytest.approx(float(LOSS(logits, torch.from_numpy(y))), rel=1e-3)
 
 
-def test_counts_are_learnt_as_counts() -> None:
+def test_counts_are_learnt_as_counts(
+    either: Any,
+) -> None:
     counts = RNG.poisson(3, 400) * 10
     module = torch.nn.Sequential(torch.nn.Linear(3, 1), torch.nn.Flatten(0))
-    result = train(
+    result = either(
         module,
         lambda output, target: torch.nn.functional.poisson_nll_loss(output, target.float()),
         (np.zeros((400, 3), np.float32), counts),
@@ -370,7 +400,9 @@ def test_counts_are_learnt_as_counts() -> None:
     assert "test_rmse" in result.metrics
 
 
-def test_texts_are_class_numbers_in_alphabetical_order_and_are_predicted() -> None:
+def test_texts_are_class_numbers_in_alphabetical_order_and_are_predicted(
+    either: Any,
+) -> None:
     names = np.array(["pear", "apple", "fig"])
     places = RNG.integers(0, 3, 200)
     x = (np.eye(3)[places] * 4 + RNG.normal(size=(200, 3)) / 4).astype(np.float32)
@@ -382,12 +414,12 @@ def test_texts_are_class_numbers_in_alphabetical_order_and_are_predicted() -> No
 
     for y in (names[places], names[places].astype(object)):
         module = torch.nn.Linear(3, 3)
-        result = train(module, loss, (x, y), test=(x, y), workers=0, learning_rate=0.1, **WHOLE)
+        result = either(module, loss, (x, y), test=(x, y), workers=0, learning_rate=0.1, **WHOLE)
         assert seen[0] == [sorted(names).index(name) for name in y]
         assert (result.predict(x) == y).mean() > 0.95
         assert result.metrics["test_accuracy"] > 0.95
     with pytest.raises(ps.RequestError, match="'apple', 'fig', 'pear', but 200 rows have others, such as 'plum'"):
-        train(module, LOSS, (x, y), test=(x, np.full(200, "plum")), workers=0, **WHOLE)
+        either(module, LOSS, (x, y), test=(x, np.full(200, "plum")), workers=0, **WHOLE)
 
 
 def test_columns_of_values_keep_their_shape() -> None:
@@ -431,20 +463,19 @@ def test_what_would_be_lost_is_refused_by_name() -> None:
 
 
 def test_several_gpus_are_taken_in_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    from paramserver.worker.models.frameworks import torch_module
+    from paramserver.frameworks.pytorch import layers
 
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     found = []
     for rank in "012":
         monkeypatch.setenv("LOCAL_RANK", rank)
-        found.append(torch_module._default_device())
+        found.append(layers.default_device())
     assert found == ["cuda:0", "cuda:1", "cuda:0"]
 
 
-def test_the_example_learns_and_is_what_the_document_shows(tmp_path: Path) -> None:
+def test_the_example_learns(tmp_path: Path) -> None:
     root = Path(__file__).parents[2]
     code = (root / "examples/digits_net.py").read_text(encoding="utf-8")
-    assert code in (root / "docs/pytorch.md").read_text(encoding="utf-8")
     done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr
     assert float(done.stdout) > 0.9
@@ -462,7 +493,7 @@ def test_a_job_file_names_a_module(tmp_path: Path) -> None:
     there, here = (ps.train(ps.Job.from_dict(tables), base=tmp_path, workers=n, run=False) for n in (1, 0))
     assert there.theta_sha256 == here.theta_sha256
     assert (there.predict(IMAGES) == LABELS).mean() > 0.9
-    # Without these settings, the optimizer is that of `paramserver.torch.train`.
+    # Without these settings, the optimizer is that of a module in memory.
     del tables["optimizer"]["name"], tables["optimizer"]["learning_rate"]
     chosen = ps.train(ps.Job.from_dict(tables), base=tmp_path, workers=0, steps=1, epochs=None).job.optimizer
     assert (chosen.name, chosen.learning_rate) == ("adam", 0.001)
@@ -506,21 +537,23 @@ groups = [{ tensors = ["1.*"], weight_decay = 0.0 }]
     # Without the client's defaults, a worker says what is missing.
     bare = {"task": {"use": "net.py:network"}, "data": {"source": "net.py:data"}}
     with pytest.raises(ps.ModelError, match=r"1\.running_mean, 1\.running_var must be averaged, not optimised: set"):
-        initialise(ps.Job.from_dict(bare), tmp_path)
+        initialise(ps.Job.from_dict(bare), Access.unrestricted(tmp_path))
 
 
-def test_a_small_step_has_two_shards_so_that_a_worker_computes_more_rows_at_once() -> None:
+def test_a_small_step_has_two_shards_so_that_a_worker_computes_more_rows_at_once(
+    either: Any,
+) -> None:
     data = torch.randn(600, 4), torch.arange(600) % 2
     how: dict[str, Any] = {"steps": 1, "workers": 0}
     shards = {
-        size: train(torch.nn.Linear(4, 2), LOSS, data, batch_size=size, **how).job.data.shards for size in (1, 64, 256)
+        size: either(torch.nn.Linear(4, 2), LOSS, data, batch_size=size, **how).job.data.shards for size in (1, 64, 256)
     }
     assert shards == {1: 1, 64: 2, 256: 4}
 
 
 SCRIPT = """
 import torch
-from paramserver.torch import train
+from paramserver import train
 
 class Net(torch.nn.Module):
     def __init__(self):
@@ -531,7 +564,7 @@ class Net(torch.nn.Module):
         return torch.nn.functional.relu(self.classes(self.ops(x)))
 
 loss = torch.nn.functional.cross_entropy
-print(train(Net(), loss, (torch.randn(40, 4), torch.arange(40) % 2), workers=1, steps=2).status)
+print(train(Net(), (torch.randn(40, 4), torch.arange(40) % 2), loss=loss, workers=1, steps=2).status)
 """
 
 

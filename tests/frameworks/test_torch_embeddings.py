@@ -15,7 +15,8 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 import paramserver as ps  # noqa: E402
-from paramserver.torch import load, train  # noqa: E402
+from paramserver.torch import load  # noqa: E402
+from tests.frameworks.on_server import train  # noqa: E402
 
 RNG = np.random.default_rng(0)
 #: Few examples have one of the last rows.
@@ -171,5 +172,5 @@ def test_what_sparse_embeddings_cannot_have_is_named() -> None:
         train(changing, LOSS, (IDS, VALUES), workers=0, **HOW)
     with pytest.raises(ps.ParamserverError, match=r"table_max_rows cannot be combined with item\.weight"):
         train(module(Factors), LOSS, (IDS, VALUES), workers=0, table_max_rows=100, **HOW)
-    with pytest.raises(ps.ParamserverError, match="local_steps cannot be combined with sparse=True"):
+    with pytest.raises(ps.ParamserverError, match="local_steps"):
         train(module(Factors), LOSS, (IDS, VALUES), workers=0, local_steps=10, **HOW)

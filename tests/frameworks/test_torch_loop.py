@@ -14,7 +14,8 @@ from torch import nn  # noqa: E402
 from torch.utils.data import Subset, TensorDataset  # noqa: E402
 
 import paramserver as ps  # noqa: E402
-from paramserver.torch import load, train  # noqa: E402
+from paramserver.torch import load  # noqa: E402
+from tests.frameworks.on_server import train  # noqa: E402
 
 torch.manual_seed(0)
 X = torch.randn(60, 5)
@@ -56,23 +57,26 @@ def test_the_loss_can_use_the_module(workers: int) -> None:
     assert_same(ours, own_loop(theirs, with_penalty(theirs)))
 
 
-@pytest.mark.parametrize("workers", [0, 1])
-def test_parts_in_evaluation_mode_stay_there(workers: int) -> None:
+def test_parts_in_evaluation_mode_stay_there(
+    either: Any,
+) -> None:
     def prepare(module: Any) -> None:
         module.train()
         module[1].eval()
 
     ours = net()
     prepare(ours)
-    train(ours, LOSS, (X, Y), **WHOLE | {"workers": workers})
+    either(ours, LOSS, (X, Y), **WHOLE)
     assert_same(ours, own_loop(net(), prepare=prepare))
     assert ours.training
     assert not ours[1].training
 
 
-def test_a_module_in_evaluation_mode_trains_as_after_train() -> None:
+def test_a_module_in_evaluation_mode_trains_as_after_train(
+    either: Any,
+) -> None:
     ours = net().eval()
-    train(ours, LOSS, (X, Y), **WHOLE)
+    either(ours, LOSS, (X, Y), **WHOLE)
     assert_same(ours, own_loop(net()))
 
 
@@ -87,7 +91,9 @@ def test_hooks_of_parameters_are_called_or_refused() -> None:
         train(module, LOSS, (X, Y), **WHOLE | {"workers": 1})
 
 
-def test_a_subset_of_a_users_own_kind_changes_its_examples() -> None:
+def test_a_subset_of_a_users_own_kind_changes_its_examples(
+    either: Any,
+) -> None:
     class Scaled(Subset):
         def __getitem__(self, number: int) -> Any:
             x, y = super().__getitem__(number)
@@ -97,7 +103,7 @@ def test_a_subset_of_a_users_own_kind_changes_its_examples() -> None:
             return [self[number] for number in numbers]
 
     ours = net()
-    train(ours, LOSS, Scaled(TensorDataset(X, Y), range(60)), **WHOLE)
+    either(ours, LOSS, Scaled(TensorDataset(X, Y), range(60)), **WHOLE)
     assert_same(ours, own_loop(net(), x=3 * X))
 
 
@@ -114,11 +120,13 @@ def test_a_failed_training_leaves_the_module_as_it_was() -> None:
     assert all(torch.equal(tensor, before[name]) for name, tensor in module.state_dict().items())
 
 
-def test_a_result_keeps_its_module_when_the_user_goes_on() -> None:
+def test_a_result_keeps_its_module_when_the_user_goes_on(
+    either: Any,
+) -> None:
     module = net()
-    first = train(module, LOSS, (X, Y), **WHOLE)
+    first = either(module, LOSS, (X, Y), **WHOLE)
     kept = copy.deepcopy(module).eval()
-    train(module, LOSS, (X, 1 - Y), **WHOLE)
+    either(module, LOSS, (X, 1 - Y), **WHOLE)
     module.requires_grad_(False)
     assert_same(load(first), kept)
     assert (first.predict(X) == kept(X).argmax(1).numpy()).all()
@@ -133,40 +141,48 @@ def test_start_also_loads_what_is_frozen() -> None:
         torch.testing.assert_close(new.state_dict()[name], earlier.state_dict()[name])
 
 
-def test_scores_leave_out_ignored_examples_and_weight_the_others() -> None:
+def test_scores_leave_out_ignored_examples_and_weight_the_others(
+    either: Any,
+) -> None:
     part = Y.clone()
     part[::2] = -100
     module = net()
-    result = train(module, LOSS, (X, part), test=(X, part), **WHOLE | {"steps": 300})
+    result = either(module, LOSS, (X, part), test=(X, part), **WHOLE | {"steps": 300})
     known = part != -100
     assert result.metrics["test_accuracy"] == (module.eval()(X).argmax(1)[known] == part[known]).float().mean()
     many, loss = torch.randn(1000, 5), nn.CrossEntropyLoss(weight=torch.tensor([1.0, 20.0]))
     labels = (many[:, 0] > 0).long()
     labels[:500] = 0
-    result = train(module, loss, (X, Y), test=(many, labels), **WHOLE)
+    result = either(module, loss, (X, Y), test=(many, labels), **WHOLE)
     assert result.metrics["test_loss"] == pytest.approx(loss(module.eval()(many), labels).item(), rel=1e-5)
 
 
-def test_the_best_parameters_are_those_with_the_best_score_of_ones_own() -> None:
+def test_the_best_parameters_are_those_with_the_best_score_of_ones_own(
+    either: Any,
+) -> None:
     def share_of_ones(output: Any, _: Any) -> float:
         return (output.argmax(1) == 1).float().mean().item()
 
     module = net()
     how = WHOLE | {"steps": 30, "validation": (X, Y), "watch": "max ones", "metrics": {"ones": share_of_ones}}
-    result = train(module, LOSS, (X, Y), **how)
+    result = either(module, LOSS, (X, Y), **how)
     scores = [each.scores["ones"] for each in result.validations]
     assert result.best.scores["ones"] == max(scores) == share_of_ones(module.eval()(X), Y)
 
 
-def test_a_double_module_is_trained_in_its_precision() -> None:
+def test_a_double_module_is_trained_in_its_precision(
+    either: Any,
+) -> None:
     ours, theirs = net().double(), net().double()
-    train(ours, LOSS, (X.double(), Y), **WHOLE)
+    either(ours, LOSS, (X.double(), Y), **WHOLE)
     own_loop(theirs, x=X.double())
     for name, tensor in theirs.state_dict().items():
         torch.testing.assert_close(ours.state_dict()[name], tensor, rtol=1e-9, atol=1e-12)
 
 
-def test_a_module_that_needs_gradients_for_its_output_has_test_scores() -> None:
+def test_a_module_that_needs_gradients_for_its_output_has_test_scores(
+    either: Any,
+) -> None:
     class Slope(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -177,7 +193,7 @@ def test_a_module_that_needs_gradients_for_its_output_has_test_scores() -> None:
             [slope] = torch.autograd.grad(self.layer(x).tanh().sum(), x, create_graph=True)
             return slope
 
-    result = train(Slope(), nn.MSELoss(), (X, X), test=(X, X), **WHOLE)
+    result = either(Slope(), nn.MSELoss(), (X, X), test=(X, X), **WHOLE)
     assert np.isfinite(result.metrics["test_loss"])
 
 
@@ -200,13 +216,6 @@ class Following(nn.Module):
         with torch.no_grad():
             self.follower.weight.lerp_(self.leader.weight, 0.1)
         return self.leader(x) + self.follower(x)
-
-
-def with_hook() -> Any:
-    module = net()
-    optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
-    optimizer.register_step_post_hook(lambda *_: None)
-    return module, optimizer
 
 
 @pytest.mark.parametrize(
@@ -233,23 +242,21 @@ def test_what_would_be_trained_in_another_way_is_refused(module: Any, loss: Any,
         train(module, loss, (x, Y), **WHOLE)
 
 
-def test_equal_values_in_float64_are_no_loss_of_precision() -> None:
+def test_equal_values_in_float64_are_no_loss_of_precision(
+    either: Any,
+) -> None:
     targets = torch.full((60, 1), 0.1, dtype=torch.float64)
-    train(nn.Linear(5, 1), nn.MSELoss(), (X.double(), targets), **WHOLE)
+    either(nn.Linear(5, 1), nn.MSELoss(), (X.double(), targets), **WHOLE)
 
 
-def test_data_without_examples_are_refused() -> None:
+def test_data_without_examples_are_refused(
+    either: Any,
+) -> None:
     everything = TensorDataset(X, Y)
     with pytest.raises(ps.RequestError, match="the training data have no examples"):
-        train(net(), LOSS, Subset(everything, []), **WHOLE)
+        either(net(), LOSS, Subset(everything, []), **WHOLE)
     with pytest.raises(ps.RequestError, match="the validation data have no examples"):
-        train(net(), LOSS, everything, validation=Subset(everything, []), **WHOLE)
-
-
-def test_hooks_of_an_optimizer_are_refused() -> None:
-    module, optimizer = with_hook()
-    with pytest.raises(ps.RequestError, match="hooks, which would not be called"):
-        train(module, LOSS, (X, Y), steps=1, workers=0, optimizer=optimizer)
+        either(net(), LOSS, everything, validation=Subset(everything, []), **WHOLE)
 
 
 @pytest.mark.filterwarnings("default")
@@ -266,9 +273,11 @@ def test_a_part_without_gradient_is_named(caplog: pytest.LogCaptureFixture) -> N
     assert "the loss does not depend on b.weight and others" in caplog.text
 
 
-def test_the_learning_rate_of_a_cosine_is_that_of_pytorch() -> None:
+def test_the_learning_rate_of_a_cosine_is_that_of_pytorch(
+    either: Any,
+) -> None:
     ours, theirs = net(), net()
-    train(ours, LOSS, (X, Y), schedule="cosine", **WHOLE)
+    either(ours, LOSS, (X, Y), schedule="cosine", **WHOLE)
     optimizer = torch.optim.SGD(theirs.parameters(), lr=0.1)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=20)
     for _ in range(20):

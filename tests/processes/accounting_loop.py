@@ -16,7 +16,7 @@ import numpy as np
 
 from paramserver import Worker
 from paramserver.wire.errors import ParamserverError
-from processes.accounting_worker import SHARDS, STEPS, Journal
+from tests.processes.accounting_worker import SHARDS, STEPS, Journal
 
 
 class Sums:

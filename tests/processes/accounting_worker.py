@@ -16,6 +16,7 @@ import grpc
 import numpy as np
 
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.grpc_channels import open_channel
 
 STEPS = 60
@@ -48,7 +49,7 @@ def stream(address: str, name: str, journal: Journal) -> None:
     size = SHARDS * STEPS
     with open_channel(address) as channel:
         call = channel.stream_stream(METHOD)(iter(outgoing.get, None))
-        send(join=pb.Join(protocol=1, worker=name, acknowledge=True))
+        send(join=pb.Join(protocol=PROTOCOL, worker=name, acknowledge=True))
         for data in call:
             message = pb.TrainResponse.FromString(data)
             kind = message.WhichOneof("kind")

@@ -19,10 +19,11 @@ from typing import Any
 import grpc
 import numpy as np
 
+from paramserver.client.connection.status import Status
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.transport.grpc_channels import open_channel
-from processes.forked import Forked, Process
+from tests.processes.forked import Forked, Process
 
 #: Nothing in these tests takes this long unless it hangs.
 DEADLINE_S = 40.0
@@ -61,25 +62,26 @@ class Cluster:
         """Start what `python -m paramserver.PART` would, its output in a file."""
         if self.version:
             return self.popen("-m", f"paramserver.{part}", *arguments)
-        process = Forked(f"paramserver.{part}", arguments, self.folder, self._log(part))
-        self.processes.append(process)
-        return process
+        return self._start(Forked, part, "-P", "-m", f"paramserver.{part}", *arguments)
 
     def popen(self, *arguments: str) -> subprocess.Popen[bytes]:
         """Start Python with the packages of `version`, which may import modules of the tests."""
-        environment = elsewhere(str(Path(__file__).parents[1]))
+        return self._start(subprocess.Popen, "python", *arguments)
+
+    def _start(self, how: type[Process], name: str, *arguments: str) -> Process:
+        environment = elsewhere(str(Path(__file__).parents[2]))
         environment["PYTHONPATH"] = os.pathsep.join([*self.version, environment["PYTHONPATH"]])
-        with self._log("python").open("wb") as log:
-            process = subprocess.Popen(
-                [sys.executable, *arguments], cwd=self.folder, env=environment, stdout=log, stderr=log
-            )
+        with self._log(name).open("wb") as log:
+            process = how([sys.executable, *arguments], cwd=self.folder, env=environment, stdout=log, stderr=log)
         self.processes.append(process)
         return process
 
     def server(self, listen: str = "127.0.0.1:0", *arguments: str) -> Control:
         """Start a server and return a client of it once it listens."""
         address_file = self.folder / f"address-{len(self.processes)}"
-        process = self.start("server", "--listen", listen, "--address-file", str(address_file), *arguments)
+        # Only this entry point can load the user's methods.
+        part = "client.local.server" if "--base" in arguments else "server"
+        process = self.start(part, "--listen", listen, "--address-file", str(address_file), *arguments)
         until(lambda: address_file.exists() or process.poll() is not None, "the server's address")
         assert process.poll() is None, self.logs()
         address = address_file.read_text(encoding="utf-8")
@@ -102,7 +104,7 @@ class Cluster:
         """Run `python -m paramserver.PART` to its end; return its exit status and what it said."""
         command, path = [sys.executable, "-m", f"paramserver.{part}", *arguments], self._log(part)
         with path.open("wb") as log:
-            process = subprocess.Popen(command, cwd=self.folder, env=elsewhere(), stdout=log, stderr=log)
+            process = Forked(command, cwd=self.folder, env=elsewhere(), stdout=log, stderr=log)
         self.processes.append(process)
         return process.wait(DEADLINE_S), path.read_text(encoding="utf-8")
 
@@ -156,16 +158,23 @@ class Control:
         self.stub = rpc.ControlServiceStub(self.channel)  # type: ignore[no-untyped-call]
         #: The version of θ as it was last returned.
         self.pulled = 0
+        #: Whether the server still expects this client to fetch the result of a job that it has watched.
+        self._has_result = False
 
     def close(self) -> None:
         self.channel.close()
 
     def submit(self, job: dict[str, Any], job_id: str = "") -> None:
+        if self._has_result:
+            # Otherwise the server would let the next job wait for two seconds.
+            self._has_result = False
+            with contextlib.suppress(grpc.RpcError):
+                list(self.stub.Pull(pb.PullRequest(), timeout=DEADLINE_S))
         request = pb.SubmitRequest(job_id=job_id or uuid.uuid4().hex, job_json=json.dumps(job))
         self.stub.Submit(request, timeout=DEADLINE_S)
 
-    def status(self) -> pb.StatusResponse:
-        return self.stub.Status(pb.StatusRequest(), timeout=DEADLINE_S)
+    def status(self) -> Status:
+        return Status(self.stub.Status(pb.StatusRequest(), timeout=DEADLINE_S))
 
     def running(self) -> bool:
         return self.status().state in ("statistics", "initialise", "train")
@@ -175,41 +184,42 @@ class Control:
 
     def when_open(self) -> None:
         """Wait until all partitions are there."""
-        until(lambda: all(p.state == "ready" for p in self.status().partitions), "all partitions")
+        until(lambda: all(p.ready for p in self.status().partitions), "all partitions")
 
-    def watch(self) -> Iterator[pb.StatusResponse]:
+    def watch(self) -> Iterator[Status]:
         for reply in self.stub.Watch(pb.WatchRequest(), timeout=DEADLINE_S):
-            yield reply.status
+            yield Status(reply.status)
 
-    def when(self, condition: Callable[[pb.StatusResponse], bool]) -> pb.StatusResponse:
+    def when(self, condition: Callable[[Status], bool]) -> Status:
         """Return the first status for which the condition holds; the job must still be running."""
 
-        def holds() -> pb.StatusResponse | None:
+        def holds() -> Status | None:
             status = self.status()
             assert self.running() or condition(status), f"{status.state}: {status.reason}"
             return status if condition(status) else None
 
-        found: pb.StatusResponse = until(holds, "a status")
+        found: Status = until(holds, "a status")
         return found
 
-    def finish(self) -> pb.StatusResponse:
+    def finish(self) -> Status:
         """Wait for the end of the job and return its last status."""
         *_, last = self.watch()
+        self._has_result = True
         return last
 
-    def finish_at_last(self) -> pb.StatusResponse:
+    def finish_at_last(self) -> Status:
         """Wait for the end of a job that outlives its server, and return the last status."""
 
-        def ended() -> pb.StatusResponse | None:
+        def ended() -> Status | None:
             with contextlib.suppress(grpc.RpcError):
                 status = self.status()
                 return None if status.state in ("statistics", "initialise", "train") else status
             return None
 
-        found: pb.StatusResponse = until(ended, "the end of the job")
+        found: Status = until(ended, "the end of the job")
         return found
 
-    def train(self, job: dict[str, Any]) -> pb.StatusResponse:
+    def train(self, job: dict[str, Any]) -> Status:
         """Run a job that is expected to succeed."""
         self.submit(job)
         last = self.finish()
@@ -218,6 +228,7 @@ class Control:
 
     def theta(self) -> dict[str, Array]:
         """Return the parameters as the server holds them now."""
+        self._has_result = False
         replies = list(self.stub.Pull(pb.PullRequest(), timeout=DEADLINE_S))
         self.pulled = replies[0].version
         flat = np.frombuffer(b"".join(reply.payload for reply in replies), replies[0].dtype)

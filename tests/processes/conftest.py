@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from processes.cluster import Cluster
+from tests.processes.cluster import Cluster
 
 
 @pytest.fixture

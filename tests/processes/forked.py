@@ -1,65 +1,141 @@
-"""Processes that are forked where all modules are loaded: there in a tenth of the time that `python -m` takes."""
+"""Starts Python processes in milliseconds, by forking them from a process that has imported their modules.
+
+Importing takes half a second, or several seconds with PyTorch, which is longer than most tests train. A forked process
+is a real child of the test, with its own arguments, environment, folder and streams. It differs from a new interpreter
+in three ways: modules are already loaded, /proc shows another command line, and its siblings have the same hash seed.
+A test for which one of these matters uses `subprocess`, and the fixture `new_interpreters` if it trains with workers.
+Whatever a forked process starts is a new interpreter.
+"""
 
 from __future__ import annotations
 
-import multiprocessing
+import atexit
+import ctypes
+import json
 import os
-import runpy
-import signal
+import socket
 import subprocess
 import sys
+import threading
+from collections.abc import Mapping, Sequence
+from inspect import signature
 from pathlib import Path
+from typing import Any
+from unittest.mock import patch
 
-_CONTEXT = multiprocessing.get_context("forkserver")
-_CONTEXT.set_forkserver_preload([f"paramserver.{part}.__main__" for part in ("server", "worker")])
-
-
-class Forked:
-    """What `python -m MODULE` would do, in a process of its own; to be used like `subprocess.Popen`."""
-
-    def __init__(self, module: str, arguments: tuple[str, ...], folder: Path, log: Path) -> None:
-        self.args = [module, *arguments]
-        self._process = _CONTEXT.Process(target=_run, args=(self.args, folder, log, dict(os.environ)), daemon=True)
-        self._process.start()
-        assert self._process.pid is not None
-        self.pid = self._process.pid
-
-    def poll(self) -> int | None:
-        """Return the exit status, or None while it runs."""
-        return self._process.exitcode
-
-    def wait(self, timeout: float | None = None) -> int:
-        """Return the exit status once it has ended."""
-        self._process.join(timeout)
-        if (status := self.poll()) is None:
-            raise subprocess.TimeoutExpired(self.args, timeout or 0)
-        return status
-
-    def send_signal(self, number: int) -> None:
-        """Send a signal, unless it has ended."""
-        if self.poll() is None:
-            os.kill(self.pid, number)
-
-    def terminate(self) -> None:
-        """Ask it to end."""
-        self.send_signal(signal.SIGTERM)
-
-    def kill(self) -> None:
-        """End it."""
-        self.send_signal(signal.SIGKILL)
-
+from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE
+from paramserver.wire.system import parent_death
 
 #: A process of a test, however it was started.
-Process = subprocess.Popen[bytes] | Forked
+Process = subprocess.Popen[bytes]
+
+#: Whether the servers and workers of `LocalCluster` are forked.
+FORKS_LOCAL_PROCESSES = True
+#: Further modules for all processes but servers.
+LIBRARIES: tuple[str, ...] = ()
+
+_TLS = "cryptography.x509", "paramserver.wire.transport.encrypted"
+_SERVER = "paramserver.server.app", *_TLS
+_WORKER = "paramserver.worker.reconnect", "paramserver.tabular.shards.dataset", "numpy.ma", "numpy.random", *_TLS
+#: What is imported before the fork, by the module that runs; for any other program, `_CLIENT`.
+_MODULES = {
+    "paramserver.server": _SERVER,
+    "paramserver.client.local.server": _SERVER,
+    "paramserver.worker": _WORKER,
+}
+_CLIENT = ("paramserver.client.cli.app", *_WORKER)
+
+#: Variables that no import reads. Any other difference in the environment needs another fork server.
+_READ_LATER = "PYTEST_CURRENT_TEST", "LOCAL_RANK", KEY_VARIABLE, RUN_VARIABLE
+_MAX_SERVERS = 16
+#: From linux/prctl.h: this process adopts its orphaned descendants.
+_PR_SET_CHILD_SUBREAPER = 36
 
 
-def _run(argv: list[str], folder: Path, log: Path, environment: dict[str, str]) -> None:
-    os.chdir(folder)
-    os.environ.clear()
-    os.environ.update(environment)
-    output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    os.dup2(output, sys.stdout.fileno())
-    os.dup2(output, sys.stderr.fileno())
-    os.close(output)
-    sys.argv = argv
-    runpy.run_module(argv[0], run_name="__main__", alter_sys=True)
+class Forked(subprocess.Popen):
+    """`Popen` for `[sys.executable, …]`, with at most the option -P before -m, -c or the file."""
+
+
+def run(command: Sequence[Any], **options: Any) -> subprocess.CompletedProcess[Any]:
+    """Do what `subprocess.run` does, with a forked process."""
+    with patch("subprocess.Popen", Forked):
+        return subprocess.run(command, **options)
+
+
+class _ForkServer:
+    """A process that runs `fork_server`."""
+
+    def __init__(self, modules: Sequence[str], environment: Mapping[str, str]) -> None:
+        self._connection, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with theirs:
+            command = [sys.executable, "-P", Path(__file__).with_name("fork_server.py"), str(theirs.fileno()), *modules]
+            streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL}
+            self._process = Process(command, env=environment, pass_fds=[theirs.fileno()], **streams)
+        assert self._connection.recv(16), f"the fork server could not import {modules}"
+
+    def fork(self, request: Sequence[Any], streams: Sequence[int]) -> int:
+        """Return the id of a new child of this process."""
+        prctl = ctypes.CDLL(None).prctl
+        assert prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1)) == 0
+        try:
+            socket.send_fds(self._connection, [json.dumps(request).encode()], streams)
+            return int(self._connection.recv(16))
+        finally:
+            prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(0))
+
+    def close(self) -> None:
+        self._connection.close()
+        self._process.kill()
+        self._process.wait()
+
+
+#: By what their processes inherit; the one that was used last comes last.
+_servers: dict[str, _ForkServer] = {}
+atexit.register(lambda: [server.close() for server in _servers.values()])
+
+
+def _modules_for(process: Process, command: Any) -> tuple[str, ...]:
+    """Return the modules to import before the fork; () if the process starts in the usual way."""
+    # A local process ends with the thread that started it, but only the main thread adopts processes.
+    if not isinstance(command, list) or threading.current_thread() is not threading.main_thread():
+        return ()
+    if isinstance(process, Forked):
+        assert command[0] == sys.executable
+        module = command[command.index("-m") + 1] if "-m" in command[:3] else ""
+    elif FORKS_LOCAL_PROCESSES and command[:3] == [sys.executable, "-P", parent_death.__file__]:
+        if (module := command[4]) not in _MODULES:
+            return ()
+    else:
+        return ()
+    modules = _MODULES.get(module, _CLIENT)
+    return modules if modules is _SERVER else (*modules, *LIBRARIES)
+
+
+_execute_child = subprocess.Popen._execute_child
+
+
+def _fork_or_execute(process: Process, command: Any, *others: Any) -> None:
+    """Replace the part of `Popen` that creates the process; pipes, signals and waiting stay as they are."""
+    if not (modules := _modules_for(process, command)):
+        _execute_child(process, command, *others)
+        return
+    given = signature(_execute_child).bind(process, command, *others).arguments
+    assert not given["pass_fds"]
+    assert given["preexec_fn"] is None
+    environment = dict(os.environ if given["env"] is None else given["env"])
+    early = {name: value for name, value in environment.items() if name not in _READ_LATER}
+    inherited = repr((modules, sorted(early.items()), os.sched_getaffinity(0), Path("/proc/self/limits").read_text()))
+    if inherited not in _servers and len(_servers) == _MAX_SERVERS:
+        _servers.pop(next(iter(_servers))).close()
+    # It is put back only after it has answered, so that no later request gets the answer to an interrupted one.
+    server = _servers.pop(inherited, None) or _ForkServer(modules, early)
+    request = [*map(str, command[1:])], os.path.abspath(given["cwd"] or "."), environment, given["start_new_session"]
+    ends = [given[name] for name in ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")]
+    streams = [number if end == -1 else end for number, end in enumerate((ends[0], ends[3], ends[5]))]
+    process.pid = server.fork(request, streams)
+    process._child_created = True
+    process._close_pipe_fds(*ends)
+    _servers[inherited] = server
+
+
+subprocess.Popen._execute_child = _fork_or_execute

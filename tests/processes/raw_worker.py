@@ -11,8 +11,9 @@ import grpc
 import numpy as np
 
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.grpc_channels import open_channel
-from processes.cluster import DEADLINE_S, Array, Control
+from tests.processes.cluster import DEADLINE_S, Array, Control
 
 METHOD = "/paramserver.v1.TrainingService/Train"
 
@@ -30,7 +31,7 @@ class RawWorker:
         #: Of the job that the server told of last; the first pull for it has to name it.
         self.job_id = ""
         if join is None:
-            self.send(join=pb.Join(protocol=1, worker=name))
+            self.send(join=pb.Join(protocol=PROTOCOL, worker=name))
             self.chunk_bytes = self.expect("welcome").welcome.chunk_bytes
 
     def send(self, payload: bytes = b"", **kind: Any) -> None:

@@ -18,10 +18,10 @@ import grpc
 import pytest
 
 from paramserver import Client
-from processes.accounting_worker import SHARDS, STEPS
-from processes.cluster import Array, Cluster
-from processes.test_partitions import Servers
-from processes.test_recovery_processes import kill, start
+from tests.processes.accounting_worker import SHARDS, STEPS
+from tests.processes.cluster import Array, Cluster
+from tests.processes.test_partitions import Servers
+from tests.processes.test_recovery_processes import kill, start
 
 #: `make accounting` asks for more.
 KILLS = int(os.environ.get("ACCOUNTING_KILLS", "8"))

@@ -11,18 +11,31 @@ from typing import Any
 
 import pytest
 
-from processes.cluster import DEADLINE_S, Cluster, elsewhere, until
+from tests.interruptions import PACE
+from tests.processes.cluster import DEADLINE_S, Cluster, elsewhere, until
+
+STEPS = 400
+
+MODEL = f"""{PACE}
+from paramserver.tabular.models.linear import LinearRegression
+
+class Paced(LinearRegression):
+    def loss_and_grad(self, params, batch):
+        pace(None)
+        return super().loss_and_grad(params, batch)
+"""
 
 JOB = """
-task.use = "linear_regression"
+task.use = "paced.py:Paced"
 data = {{ source = "builtin:linear", shards = 2 }}
 train.steps = {steps}
 server.durability = "{durability}"
 """
 
 
-def write_job(cluster: Cluster, steps: int = 1500, durability: str = "snapshot") -> None:
-    (cluster.folder / "job.toml").write_text(JOB.format(steps=steps, durability=durability))
+def write_job(cluster: Cluster, durability: str = "snapshot") -> None:
+    (cluster.folder / "paced.py").write_text(MODEL)
+    (cluster.folder / "job.toml").write_text(JOB.format(steps=STEPS, durability=durability))
 
 
 def other_job() -> dict[str, Any]:
@@ -48,10 +61,12 @@ def test_a_client_that_comes_back_after_other_jobs_gets_its_result_and_trains_no
     assert cluster.run("client.cli", *command, "--run", "undisturbed")[0] == 0
     run = cluster.folder / "run"
 
+    (cluster.folder / "slow").touch()
     client = cluster.start("client.cli", *command, "--run", "run")
     until(lambda: has_begun(run), "the first steps")
     client.send_signal(signal.SIGHUP)
     assert client.wait(DEADLINE_S) == 128 + signal.SIGHUP
+    (cluster.folder / "slow").unlink()
     assert found(run)["status"] == "interrupted"
     assert control.finish().state == "done"
     for _ in range(2):
@@ -64,7 +79,7 @@ def test_a_client_that_comes_back_after_other_jobs_gets_its_result_and_trains_no
     status, said = cluster.run("client.cli", *command, "--run", "run")
     assert status == 0, said
     assert found(run)["theta_sha256"] == found(cluster.folder / "undisturbed")["theta_sha256"]
-    assert found(run)["steps"] == len((run / "history.jsonl").read_text().splitlines()) == 1500
+    assert found(run)["steps"] == len((run / "history.jsonl").read_text().splitlines()) == STEPS
     assert control.status().job_id == before
 
     # The files of an earlier server process serve as well.
@@ -78,31 +93,30 @@ def test_a_client_that_comes_back_after_other_jobs_gets_its_result_and_trains_no
     assert control.status().job_id == before
 
 
-def test_a_job_whose_result_is_gone_is_not_trained_again_unasked(cluster: Cluster) -> None:
+def test_a_job_of_which_nothing_is_left_starts_from_the_beginning_and_says_so(cluster: Cluster) -> None:
     write_job(cluster, durability="none")
     control = cluster.server()
     cluster.workers(control, "w")
     command = ("train", "job.toml", "--server", control.address)
     run = cluster.folder / "run"
+    (cluster.folder / "slow").touch()
     client = cluster.start("client.cli", *command, "--run", "run")
     until(lambda: has_begun(run), "the first steps")
     client.terminate()
     assert client.wait(DEADLINE_S) == 128 + signal.SIGTERM
+    (cluster.folder / "slow").unlink()
     control.finish()
     control.train(other_job())
-    files = {file: file.read_bytes() for file in run.rglob("*") if file.is_file()}
-    before = control.status().job_id
     status, said = cluster.run("client.cli", *command, "--run", "run")
-    assert status == 2
-    assert "is over (done: all 1500 steps are complete), and the server no longer has its parameters" in said
-    assert said.endswith("To train the job again, choose a new directory\n")
-    assert control.status().job_id == before
-    assert {file: file.read_bytes() for file in run.rglob("*") if file.is_file()} == files
+    assert status == 0, said
+    assert "does not have the job, and run has no snapshot, so the run starts from the beginning" in said
+    assert found(run)["steps"] == len((run / "history.jsonl").read_text().splitlines()) == STEPS
 
 
 @pytest.mark.parametrize("is_local", [False, True])
 def test_programs_that_were_started_to_outlive_their_terminal_do(cluster: Cluster, is_local: bool) -> None:
-    write_job(cluster, steps=1500)
+    write_job(cluster)
+    (cluster.folder / "slow").touch()
 
     def start(*command: str) -> subprocess.Popen[bytes]:
         # As `nohup` does for SIGHUP, and a shell script for SIGINT of what runs in the background.
@@ -129,6 +143,7 @@ def test_programs_that_were_started_to_outlive_their_terminal_do(cluster: Cluste
     for process in (*stay, client):
         for number in (signal.SIGHUP, signal.SIGINT):
             process.send_signal(number)
+    (cluster.folder / "slow").unlink()
     assert client.wait(DEADLINE_S) == 0, cluster.logs()
     assert found(cluster.folder / "run")["status"] == "done"
     assert [process.poll() for process in stay] == [None] * len(stay)

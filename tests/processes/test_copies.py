@@ -5,21 +5,23 @@ from __future__ import annotations
 import json
 import os
 import re
+import socket
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 import pytest
 
 import paramserver as ps
-from paramserver.wire.security import KEY_VARIABLE
-from processes.cluster import DEADLINE_S, Cluster, until
-from processes.forked import Process
+from paramserver.wire.security.keys import KEY_VARIABLE
+from tests.processes.cluster import DEADLINE_S, Cluster, until
+from tests.processes.forked import Process
 
 SLOW = """
 import time
-from paramserver.worker.models.builtin.linear import LinearRegression
+from paramserver.tabular.models.linear import LinearRegression
 
 class Slow(LinearRegression):
     def loss_and_grad(self, params, batch):
@@ -29,7 +31,7 @@ class Slow(LinearRegression):
 
 PICKY = """
 import os
-from paramserver.worker.models.builtin.linear import LinearRegression
+from paramserver.tabular.models.linear import LinearRegression
 
 if os.environ["RANK"] == "0":
     raise ValueError("no GPU here")
@@ -39,11 +41,13 @@ class Picky(LinearRegression):
 """
 
 JOB = """
-task.use = "{use}"
+task = {{ use = "{use}", options = {{ alpha = 0.001 }} }}
 data = {{ source = "builtin:linear", shards = 3, batch_size = 24, standardize = false }}
 train.steps = 400
 server = {{ snapshot_every_s = 0.1 }}
 """
+
+KEY = "logs/server.address.key"
 
 Start = Callable[[int], Process]
 
@@ -70,41 +74,59 @@ def write_job(folder: Path, use: str = "slow.py:Slow") -> Path:
     return folder / "job.toml"
 
 
+def free_master_port() -> int:
+    while True:
+        with socket.create_server(("", 0)) as free, suppress(OSError, OverflowError):
+            socket.create_server(("", free.getsockname()[1] + 2)).close()
+            return int(free.getsockname()[1])
+
+
 def trains(client: ps.Client, step: int) -> bool:
     status = client.status()
-    return len(status.workers) == 3 and min(status.clock, default=0) >= step
+    return [worker.name for worker in status.workers] == ["worker-2"] and min(status.clock, default=0) >= step
 
 
-def test_copies_that_are_killed_and_started_again_end_with_the_same_bits(
-    cluster: Cluster, start: Start, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_copies_that_are_killed_and_started_again_end_with_the_same_bits(cluster: Cluster, start: Start) -> None:
     calm = ps.train(ps.Job.from_toml(write_job(cluster.folder, "linear_regression")), workers=0)
     write_job(cluster.folder)
     run = cluster.folder / "run"
     copies = [start(number) for number in range(3)]
-    until((run / "key").exists, "the key")
-    assert (run / "key").stat().st_mode & 0o777 == 0o600
-    assert (run / "key").read_text() != (cluster.folder / "home-0/paramserver/key").read_text()
-    monkeypatch.setenv(KEY_VARIABLE, (run / "key").read_text().strip())
+    until((run / KEY).exists, "the key")
+    assert (run / KEY).stat().st_mode & 0o777 == 0o600
+    assert (run / KEY).read_text() != (cluster.folder / "home-0/paramserver/key").read_text()
     with ps.Client(f"@{run}/logs/server.address", timeout_s=DEADLINE_S) as client:
-        until(partial(trains, client, 50), "three workers")
-        for number in (0, 1):
+        until(partial(trains, client, 50), "the worker of all three ranks")
+        for number in (0, 2):
             copies[number].kill()
             copies[number].wait(DEADLINE_S)
             copies[number] = start(number)
     assert [copy.wait(DEADLINE_S) for copy in copies] == [0, 0, 0], cluster.logs()
     result = json.loads((run / "result.json").read_text())
     assert (result["status"], result["theta_sha256"]) == ("done", calm.theta_sha256)
-    assert not (run / "key").exists()
+    assert not (run / KEY).exists()
 
 
 def test_if_copy_0_refuses_the_job_the_others_say_so(cluster: Cluster, start: Start) -> None:
     (cluster.folder / "picky.py").write_text(PICKY)
     write_job(cluster.folder, "picky.py:Picky")
     other = start(1)
-    until((cluster.folder / "run/logs/worker-1.log").exists, "the other copy")
+    until((cluster.folder / "run/logs").exists, "the other copy")
     assert [copy.wait(DEADLINE_S) for copy in (start(0), other)] == [2, 1]
     assert re.search("error: rank 0 has failed: .*: no GPU here", cluster.logs())
+
+
+def test_a_rank_whose_worker_is_still_loading_ends_with_the_job(
+    cluster: Cluster, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    write_job(cluster.folder).write_text(JOB.format(use="stuck.py:Slow").replace("shards = 3", "shards = 1"))
+    stuck = "import os\nif os.environ['RANK'] == '1':\n    open('loading', 'w').close()\n    time.sleep(3600)\n"
+    (cluster.folder / "stuck.py").write_text(SLOW + stuck)
+    ranks = start(0), start(1)
+    until((cluster.folder / "loading").exists, "the worker")
+    with ps.Client(f"@{cluster.folder}/run/logs/server.address", timeout_s=DEADLINE_S) as client:
+        client.stop()
+    assert [rank.wait(DEADLINE_S) for rank in ranks] == [1, 0], cluster.logs()
 
 
 def test_others_cannot_read_the_directory_whichever_copy_makes_it(cluster: Cluster, start: Start) -> None:
@@ -114,22 +136,34 @@ def test_others_cannot_read_the_directory_whichever_copy_makes_it(cluster: Clust
     assert (cluster.folder / "run").stat().st_mode & 0o777 == 0o700
 
 
-def test_the_user_can_also_connect_to_a_run_with_their_own_key(
-    cluster: Cluster, start: Start, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("has_shared_disk", [True, False])
+def test_a_run_refuses_the_key_of_its_user_and_is_reached_through_its_address_file(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, has_shared_disk: bool
 ) -> None:
-    write_job(cluster.folder)
-    start(0)
-    run = cluster.folder / "run"
-    until((run / "logs/server.address").exists, "the server")
-    monkeypatch.setenv(KEY_VARIABLE, (cluster.folder / "home-0/paramserver/key").read_text().strip())
-    with ps.Client(f"@{run}/logs/server.address", timeout_s=DEADLINE_S) as client:
-        assert client.status()
+    write_job(cluster.folder).write_text(JOB.format(use="slow.py:Slow").replace("400", "40000"))
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    if not has_shared_disk:
+        monkeypatch.setenv("MASTER_PORT", str(free_master_port()))
+        monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+    ranks = []
+    for rank in "01":
+        # Both ranks inherit the user's key, which a team may share.
+        monkeypatch.setenv("RANK", rank)
+        ranks.append(cluster.start("client.cli", "run", "job.toml", "run-0" if has_shared_disk else f"run-{rank}"))
+    file = cluster.folder / "run-0/logs/server.address"
+    until(file.exists, "the server")
+    with ps.Client(file.read_text()) as colleague, pytest.raises(ps.RequestError, match="has a different key"):
+        colleague.status()
+    with ps.Client(f"@{file}", timeout_s=DEADLINE_S) as owner:
+        until(lambda: min(owner.status().clock, default=0) > 0, "the first step")
+        owner.stop()
+    assert [rank.wait(DEADLINE_S) for rank in ranks] == [1, 0], cluster.logs()
 
 
 def test_a_second_start_in_the_same_directory_is_refused(cluster: Cluster, start: Start) -> None:
     write_job(cluster.folder)
     first = start(0)
-    until((cluster.folder / "run/key").exists, "the first start")
+    until((cluster.folder / "run" / KEY).exists, "the first start")
     assert start(0).wait(DEADLINE_S) == 2
-    assert "error: another `paramserver run` uses run; choose a new directory" in cluster.logs()
+    assert "error: another process is training the run in run" in cluster.logs()
     assert first.poll() is None

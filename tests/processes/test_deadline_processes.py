@@ -11,14 +11,14 @@ from typing import Any
 import numpy as np
 
 from paramserver.v1 import paramserver_pb2 as pb
-from processes.cluster import Cluster, Control, until
-from processes.raw_worker import RawWorker
-from processes.test_training_processes import data, job
+from tests.processes.cluster import Cluster, Control, until
+from tests.processes.raw_worker import RawWorker
+from tests.processes.test_training_processes import data, job
 
 #: Steps of 25 ms, which run beside the event loop; a process for which there is a file computes for ever.
 STEADY = """
 import os, time
-from paramserver.worker.models.builtin.linear import LinearRegression
+from paramserver.tabular.models.linear import LinearRegression
 
 class Steady(LinearRegression):
     def loss_and_grad(self, params, batch):
@@ -77,7 +77,8 @@ def test_a_local_worker_that_is_killed_is_noticed_within_a_second(cluster: Clust
 def test_a_frozen_worker_is_noticed_after_three_heartbeats_that_fit_its_steps(cluster: Cluster) -> None:
     control = cluster.server()
     frozen, _ = cluster.workers(control, "w0", "w1")
-    control.submit(steady(cluster))
+    # Otherwise it may be overtaken as a slow worker before its heartbeats are missed.
+    control.submit(steady(cluster, server__balance="processes"))
     # The pace is measured every second and told with the next work; a lease would last a minute.
     control.when(lambda status: status.seconds > 2.5)
     os.kill(frozen.pid, signal.SIGSTOP)
@@ -91,10 +92,12 @@ def test_a_frozen_worker_is_noticed_after_three_heartbeats_that_fit_its_steps(cl
     assert {w.name: w.state for w in control.status().workers} == {"w0": "silent", "w1": "ready"}
     os.kill(frozen.pid, signal.SIGCONT)
     # Another worker had the shard, and may have been through with the step.
-    control.when(lambda status: status.rejected["fenced"] + status.rejected["duplicate"] >= 1)
-    # Shards move back one at a time, each under a new term, until both workers hold two.
+    # A sum of which only a part was counted is refused as stale.
+    control.when(lambda status: any(status.rejected[code] for code in ("fenced", "duplicate", "stale")))
+    # Shards move back one at a time, each under a new term, until both workers hold one subtree.
     began = time.monotonic()
-    control.when(lambda status: sorted(shard.worker for shard in status.shards) == ["w0", "w0", "w1", "w1"])
+    halves = ["w0", "w0", "w1", "w1"]
+    control.when(lambda status: [shard.worker for shard in status.shards] in (halves, halves[::-1]))
     assert time.monotonic() - began < 10
     # Honest workers in their ordinary course are never taken for silent.
     epochs = {s.term for s in control.status().shards}
@@ -170,10 +173,15 @@ def test_workers_that_read_nothing_cost_the_server_no_memory_and_hold_nobody_up(
     assert seconds_until(control, {"w0", "w1"}) < 10
 
 
-def held_by(pid: int) -> tuple[int, int]:
-    """Return how many descriptors a process has open and how many segments of shared memory it maps."""
+def segments_of(pid: int) -> set[str]:
+    """Return the inodes of the shared memory that a process maps."""
     maps = Path(f"/proc/{pid}/maps").read_text(encoding="utf-8")
-    return len(os.listdir(f"/proc/{pid}/fd")), maps.count("/memfd:paramserver")
+    return {line.split()[4] for line in maps.splitlines() if "/memfd:paramserver" in line}
+
+
+def other_descriptors(pid: int) -> int:
+    """Return how many descriptors a process has open, apart from one for each segment that it maps."""
+    return len(os.listdir(f"/proc/{pid}/fd")) - len(segments_of(pid))
 
 
 def test_workers_that_share_memory_and_are_killed_leave_nothing(cluster: Cluster) -> None:
@@ -181,11 +189,12 @@ def test_workers_that_share_memory_and_are_killed_leave_nothing(cluster: Cluster
     data(cluster.folder)
     shm = set(os.listdir("/dev/shm"))
     control = cluster.server()
-    cluster.workers(control, "stays")
-    control.submit(job(train__steps=10**6))
+    (stays,) = cluster.workers(control, "stays")
+    control.submit(job(train__steps=10**6, server__balance="processes"))
     control.when(lambda status: status.version > 10)
-    before = held_by(control.process.pid)
-    assert before[1] > 0, "memory is shared at all"
+    server = control.process.pid
+    segments, descriptors = segments_of(server), other_descriptors(server)
+    assert segments, "memory is shared at all"
     for number in range(4):
         worker = cluster.worker(control, f"w{number}")
         pushed = {f"w{number}": True, "stays": True}
@@ -195,8 +204,9 @@ def test_workers_that_share_memory_and_are_killed_leave_nothing(cluster: Cluster
         control.when(lambda status: holders(status) == {"stays"})
     version = control.status().version
     control.when(lambda status: status.version > version + 10)
-    # The slots of the one that stays may have been mapped anew.
-    until(lambda: held_by(control.process.pid) <= before, "the server to let go of what the dead had shared")
+    # The one that stays has needed more slots, since it sent several sums in some rounds.
+    until(lambda: segments_of(server) <= segments | segments_of(stays.pid), "the server to unmap what the dead shared")
+    until(lambda: other_descriptors(server) <= descriptors, "the server to close the descriptors of the dead")
     left = set(os.listdir("/dev/shm")) - shm
     # Semaphores are those of tests that run beside this one.
     assert not [name for name in left if not name.startswith("sem.")]

@@ -12,21 +12,20 @@ import pytest
 from paramserver import Client
 from paramserver.client.connection import retry
 from paramserver.v1 import paramserver_pb2 as pb
-from processes.cluster import Cluster, Control, until
-from processes.forked import Forked, Process
-from processes.impatient import DESCRIPTORS
-from processes.proxy import Proxy
-from processes.raw_worker import RawWorker
-from processes.test_training_processes import SLOW, data, job
+from paramserver.wire.transport.features import PROTOCOL
+from tests.processes.cluster import Cluster, Control, until
+from tests.processes.forked import Forked, Process
+from tests.processes.impatient import DESCRIPTORS
+from tests.processes.proxy import Proxy
+from tests.processes.raw_worker import RawWorker
+from tests.processes.test_training_processes import SLOW, data, job
 
 
 class ImpatientCluster(Cluster):
     """See `impatient`."""
 
     def start(self, part: str, *arguments: str) -> Process:
-        process = Forked("processes.impatient", (part, *arguments), self.folder, self._log(part))
-        self.processes.append(process)
-        return process
+        return self._start(Forked, part, "-P", "-m", "tests.processes.impatient", part, *arguments)
 
 
 @pytest.fixture
@@ -46,7 +45,7 @@ def control(cluster: Cluster) -> Control:
 def data_port(control: Control) -> int:
     """Return the number of the server's data port, as a worker learns it."""
     worker = RawWorker(control, "curious", pb.Join())
-    worker.send(join=pb.Join(protocol=1, worker="curious"))
+    worker.send(join=pb.Join(protocol=PROTOCOL, worker="curious"))
     port = worker.expect("welcome").welcome.port
     worker.close()
     until(lambda: not control.status().workers, "the worker to be gone")

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from processes.cluster import Cluster
+from tests.processes.cluster import Cluster
 
 MODEL = """
 import numpy as np
@@ -38,7 +38,7 @@ def test_a_worker_that_stays_trains_the_edited_file(cluster: Cluster, tmp_path: 
         )
         assert result.loss == loss
     write(tmp_path / "model.py", 3.0)
-    with pytest.raises(ps.RequestError, match=r"model\.py changed since the run in .* was started"):
+    with pytest.raises(ps.RequestError, match=r"another job: model\.py has changed"):
         ps.train(
             "model.py:Model", "builtin:linear", server=control.address, base=tmp_path, steps=2, run=tmp_path / "2.0"
         )

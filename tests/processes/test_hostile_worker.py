@@ -12,8 +12,9 @@ import numpy as np
 import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
-from processes.cluster import Array, Cluster, Control, until
-from processes.raw_worker import RawWorker
+from paramserver.wire.transport.features import PROTOCOL
+from tests.processes.cluster import Array, Cluster, Control, until
+from tests.processes.raw_worker import RawWorker
 
 SIZE = 4
 THETA = {"w": np.arange(3.0), "b": np.array([5.0])}
@@ -89,7 +90,7 @@ def honest(worker: RawWorker, control: Control, work: pb.Work, expect: Array) ->
         if work.assignments[0].step == 2:
             break
         work, _ = worker.work()
-    assert worker.until("ended").ended.status == "done"
+    assert worker.until("ended").ended.status == pb.JOB_STATE_DONE
     for step in range(3):
         total = gradient(0, step, expect.size) + gradient(1, step, expect.size)
         expect = expect - 0.5 * total
@@ -180,8 +181,8 @@ def test_gradients_beyond_the_norm_bound_are_refused_and_in_the_end_their_worker
             giant.pull(held=0)
             work, _ = giant.work()
     assert control.bits() == before
-    states = {w.name: w.state for w in control.status().workers}
-    assert states["giant"].startswith("failed: 2 bad pushes, the last: push of worker giant, shard 1, step 0: the mean")
+    states = {w.name: w.failure for w in control.status().workers if w.state == "failed"}
+    assert states["giant"].startswith("2 bad pushes, the last: push of worker giant, shard 1, step 0: the mean")
     giant.close()
     until(lambda: control.status().left, "the giant to be gone")
     (left,) = control.status().left
@@ -204,7 +205,7 @@ def test_gradients_in_one_message_count_one_by_one(control: Control, join: Calla
     for step in (1, 2):
         work, _ = worker.work()
         worker.push_together(work, [gradient(0, step), gradient(1, step)])
-    assert worker.until("ended").ended.status == "done"
+    assert worker.until("ended").ended.status == pb.JOB_STATE_DONE
     expect = flat(THETA)
     for step in range(3):
         expect = expect - 0.5 * (gradient(0, step) + gradient(1, step))
@@ -251,7 +252,7 @@ def test_a_push_for_a_step_twice_is_applied_once_and_answered_the_same(
             worker.push(work, which, gradient(which, step), pull=which == 1)
         if step == 1:
             work, _ = worker.work()
-    assert worker.until("ended").ended.status == "done"
+    assert worker.until("ended").ended.status == pb.JOB_STATE_DONE
     expect = flat(THETA)
     for step in range(3):
         expect = expect - 0.5 * (gradient(0, step) + gradient(1, step))
@@ -301,7 +302,7 @@ def test_half_a_push_of_a_worker_that_died_does_not_count(control: Control, join
     heir.pull()
     work, _ = heir.work()
     heir.push(work, 0, gradient(0, 0, size), pull=True)
-    assert heir.until("ended").ended.status == "done"
+    assert heir.until("ended").ended.status == pb.JOB_STATE_DONE
     assert control.bits() == (np.ones(size) - 0.5 * gradient(0, 0, size)).tobytes()
 
 
@@ -333,7 +334,7 @@ def test_chunks_before_a_lie_are_taken_back(
         for which, a in enumerate(work.assignments):
             done += 1
             worker.push(work, which, gradient(a.shard, 0, size), pull=which == len(work.assignments) - 1)
-    assert worker.until("ended").ended.status == "done"
+    assert worker.until("ended").ended.status == pb.JOB_STATE_DONE
     a, b = gradient(0, 0, size), gradient(1, 0, size)
     expect = np.ones(size) - 0.5 * (a + b) if mode == "sync" else np.ones(size) - 0.5 * a - 0.5 * b
     assert control.bits() == expect.tobytes()
@@ -357,7 +358,7 @@ def test_chunks_that_come_twice_count_once(control: Control, join: Callable[[str
             worker.pull()
             work, _ = worker.work()
         expect = expect - 0.5 * values
-    assert worker.until("ended").ended.status == "done"
+    assert worker.until("ended").ended.status == pb.JOB_STATE_DONE
     assert control.status().rejected == {"duplicate": 1}
     assert control.bits() == expect.tobytes()
 
@@ -374,7 +375,7 @@ def test_the_numbers_of_a_push_are_those_of_its_first_chunk(control: Control, jo
     for start_, samples in ((0, 10), (count, 3), (2 * count, 1)):
         fields = {"shard": 0, "term": a.term, "step": 0, "version": 0, "loss": 0.5, "samples": samples}
         worker.send(values[start_ : start_ + count].tobytes(), push=pb.Push(offset=start_, **fields))
-    assert worker.until("ended").ended.status == "done"
+    assert worker.until("ended").ended.status == pb.JOB_STATE_DONE
     np.testing.assert_allclose(control.theta()["w"], np.ones(size) - 0.5 * values / 10, rtol=1e-14)
 
 
@@ -391,9 +392,8 @@ def first_message(control: Control, message: bytes) -> tuple[grpc.StatusCode, st
     [
         (pb.TrainRequest(pull=pb.PullWork()), "the first message must be join, not pull"),
         (pb.TrainRequest(), "the first message must be join, not empty"),
-        (pb.TrainRequest(join=pb.Join(protocol=9, worker="x")), "protocol 9, this server speaks 1"),
-        (pb.TrainRequest(join=pb.Join(protocol=1)), "1 to 256 characters, this one 0"),
-        (pb.TrainRequest(join=pb.Join(protocol=1, worker="x" * 257)), "this one 257"),
+        (pb.TrainRequest(join=pb.Join(protocol=PROTOCOL)), "1 to 256 characters, this one 0"),
+        (pb.TrainRequest(join=pb.Join(protocol=PROTOCOL, worker="x" * 257)), "this one 257"),
         (b"\xff\xff\xff\xff", "is not a TrainRequest"),
         (b"\x0a\xff\x01", "is not a TrainRequest"),
     ],
@@ -406,6 +406,24 @@ def test_a_wrong_first_message_ends_the_stream_with_the_reason(
     assert code is grpc.StatusCode.FAILED_PRECONDITION
     assert said in details
     assert not control.status().workers
+
+
+@pytest.mark.parametrize(("protocol", "older"), [(PROTOCOL - 1, "worker"), (PROTOCOL + 1, "server")])
+def test_a_worker_of_another_protocol_version_is_refused_by_name(cluster: Cluster, protocol: int, older: str) -> None:
+    control = cluster.server()
+    message = pb.TrainRequest(join=pb.Join(protocol=protocol, worker="lab-7")).SerializeToString()
+    for _ in range(2):
+        code, details = first_message(control, message)
+    assert code is grpc.StatusCode.FAILED_PRECONDITION
+    assert f"worker 'lab-7' is refused: it speaks protocol {protocol}, this server speaks {PROTOCOL}" in details
+    assert details.endswith(f"Upgrade the {older}")
+    status = control.status()
+    assert (list(status.refusals), status.workers) == ([details], [])
+    until(lambda: details in cluster.logs(), "the line in the log")
+    assert cluster.logs().count(details) == 1
+    upgraded = RawWorker(control, "lab-7")
+    assert not control.status().refusals
+    upgraded.close()
 
 
 @pytest.mark.parametrize("data", [b"", b"\x0a\x02\x08\x01", b"\x7a\xff\xff\xff\xff\xff\x7f", b"\x13\x14\xff" * 9])
@@ -493,7 +511,7 @@ def test_initial_parameters_that_lie_fail_the_worker_with_the_reason(
     initial = pb.Initial(shard=0, term=work.assignments[0].term, tensors=tensors)
     worker.send(values.tobytes(), initial=initial)
     ended = worker.until("ended").ended
-    assert ended.status == "failed"
+    assert ended.status == pb.JOB_STATE_FAILED
     assert "worker raw" in ended.reason
     assert said in ended.reason
     # The server goes on.

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from paramserver.server.engine.no_progress import MAX_DEATHS
-from processes.cluster import Cluster, until
-from processes.test_training_processes import data, job
+from tests.processes.cluster import Cluster, until
+from tests.processes.test_training_processes import data, job
 
 #: Stands for a crash in a C library, or for the kernel that kills a process for lack of memory.
 KILLER = """

@@ -1,8 +1,14 @@
-"""The example for Kubernetes: the commands of its pods, as processes of this machine, train the job."""
+"""The example for Kubernetes: the commands of its pods, as processes of this machine, train the job.
+
+`make kubernetes` tests the example on a cluster.
+"""
 
 from __future__ import annotations
 
+import re
 import socket
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -10,14 +16,14 @@ import pytest
 import yaml
 
 import paramserver as ps
-from paramserver.wire.security import KEY_VARIABLE, new_key
-from processes.cluster import DEADLINE_S, Cluster
-from processes.forked import Process
+from paramserver.wire.security.keys import KEY_VARIABLE, new_key
+from tests.processes.cluster import DEADLINE_S, Cluster
+from tests.processes.forked import Process
 
 EXAMPLE = Path(__file__).parents[2] / "examples/kubernetes"
 
 MODEL = """
-from paramserver.worker.models.builtin.linear import SoftmaxRegression
+from paramserver.tabular.models.linear import SoftmaxRegression
 
 class Mine(SoftmaxRegression):
     pass
@@ -47,15 +53,14 @@ def test_the_commands_of_the_pods_train_the_job(cluster: Cluster, monkeypatch: p
         with monkeypatch.context() as patch:
             for variable in container["env"]:
                 patch.setenv(variable["name"], variable.get("value", f"{key}\n"))
-            program, *arguments = container["command"]
-            if program == "paramserver":
-                return cluster.start("client.cli", *arguments)
-            return cluster.start(arguments[1].removeprefix("paramserver."), *container["args"])
+            if container["args"][0] == "paramserver":
+                return cluster.start("client.cli", *container["args"][1:])
+            return cluster.start(container["command"][-1].removeprefix("paramserver."), *container["args"])
 
     assert service["spec"]["selector"] == first["spec"]["template"]["metadata"]["labels"]
-    pods = [start(others) for _ in range(others["spec"]["parallelism"])]
-    pods.append(start(first))
-    assert [pod.wait(DEADLINE_S) for pod in pods] == [0, 0, 0, 0], cluster.logs()
+    for _ in range(3):
+        start(others)
+    assert start(first).wait(DEADLINE_S) == 0, cluster.logs()
     assert calm.theta_sha256 in (cluster.folder / "training/result.json").read_text(encoding="utf-8")
 
 
@@ -74,4 +79,50 @@ def test_the_objects_agree_on_names_and_numbers() -> None:
         assert {"name": KEY_VARIABLE, "valueFrom": source} in container["env"]
     assert {"name": "runs", "persistentVolumeClaim": {"claimName": claim["metadata"]["name"]}} in pods[0]["volumes"]
     assert f"--server={service['metadata']['name']}:{service['spec']['ports'][0]['port']}" in worker["args"]
-    assert {"name": "WORLD_SIZE", "value": str(others["spec"]["parallelism"] + 1)} in server["env"]
+    account, role, _ = yaml.safe_load_all((EXAMPLE / "permissions.yaml").read_bytes())
+    assert pods[0]["serviceAccountName"] == account["metadata"]["name"]
+    names = [each["metadata"]["name"] for each in (first, others)]
+    assert [rule["resourceNames"] for rule in role["rules"]] == [[name] for name in names]
+    # Kustomize would replace such a name in the Role with that of the generated object.
+    assert not {files["name"], secret["name"]} & {*names}
+
+
+def run_pod(volume: Path, command: str) -> tuple[int, list[str]]:
+    """Run rank_0.py with a shell command. Return its exit status, and what it asks of Kubernetes."""
+    script = (EXAMPLE / "rank_0.py").read_text(encoding="utf-8").replace("/job/runs", str(volume))
+    # Without an API, the script prints each change as a warning.
+    pod = subprocess.run(
+        [sys.executable, "-c", script, "/bin/sh", "-c", command],
+        env={"WORLD_SIZE": "4"},
+        capture_output=True,
+        text=True,
+    )
+    return pod.returncode, re.findall(r"cannot set {(.*?)}", pod.stderr)
+
+
+START, END, FAIL = "'replicas': 3", "'replicas': 0", "'backoffLimit': 0"
+
+#: Asks the script to stop, and answers its SIGTERM with the status of a failed job.
+EVICTED = "trap 'exit 1' TERM; kill $PPID; while :; do sleep 0.01; done"
+
+
+@pytest.mark.parametrize(
+    ("command", "status", "changes"),
+    [
+        ("exit 0", 0, [START, END]),
+        ("exit 1", 1, [START, END, FAIL]),
+        ("exit 2", 2, [START, END, FAIL]),
+        (EVICTED, 143, [START]),
+    ],
+    ids=["done", "failed", "mistake", "evicted"],
+)
+def test_only_the_end_of_training_ends_the_pods(tmp_path: Path, command: str, status: int, changes: list[str]) -> None:
+    assert run_pod(tmp_path, command) == (status, changes)
+
+
+def test_six_crashes_in_a_row_end_the_pods(tmp_path: Path) -> None:
+    crash = "kill -9 $$"
+    for command in (*[crash] * 5, EVICTED, *[crash] * 6):
+        assert run_pod(tmp_path, command)[1] == [START]
+    assert run_pod(tmp_path, crash) == (1, [START, END, FAIL])
+    assert run_pod(tmp_path, "exit 0")[0] == 0

@@ -13,9 +13,10 @@ import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport import shared_memory as sharing
+from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.tcp import TOKEN_BYTES, identity_of, open_connection
-from processes.cluster import Cluster, Control, until
-from processes.raw_worker import RawWorker
+from tests.processes.cluster import Cluster, Control, until
+from tests.processes.raw_worker import RawWorker
 
 pytestmark = pytest.mark.skipif(not sharing.AVAILABLE, reason="this system has no memory to share")
 
@@ -32,7 +33,7 @@ class LineWorker(RawWorker):
 
     def __init__(self, control: Control) -> None:
         super().__init__(control, "raw", pb.Join())
-        self.send(join=pb.Join(protocol=1, worker="raw"))
+        self.send(join=pb.Join(protocol=PROTOCOL, worker="raw"))
         self.welcome = self.expect("welcome").welcome
         connected = socket.create_connection(("127.0.0.1", self.welcome.port), timeout=10)
         connected.sendall(self.welcome.token[:TOKEN_BYTES])
@@ -87,7 +88,7 @@ def test_a_leave_that_comes_beside_the_stream_ends_the_stream_well(worker: LineW
     ("data", "said"),
     [
         (b"\xff\xff\xff\xff", "is not a TrainRequest"),
-        (pb.TrainRequest(slot=pb.Slot(shard=0)).SerializeToString(), "without sharing memory"),
+        (pb.TrainRequest(slot=pb.Slot(number=0)).SerializeToString(), "without sharing memory"),
     ],
 )
 def test_what_is_wrong_with_a_message_beside_the_stream_is_said_on_the_stream(
@@ -114,8 +115,14 @@ def test_who_is_in_the_middle_of_a_message_is_heard(control: Control) -> None:
         return raw.silent_s
 
     until(lambda: silent_s() > 0.5, "the worker to be silent for a while")
-    worker.write_bytes((1 << 23).to_bytes(4, "little") + bytes(3 << 20))
-    until(lambda: silent_s() < 0.4, "the server to hear that a message is on its way")
+    worker.write_bytes((1 << 24).to_bytes(4, "little"))
+
+    def is_heard() -> bool:
+        # The server looks at its connections once a second, so bytes must keep coming.
+        worker.write_bytes(bytes(1 << 13))
+        return silent_s() < 0.4
+
+    until(is_heard, "the server to hear that a message is on its way")
     control.stub.Stop(pb.StopRequest(), timeout=10)
     worker.close()
     until(lambda: not control.status().workers, "the worker to be gone")
@@ -130,11 +137,11 @@ def test_a_message_on_the_stream_ends_the_stream(worker: LineWorker) -> None:
 
 def test_a_server_that_does_not_see_the_memory_of_a_worker_shares_none(control: Control) -> None:
     worker = RawWorker(control, "raw", pb.Join())
-    worker.send(join=pb.Join(protocol=1, worker="raw"))
+    worker.send(join=pb.Join(protocol=PROTOCOL, worker="raw"))
     worker.send(share=pb.Share(copy=pb.SharedMemory(pid=os.getpid(), descriptor=0xFFFF)))
     control.submit({"task": {"use": "somebody:Elses"}, "data": {"source": "nowhere"}})
     worker.send(pull=pb.PullWork(job_id=control.status().job_id))
-    worker.send(slot=pb.Slot(shard=0))
+    worker.send(slot=pb.Slot(number=0))
     code, details = worker.status_code()
     control.stub.Stop(pb.StopRequest(), timeout=10)
     assert code is grpc.StatusCode.FAILED_PRECONDITION
@@ -146,7 +153,7 @@ def test_a_server_that_does_not_see_the_memory_of_a_worker_shares_none(control: 
 def test_only_a_connection_within_the_machine_is_not_encrypted(control: Control, is_honest: bool) -> None:
     """A proxy would make the worker see another address than the server."""
     worker = RawWorker(control, "raw", pb.Join())
-    worker.send(join=pb.Join(protocol=1, worker="raw"))
+    worker.send(join=pb.Join(protocol=PROTOCOL, worker="raw"))
     welcome = worker.expect("welcome").welcome
     copy = sharing.make_probe(sharing.read_probe(welcome.probe.pid, welcome.probe.descriptor))
     assert copy is not None
@@ -174,7 +181,7 @@ def test_a_connection_without_a_ticket_that_was_given_out_is_turned_away(control
 
 def test_a_worker_that_has_not_connected_goes_on_with_the_stream(control: Control) -> None:
     worker = RawWorker(control, "raw", pb.Join())
-    worker.send(join=pb.Join(protocol=1, worker="raw"))
+    worker.send(join=pb.Join(protocol=PROTOCOL, worker="raw"))
     worker.send(move=pb.Move())
     assert not worker.until("moved").moved.done
     worker.send(leave=pb.Leave())

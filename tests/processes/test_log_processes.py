@@ -14,13 +14,13 @@ import grpc
 import numpy as np
 import pytest
 
-from paramserver import Client, RequestError, Worker
+from paramserver import Client, Worker
 from paramserver.wire.errors import ParamserverError
-from paramserver.wire.job import Job
+from paramserver.wire.job.schema import Job
 from paramserver.worker.own_loop import Step
-from processes.cluster import DEADLINE_S, Cluster, Control, elsewhere, until
-from processes.test_partitions import Servers
-from processes.test_recovery_processes import STEPS, kill, resource_limit, slow_job, start
+from tests.processes.cluster import DEADLINE_S, Cluster, Control, elsewhere, until
+from tests.processes.test_partitions import Servers
+from tests.processes.test_recovery_processes import STEPS, kill, resource_limit, slow_job, start
 
 
 def logged_job(cluster: Cluster, **changes: Any) -> dict[str, Any]:
@@ -146,7 +146,7 @@ def test_a_disk_that_is_really_full_and_really_read_only(cluster: Cluster) -> No
     state = cluster.folder / "state"
     state.mkdir()
     tables = logged_job(cluster, train__steps=100_000)
-    control = in_namespace(cluster, f"mount -t tmpfs -o size=400k none {state}", state)
+    control = in_namespace(cluster, f"mount -t tmpfs -o size=100k none {state}", state)
     cluster.workers(control, "w0")
     control.submit(tables, "j")
     status = control.when(lambda s: "No space left" in s.durability)
@@ -274,22 +274,3 @@ class Nothing:
 def rows():
     return np.zeros((8, 1)), np.zeros(8)
 """
-
-
-def test_a_running_server_tells_what_made_its_versions(cluster: Cluster) -> None:
-    control = start(cluster)
-    cluster.workers(control, "w0", "w1")
-    control.submit(logged_job(cluster, server__hash_every=5), "j")
-    version = control.when(lambda s: s.version > 20).version
-    with Client(control.address) as client:
-        origin = client.origin(version)
-        (header,) = origin.gradients
-        assert header.worker in ("w0", "w1")
-        assert 0 <= header.computed_at < version
-        assert len(client.origin(15).theta_sha256) == 64
-        kill(control.process)
-        control = start(cluster, control.address)
-        # The log brings it back too.
-        assert client.origin(version) == origin
-        with pytest.raises(RequestError, match="versions 1 to "):
-            client.origin(10**6)

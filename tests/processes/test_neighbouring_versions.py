@@ -9,18 +9,17 @@ import sys
 from pathlib import Path
 
 import paramserver as ps
-from processes.accounting_worker import SHARDS, STEPS
-from processes.cluster import Cluster, until
-from processes.test_accounting import Accountants, tables
-from processes.test_recovery_processes import kill, start
+from tests.processes.accounting_worker import SHARDS, STEPS
+from tests.processes.cluster import Cluster, until
+from tests.processes.test_accounting import Accountants, tables
+from tests.processes.test_recovery_processes import kill, start
 
 ROOT = Path(__file__).parents[2]
-PACKAGES = ("protos", "wire", "data", "server", "worker", "client")
 
 SUBMIT = """
 import json, sys
 import paramserver as ps
-from paramserver.wire.job import ServerSection
+from paramserver.wire.job.schema import ServerSection
 assert ServerSection().keep_something == 5
 client = ps.Client(sys.argv[1])
 print(client.submit(ps.Job.from_dict(json.loads(sys.argv[2])), "j"))
@@ -29,25 +28,24 @@ print(client.submit(ps.Job.from_dict(json.loads(sys.argv[2])), "j"))
 
 def next_version(folder: Path) -> list[str]:
     """Make a copy of the package with one more key of the job and one more field of the messages."""
-    for package in PACKAGES:
-        shutil.copytree(ROOT / package, folder / package, ignore=shutil.ignore_patterns("__pycache__"))
-    job = folder / "wire/paramserver/wire/job.py"
+    shutil.copytree(ROOT / "src/paramserver", folder / "paramserver", ignore=shutil.ignore_patterns("__pycache__"))
+    job = folder / "paramserver/wire/job/schema.py"
     text = job.read_text(encoding="utf-8")
     for section in ("Server", "Train", "Data"):
         before = re.search(rf"class {section}Section\(Section\):\n.*?\n(?=    \w+:|    #:)", text, re.DOTALL)
         assert before is not None
         text = text.replace(before[0], f"{before[0]}    keep_something: int = 5\n")
     job.write_text(text, encoding="utf-8")
-    proto = folder / "protos/paramserver/v1/paramserver.proto"
+    proto = folder / "paramserver/v1/paramserver.proto"
     text = proto.read_text(encoding="utf-8")
     for message in ("Join", "Welcome", "JobStarted", "SubmitRequest", "StatusResponse", "Push"):
         assert f"\nmessage {message} {{\n" in text
         text = text.replace(f"\nmessage {message} {{\n", f"\nmessage {message} {{\n  string something_new = 1000;\n")
     proto.write_text(text, encoding="utf-8")
-    root = str(folder / "protos")
+    root = str(folder)
     command = [sys.executable, "-m", "grpc_tools.protoc", f"-I{root}", f"--python_out={root}", str(proto)]
     subprocess.run(command, check=True)
-    return [str(folder / package) for package in PACKAGES]
+    return [root]
 
 
 def test_nothing_is_lost_whichever_process_is_upgraded_first(cluster: Cluster, tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -10,18 +11,20 @@ import pytest
 from paramserver import Client
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, RequestError
-from paramserver.wire.job import Job
-from processes.cluster import Array, Cluster, Control, until
-from processes.forked import Process
-from processes.raw_worker import RawWorker
-from processes.test_training_processes import data, job
+from paramserver.wire.job.schema import Job
+from paramserver.wire.transport.features import PROTOCOL
+from tests.processes.cluster import Array, Cluster, Control, until
+from tests.processes.forked import Process
+from tests.processes.raw_worker import RawWorker
+from tests.processes.test_training_processes import data, job
 
 
 class Servers:
     """K servers that share θ; every one can be killed and started again where it was."""
 
-    def __init__(self, cluster: Cluster, count: int, keep: bool = False) -> None:
+    def __init__(self, cluster: Cluster, count: int, keep: bool = False, arguments: Sequence[str] = ()) -> None:
         self.cluster = cluster
+        self.arguments = arguments
         self.count = count
         self.keep = keep
         self.controls: list[Control] = [None] * count  # type: ignore[list-item]
@@ -38,7 +41,7 @@ class Servers:
         return ",".join(control.address for control in self.controls)
 
     def start(self, partition: int) -> None:
-        arguments = []
+        arguments = [*self.arguments]
         if self.count > 1:
             arguments += ["--partition", f"{partition}/{self.count}"]
             if partition == 0:
@@ -76,7 +79,7 @@ def partitioned(tables: dict[str, Any], count: int) -> dict[str, Any]:
 SLOW = """
 import time
 import numpy as np
-from paramserver.worker.models.builtin.linear import LinearRegression
+from paramserver.tabular.models.linear import LinearRegression
 
 class Slow(LinearRegression):
     def loss_and_grad(self, params, batch):
@@ -150,7 +153,7 @@ def test_a_backup_worker_a_switched_policy_and_a_stop_reach_all_servers(cluster:
     with Client(coordinator.address) as client:
         for mode in ("async", "ssp", "sync"):
             version = client.status().version
-            assert client.set_policy(mode, quorum=0).train.mode == mode
+            assert client.set_policy(mode, backup_workers=0).train.mode == mode
             coordinator.when(lambda s, v=version: s.version >= v + 50)
         found = client.checkpoint()
         assert found.version >= version
@@ -292,10 +295,10 @@ class ByHand:
 
     def __init__(self, servers: Servers, name: str) -> None:
         self.other = RawWorker(servers.controls[1], name, pb.Join())
-        self.other.send(join=pb.Join(protocol=1, worker=name, partition=1, partitions=2))
+        self.other.send(join=pb.Join(protocol=PROTOCOL, worker=name, partition=1, partitions=2))
         welcome = self.other.expect("welcome").welcome
         self.main = RawWorker(servers.coordinator, name, pb.Join())
-        self.main.send(join=pb.Join(protocol=1, worker=name, partitions=2))
+        self.main.send(join=pb.Join(protocol=PROTOCOL, worker=name, partitions=2))
         assert self.main.expect("welcome").welcome.cluster == welcome.cluster != b""
 
     def begin(self, theta: Array) -> pb.Work:

@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.job import Job
-from processes.cluster import Array, Cluster, Control, until
+from paramserver.wire.job.schema import Job
+from tests.processes.cluster import Array, Cluster, Control, until
 
 ROWS, SHARDS = 96, 4
 SOLUTION = (2.0, -1.0)
@@ -19,7 +19,7 @@ SOLUTION = (2.0, -1.0)
 #: Steps take long enough for a test to act in the middle of a run.
 SLOW = """
 import time
-from paramserver.worker.models.builtin.linear import LinearRegression
+from paramserver.tabular.models.linear import LinearRegression
 
 class Slow(LinearRegression):
     def loss_and_grad(self, params, batch):

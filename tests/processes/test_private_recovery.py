@@ -9,9 +9,9 @@ import pytest
 import paramserver as ps
 from paramserver.client.privacy import epsilon_of
 from paramserver.client.progress.status import summary
-from processes.cluster import Cluster
-from processes.test_recovery_processes import STEPS, kill, slow_job, start
-from processes.test_training_processes import ROWS
+from tests.processes.cluster import Cluster
+from tests.processes.test_recovery_processes import STEPS, kill, slow_job, start
+from tests.processes.test_training_processes import ROWS
 
 
 def test_kills_change_neither_the_parameters_nor_epsilon(cluster: Cluster) -> None:

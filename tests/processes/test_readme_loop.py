@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
-import tomllib
 from pathlib import Path
 
-from processes.cluster import DEADLINE_S, Cluster
+import pytest
+
+import paramserver as ps
+from tests.processes.cluster import DEADLINE_S, Cluster
 
 ROOT = Path(__file__).parents[2]
 
@@ -18,7 +20,10 @@ def test_the_loop_ends_with_its_job(cluster: Cluster) -> None:
     code, job = found.groups()
     control = cluster.server()
     loop = cluster.popen("-c", code.replace("127.0.0.1:50051", control.address))
-    last = control.train(tomllib.loads((ROOT / job).read_text(encoding="utf-8")))
+    last = ps.train(ps.Job.from_toml(ROOT / job), server=control.address)
+    # The data is y = 2x + 1, with noise of deviation 0.1.
+    assert [last.theta["w"].item(), last.theta["b"].item()] == pytest.approx([2, 1], abs=0.05)
+    assert last.loss == pytest.approx(0.01, rel=0.3)
     assert loop.wait(DEADLINE_S) == 0
     assert last.reason in cluster.logs()
     # What the page says.

@@ -8,8 +8,8 @@ import signal
 import pytest
 
 from paramserver import Busy, Client, Job
-from processes.cluster import DEADLINE_S, Cluster, until
-from processes.test_training_processes import data, job
+from tests.processes.cluster import DEADLINE_S, Cluster, until
+from tests.processes.test_training_processes import data, job
 
 
 def test_the_log_names_who_submitted_changed_and_stopped_a_job(
@@ -33,13 +33,13 @@ def test_the_log_names_who_submitted_changed_and_stopped_a_job(
     assert re.match("stopped by bob@.", status.reason)
     worker.send_signal(signal.SIGTERM)
     worker.wait(DEADLINE_S)
-    until(lambda: "worker w0 is gone: it was stopped" in cluster.logs(), "the end of the worker")
+    until(lambda: "worker w0 is gone: it left: it was stopped" in cluster.logs(), "the end of the worker")
     for line in (
         r"worker w0 joined from 127\.0\.0\.1:\d+ \(host .+, process \d+\)",
         rf"job {job_id} \(.+\) was submitted by alice@.+, 127\.0\.0\.1:\d+",
         rf"job {job_id}: mode = async was set by bob@.+, 127\.0\.0\.1:\d+",
         rf"job {job_id} was stopped by bob@.+, 127\.0\.0\.1:\d+",
-        rf"INFO paramserver\.server\.job\.job_manager job {job_id} is stopped: stopped by bob@.+",
+        rf"INFO paramserver\.server\.controller\.job_manager job {job_id} is stopped: stopped by bob@.+",
     ):
         assert len(re.findall(f"{line}\n", cluster.logs())) == 1, line
 

@@ -15,15 +15,15 @@ from safetensors.numpy import load_file
 
 from paramserver import Client, Point, RequestError
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.fingerprint import theta_sha256
-from processes.cluster import DEADLINE_S, Cluster, Control
-from processes.forked import Process
-from processes.test_training_processes import data, job
+from paramserver.wire.tensors.layout import theta_sha256
+from tests.processes.cluster import DEADLINE_S, Cluster, Control
+from tests.processes.forked import Process
+from tests.processes.test_training_processes import data, job
 
 #: Steps take long enough for a test to act in the middle of a run.
 SLOW = """
 import time
-from paramserver.worker.models.builtin.linear import LinearRegression
+from paramserver.tabular.models.linear import LinearRegression
 
 class Slow(LinearRegression):
     def loss_and_grad(self, params, batch):

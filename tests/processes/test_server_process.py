@@ -15,16 +15,16 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
-from jobs import make_job
 from paramserver import Client, Unreachable
 from paramserver.client.connection import retry
 from paramserver.server.app import is_news
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.security import INSECURE, KEY_VARIABLE
+from paramserver.wire.security.keys import INSECURE, KEY_VARIABLE
 from paramserver.worker.__main__ import main
 from paramserver.worker.identity import Identity
 from paramserver.worker.session import WorkerSession
-from processes.cluster import DEADLINE_S, Cluster, Control, until
+from tests.jobs import make_job
+from tests.processes.cluster import DEADLINE_S, Cluster, Control, until
 
 
 def test_health_check_and_reflection_answer(cluster: Cluster) -> None:

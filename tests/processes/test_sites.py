@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from processes.cluster import Cluster
+from tests.processes.cluster import Cluster
 
 ROWS = {"graz": 100, "oslo": 30}
 JOB = {

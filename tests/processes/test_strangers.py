@@ -15,9 +15,9 @@ import pytest
 
 from paramserver import Client, ParamserverError, Worker
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.certificates import certificate_for
 from paramserver.wire.errors import RequestError, Unreachable
-from paramserver.wire.security import (
+from paramserver.wire.security.certificates import certificate_for
+from paramserver.wire.security.keys import (
     FILE_VARIABLE,
     INSECURE,
     KEY_VARIABLE,
@@ -27,8 +27,8 @@ from paramserver.wire.security import (
     new_key,
     own_key,
 )
-from processes.cluster import DEADLINE_S, Cluster, Control
-from processes.test_training_processes import data, job
+from tests.processes.cluster import DEADLINE_S, Cluster, Control
+from tests.processes.test_training_processes import data, job
 
 #: Of somebody who does not have ours.
 THEIRS = pytest.mark.parametrize("theirs", [new_key(), INSECURE], ids=["another-key", "no-key"])

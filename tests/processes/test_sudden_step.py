@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from processes.cluster import Cluster
+from tests.processes.cluster import Cluster
 
 MODEL = """
 import threading, time

@@ -15,15 +15,15 @@ import pytest
 from safetensors.numpy import load_file, save_file
 
 from paramserver import Client, Job, JobError, Worker, train
-from paramserver.wire.fingerprint import theta_sha256
-from paramserver.worker.models.builtin.sparse import FactorizationMachine
-from processes.cluster import Cluster, Control
-from processes.forked import Process
+from paramserver.tabular.models.sparse import FactorizationMachine
+from paramserver.wire.tensors.layout import theta_sha256
+from tests.processes.cluster import Cluster, Control
+from tests.processes.forked import Process
 
 #: Steps take long enough for a test to act in the middle of a run.
 SLOW = """
 import time
-from paramserver.worker.models.builtin.sparse import FactorizationMachine
+from paramserver.tabular.models.sparse import FactorizationMachine
 
 class Slow(FactorizationMachine):
     def loss_and_grad(self, params, batch):

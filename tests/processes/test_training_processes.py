@@ -11,7 +11,8 @@ import numpy as np
 import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
-from processes.cluster import Array, Cluster
+from tests.processes.cluster import Array, Cluster
+from tests.shard_rows import rows_of_shard
 
 ROWS, FEATURES = 103, 3
 
@@ -34,7 +35,7 @@ class Wide:
 #: Steps take long enough for a test to act in the middle of a run.
 SLOW = """
 import time
-from paramserver.worker.models.builtin.linear import LinearRegression
+from paramserver.tabular.models.linear import LinearRegression
 
 class Slow(LinearRegression):
     def loss_and_grad(self, params, batch):
@@ -71,7 +72,7 @@ def test_full_batch_sync_over_any_shards_is_gradient_descent_on_the_whole_data(c
     cluster.workers(control, "w0", "w1")
     for shards in (1, 2, 3, 5):
         # The intercept begins at the mean label of the first shard.
-        w, b = np.zeros(FEATURES), y[: ROWS // shards].mean()
+        w, b = np.zeros(FEATURES), y[rows_of_shard(ROWS, shards, 0)].mean()
         for _ in range(100):
             residual = x @ w + b - y
             w, b = w - 0.05 * 2 * x.T @ residual / ROWS, b - 0.05 * 2 * residual.mean()
@@ -133,6 +134,8 @@ def test_kill_9_of_one_of_four_workers_leaves_the_same_bits(cluster: Cluster) ->
 def test_a_frozen_worker_is_replaced_and_fenced_when_it_wakes(cluster: Cluster) -> None:
     tables = slow_job(cluster)
     tables["train"]["steps"] = 250
+    # Otherwise it may be overtaken as a slow worker before its lease ends.
+    tables.setdefault("server", {})["balance"] = "processes"
     expected = undisturbed(cluster, tables)
     control = cluster.server()
     frozen, _ = cluster.workers(control, "w0", "w1")
@@ -146,7 +149,8 @@ def test_a_frozen_worker_is_replaced_and_fenced_when_it_wakes(cluster: Cluster) 
     # It gets work again with its first sign of life, and is told that what it had computed came too late.
     control.when(lambda status: {s.worker for s in status.shards} == {"w0", "w1"})
     status = control.when(lambda status: sum(status.rejected.values()) >= 1)
-    assert set(status.rejected) <= {"fenced", "duplicate"}
+    # A sum of which only a part was counted is refused as stale.
+    assert set(status.rejected) <= {"fenced", "duplicate", "stale"}
     assert control.finish().state == "done"
     assert control.bits() == expected
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from processes.cluster import Cluster
+from tests.processes.cluster import Cluster
 
 ROWS = 120
 
@@ -35,7 +35,8 @@ def test_a_codec_halves_the_bytes_of_its_direction_and_changes_the_bits(cluster:
         bits = control.bits()
         size = len(bits) // 4
         expected = {key: size * (2 if key in wire else 4) * 30 for key in ("push", "pull")}
-        assert last.bytes_received == 4 * expected["push"]
+        # The worker sends the sum of its four shards.
+        assert last.bytes_received == expected["push"]
         assert last.bytes_sent == expected["pull"]
     del asked["wire"]
     control.train(asked)

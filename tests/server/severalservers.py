@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import os
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
@@ -13,21 +14,21 @@ import grpc
 import numpy as np
 import pytest
 
-from paramserver.client.local.in_process import at_once
-from paramserver.server.cluster.coordinator import Coordinator
-from paramserver.server.cluster.follower import Follower
-from paramserver.server.cluster.follower_client import FollowerClient
-from paramserver.server.cluster.follower_service import PartitionService
-from paramserver.server.job.job_manager import JobManager
-from paramserver.server.job.worker_session import Session
-from paramserver.server.parameters.update import CHUNK_BYTES
+from paramserver.models.loading.access import Access
+from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.controller.remote_partition import RemotePartition
+from paramserver.server.follower.follower import Follower
+from paramserver.server.partition.update import CHUNK_BYTES
+from paramserver.server.partition.worker_session import Session
+from paramserver.server.rpc.partition_service import PartitionService
 from paramserver.server.storage.state_directory import Saved, StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.embeddings import tensor_names
 from paramserver.wire.errors import ParamserverError, ProtocolError, StateError, status_code
-from paramserver.wire.job import Job
-from paramserver.wire.layout import Array
-from paramserver.wire.parameter_partitions import Place
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.embeddings import joined
+from paramserver.wire.tensors.layout import Array
+from paramserver.wire.tensors.partitions import Place
+from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import (
     Message,
     decode_server_message,
@@ -38,7 +39,9 @@ from paramserver.wire.transport.framing import (
 )
 from paramserver.wire.transport.shared_memory import make_probe
 from paramserver.worker.identity import Identity
-from paramserver.worker.session import Compute, WorkerSession
+from paramserver.worker.runner import Compute
+from paramserver.worker.session import WorkerSession
+from tests.in_process import at_once
 
 #: Nothing in these tests takes this long unless it hangs.
 DEADLINE_S = 30.0
@@ -90,9 +93,10 @@ class LocalStream:
             self._jobs.check(message.join)
             self.session = WatchedSession(message.join)
             self.session.on_close = self.note_end
-            welcome = pb.Welcome(protocol=1, chunk_bytes=CHUNK_BYTES, cluster=self._jobs.cluster)
+            welcome = pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES, cluster=self._jobs.cluster)
             if self._shares and self._jobs.probe is not None:
                 welcome.probe.pid, welcome.probe.descriptor = os.getpid(), self._jobs.probe.descriptor
+                welcome.probe_sha256 = hashlib.sha256(self._jobs.probe.values.data).digest()
             self.session.send(encode(pb.TrainResponse(welcome=welcome)))
             self._jobs.join(self.session)
         else:
@@ -204,8 +208,8 @@ class Servers:
             self.start(number)
 
     @property
-    def coordinator(self) -> Coordinator:
-        found: Coordinator = self._jobs[0]
+    def coordinator(self) -> JobManager:
+        found: JobManager = self._jobs[0]
         return found
 
     async def until_durable(self) -> None:
@@ -219,7 +223,7 @@ class Servers:
         if number:
             self._jobs[number] = Follower(Place(number, self.count), directory)
             return
-        coordinator = self._jobs[0] = Coordinator([str(n) for n in range(1, self.count)], directory)
+        coordinator = self._jobs[0] = JobManager(directory, [str(n) for n in range(1, self.count)])
         self._leading = asyncio.create_task(coordinator.lead())
 
     def kill(self, number: int) -> None:
@@ -243,9 +247,9 @@ class Servers:
                 directory.close()
         self.start(number)
 
-    def link(self, address: str, *arguments: Any) -> FollowerClient:
-        """Return what takes the place of the coordinator's `FollowerClient`."""
-        link, servers, number = FollowerClient(address, *arguments), self, int(address)
+    def link(self, address: str, *arguments: Any) -> RemotePartition:
+        """Return what takes the place of the coordinator's `RemotePartition`."""
+        link, servers, number = RemotePartition(address, *arguments), self, int(address)
 
         class Stub:
             def Follow(self) -> Call:
@@ -265,13 +269,15 @@ class Servers:
     async def work(self, name: str, compute: Compute) -> None:
         """Be a worker that comes back whenever a server has sent it away."""
         shares = self._shares and name not in self._strangers
-        worker_session = WorkerSession(Identity(name), compute=compute, transport="auto" if shares else "stream")
+        worker_session = WorkerSession(
+            Identity(name), compute=compute, transport="auto" if shares else "stream", access=Access.unrestricted()
+        )
         while True:
             pipes = [LocalStream(jobs, str(n), shares) for n, jobs in enumerate(self._jobs)]
             self._pipes[name] = pipes
             streams: list[Any] = list(pipes)
             try:
-                await worker_session.follow(streams[0], streams[1:])
+                await worker_session.follow(*streams)
             except grpc.RpcError:
                 pass
             except ParamserverError as error:
@@ -284,7 +290,7 @@ class Servers:
 
     async def train(self, job: Job, computes: dict[str, Compute], deeds: dict[int, Deed]) -> None:
         """Train to the end; each deed is done once θ has reached its version."""
-        while not self.coordinator._is_open:
+        while not self.coordinator.followers.is_open:
             await asyncio.sleep(0.001)
         await self.coordinator.submit("job", job)
         self.workers = {name: asyncio.create_task(self.work(name, c)) for name, c in computes.items()}
@@ -302,7 +308,7 @@ class Servers:
 
     def _ended(self) -> bool:
         run = self.coordinator.run
-        return self.coordinator._is_open and run is not None and run.phase in ("done", "failed", "stopped")
+        return self.coordinator.followers.is_open and run is not None and run.phase in ("done", "failed", "stopped")
 
     def kill_worker(self, name: str, compute: Compute = at_once) -> None:
         """Let a worker vanish, and start it again with nothing but its name."""
@@ -320,9 +326,7 @@ class Servers:
         for name, table in zip(run.store.tables.tables if run.store.tables else (), captured.tables, strict=True):
             pieces = [piece async for piece in table]
             assert sum(piece.keys.size for piece in pieces) == pieces[0].total
-            keys, rows = tensor_names(name)
-            found[keys] = np.concatenate([piece.keys for piece in pieces])
-            found[rows] = np.concatenate([piece.rows for piece in pieces])
+            found |= joined([piece.part for piece in pieces]).tensors(name)
         return found
 
     async def close(self) -> None:
@@ -366,7 +370,7 @@ def train(
     async def run() -> None:
         async with asyncio.timeout(DEADLINE_S):
             servers = Servers(count, folder, shares, strangers)
-            monkeypatch.setattr("paramserver.server.cluster.coordinator.FollowerClient", servers.link)
+            monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
             try:
                 await servers.train(Job.from_dict(tables), computes or {"a": at_once, "b": at_once}, deeds or {})
                 theta.update(await servers.theta())

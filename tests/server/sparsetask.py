@@ -8,7 +8,7 @@ import numpy as np
 from scipy.sparse import csr_array
 
 from paramserver import Table
-from paramserver.worker.shards.batches import Batch
+from paramserver.models.batches import Batch
 
 
 def words() -> tuple[Any, Any]:

@@ -15,13 +15,16 @@ from typing import Any
 import pytest
 
 from benchmarks.many_workers import Crowd, uneven
-from paramserver.server.cluster.coordinator_run import CoordinatorRun
+from paramserver.server.controller.controller import Controller
 from paramserver.server.engine.events import GradientHeader
 from paramserver.server.engine.waiting import MAX_WAITS
-from paramserver.server.job.intake import Received
+from paramserver.server.partition.intake import Received
+from paramserver.server.partition.round_sum import Held
 from paramserver.server.rpc.status import SharedStatus, describe
+from paramserver.server.storage.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.job import Job
+from paramserver.wire.job.methods import load_nothing
+from paramserver.wire.job.schema import Job
 
 FEW, MANY = 32, 128
 
@@ -81,7 +84,7 @@ def test_all_clients_that_watch_share_one_status() -> None:
         crowd.join()
         crowd.join()
         crowd.begin_training()
-        assert shared.get(run).state == "train", "a new phase is told at once"
+        assert shared.get(run).state == pb.JOB_STATE_TRAIN, "a new phase is told at once"
 
     asyncio.run(run())
 
@@ -92,12 +95,13 @@ def test_a_round_on_several_servers_does_not_look_at_all_pulls_for_each_report()
             {"task": {"use": "x"}, "data": {"source": "x", "shards": workers}, "server": {"partitions": 2}}
         )
         follower: Any = SimpleNamespace(partition=1, name="follower")
-        run = CoordinatorRun("j", job, {}, lambda: 0.0, 0, [follower], lambda: None)
+        run = Controller(Snapshot("j", job), {}, lambda: 0.0, 0, load_nothing, [follower])
         run.engine.check_gradient = lambda _: None  # type: ignore[method-assign]
+        run.engine.handle = lambda *_: []  # type: ignore[method-assign]
         names = [(shard, 0, 0, 0) for shard in range(workers)]
         for shard, term, step, version in names:
             c = GradientHeader(f"w{shard}", shard, term, step, version, 1, 1.0)
-            run.count([Received(c, [], False, None)], pull=True)
+            run.count(c.worker, [Received(c, Held([]))], pull=True)
         assert len(run._pulls) == workers
 
         def report() -> None:

@@ -7,8 +7,9 @@ import sys
 import time
 from collections.abc import Sequence
 
-from simulation.seeds import run_all
-from simulation.world import World
+from tests.simulation.seeds import run_all
+from tests.simulation.situations import SITUATIONS
+from tests.simulation.world import World
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -24,7 +25,9 @@ def main(argv: Sequence[str] | None = None) -> int:
             World(seed, trace=print).run()
         return 0
     started = time.perf_counter()
-    broken = run_all(range(arguments.first, arguments.first + arguments.seeds), arguments.processes)
+    broken, situations = run_all(range(arguments.first, arguments.first + arguments.seeds), arguments.processes)
+    for name in SITUATIONS:
+        print(f"{situations[name]:8}  {name}")
     for each in broken:
         print(each, file=sys.stderr)
     print(f"{arguments.seeds} seeds in {time.perf_counter() - started:.1f} s, {len(broken)} broken")

@@ -15,7 +15,7 @@ from random import Random
 from types import TracebackType
 from typing import NamedTuple, Self
 
-from simulation.loop import Process
+from tests.simulation.loop import Process
 
 
 class Operation(NamedTuple):

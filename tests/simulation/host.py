@@ -10,19 +10,18 @@ from random import Random
 from typing import Any, Protocol
 
 from paramserver.server.app import make_job_manager
-from paramserver.server.cluster.coordinator import Coordinator
-from paramserver.server.cluster.follower import Follower
-from paramserver.server.cluster.follower_service import FollowerControl, PartitionService
-from paramserver.server.job.job_manager import JobManager
+from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.follower.follower import Follower
 from paramserver.server.rpc.control_service import ControlService
+from paramserver.server.rpc.partition_service import FollowerControl, PartitionService
 from paramserver.server.rpc.training_service import TrainingService
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import StateError
-from paramserver.wire.parameter_partitions import Place
-from simulation.disk import Disk, Path
-from simulation.loop import Clock, Process
-from simulation.network import ACKNOWLEDGED_TAG, WORK_TAG, Context, Listener, Network
-from simulation.oracle import Violation
+from paramserver.wire.tensors.partitions import Place
+from tests.simulation.disk import Disk, Path
+from tests.simulation.loop import Clock, Process
+from tests.simulation.network import ACKNOWLEDGED_TAG, WORK_TAG, Context, Listener, Network
+from tests.simulation.oracle import Violation
 
 STATE = "/var/lib/state"
 
@@ -111,7 +110,7 @@ class Host:
         self.disk_failed_since_boot = False
         self.jobs = jobs
         self._world.network.listeners[self.name] = self._listener(process, jobs)
-        if isinstance(jobs, Coordinator):
+        if isinstance(jobs, JobManager):
             self._leading = asyncio.create_task(jobs.lead())
             self._leading.add_done_callback(_note_failure(process))
         self._world.server_started(self)

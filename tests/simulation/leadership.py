@@ -1,4 +1,4 @@
-"""The coordinator's connections to other servers, in the shape that `follower_client` expects of gRPC."""
+"""The coordinator's connections to other servers, in the shape that `remote_partition` expects of gRPC."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 import grpc
 
 from paramserver.v1 import paramserver_pb2 as pb
-from simulation.loop import Process
-from simulation.network import Connection, Context, Listener, Network
+from tests.simulation.loop import Process
+from tests.simulation.network import Connection, Context, Listener, Network
 
 #: How often an order finds its stream full, and waits.
 FULL = 0.05

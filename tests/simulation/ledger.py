@@ -14,17 +14,20 @@ is a ledger of its own: what one server has of a gradient can be held against wh
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from paramserver.server.parameters.embeddings.tablestore import TableStore
+from paramserver.server.partition.embeddings.tablestore import TableStore
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.embeddings import Keys, Table
-from paramserver.wire.job import Job
-from paramserver.wire.layout import Array, Layout
-from paramserver.wire.parameter_partitions import partition_of
+from paramserver.wire.job.methods import BUILT_IN
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.embeddings import Keys, Table
+from paramserver.wire.tensors.layout import Array, Layout
+from paramserver.wire.tensors.partitions import partition_of
+from tests.tree_order import tree_sum
 
 CHAIN = 4
 
@@ -83,8 +86,8 @@ def samples(shard: int, step: int) -> int:
 
 
 def rows(shard: int) -> int:
-    """Return how many examples a shard has."""
-    return 4 + shard
+    """Return how many examples a shard has: about as many as the others, so that shards move by speed."""
+    return 4 + shard % 3
 
 
 def header(shape: Shape, theta: Array, version: int, shard: int, step: int, by: int) -> Array:
@@ -122,9 +125,9 @@ def loss(shape: Shape, theta: Array, shard: int, step: int) -> float:
     return math.sin(float(shape.views(theta)["chain"][0]) + 3 * shard + step) + 2.0
 
 
-def validation_loss(shape: Shape, theta: Array) -> float:
-    """Return the loss on the validation data from the first part of θ; it goes up and down."""
-    return math.sin(40 * float(shape.views(theta)["chain"][0])) + 2.0
+def validation_loss(shape: Shape, parts: Sequence[Array]) -> float:
+    """Return the loss on the validation data, which depends on every part of θ; it goes up and down."""
+    return math.sin(40 * math.fsum(value for part in parts for value in shape.views(part)["chain"])) + 2.0
 
 
 def reference(shape: Shape) -> tuple[list[list[Array]], list[float]]:
@@ -137,9 +140,7 @@ def reference(shape: Shape) -> tuple[list[list[Array]], list[float]]:
         theta, velocity = first, np.zeros(shape.size)
         versions = [theta]
         for step in range(shape.steps):
-            gradient, *others = [header(shape, theta, step, shard, step, 1) for shard in range(shape.shards)]
-            for other in others:
-                gradient = gradient + other
+            gradient = tree_sum([header(shape, theta, step, shard, step, 1) for shard in range(shape.shards)])
             velocity = velocity * shape.momentum + gradient if shape.momentum else gradient
             theta = theta - velocity
             versions.append(theta)
@@ -161,9 +162,12 @@ class GradientComputation:
     def __init__(self, job: Job, _base: Path | None = None) -> None:
         self.job = job
         self.shape = Shape(job)
+        self.methods = BUILT_IN
         self.tables = {"rows": Table(1)} if job.task.options.get("rows") else {}
         self.own: dict[int, dict[str, Array]] = {}
         self._prepared = False
+        #: This object also stands in for the job's data.
+        self.data = self
 
     def prepare(self, stats: pb.DatasetStats, moments: Any) -> None:
         assert (stats.classes, moments) == (3, None)
@@ -185,7 +189,7 @@ class GradientComputation:
 
     def scores(self, theta: dict[str, Array]) -> tuple[float, dict[str, float]]:
         """Score θ on validation data, which there are none of."""
-        return validation_loss(self.shape, self.shape.cut(self.shape.flat(theta))[0]), {}
+        return validation_loss(self.shape, self.shape.cut(self.shape.flat(theta))), {}
 
     def initial(self, shard: int) -> dict[str, Array]:
         assert shard == 0

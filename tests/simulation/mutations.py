@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from simulation.scenario import ALL, Focus
+from tests.simulation.scenario import ALL, SUMS, Focus
 
 _CRASHES = ("kill server", *("kill server while it writes",) * 4)
 _POWER_CUTS = ("cut power", "cut power while it writes", "cut power while it writes")
@@ -241,6 +241,28 @@ BRIEF = Focus(
 CUT_SHORT = replace(BRIEF, faults=("reset",), troubles=(30,), spread=(4.0,), steps=(1,))
 #: A server dies again and again while it writes the last snapshot of a job of one step.
 BROKEN_OFF = replace(BRIEF, faults=("kill server while it writes",), troubles=(30,), spread=(8.0,), steps=(1,))
+#: Workers push sums, and nothing goes wrong.
+CALM_SUMS = replace(SUMS, troubles=(0,), workers=(2, 3), shards=(8,), wild=0.0)
+#: The policy changes while sums are computed or wait in their round.
+SUM_SWITCHES = replace(CALM_SUMS, faults=("switch",), troubles=(8,), steps=(8,), momenta=(0.0,), partitions=(1,))
+#: Pinned workers take single shards out of sums, which several servers receive at different times.
+PINS = replace(CALM_SUMS, faults=("pin",), troubles=(8,), workers=(1,), compute_s=(0.005,), partitions=(2, 3))
+#: Shards move while sums are lost, doubled and overtaken.
+WILD_SUMS = replace(
+    CALM_SUMS,
+    faults=("join",),
+    troubles=(3,),
+    spread=(1.0,),
+    workers=(1,),
+    steps=(8,),
+    compute_s=(0.005,),
+    partitions=(1,),
+    wild=1.0,
+    doubled=0.6,
+    has_rows=0.0,
+)
+#: Workers that push sums to several servers die or stand still.
+TORN_SUMS = replace(CALM_SUMS, faults=_WORKERS, troubles=(8, 12), partitions=(2, 3))
 
 
 class Mutation(NamedTuple):
@@ -290,8 +312,8 @@ MUTATIONS = (
     Mutation(
         "apply in the order of arrival",
         "server.engine.engine:Engine._close_round",
-        "sorted(self._round)))",
-        "self._round))",
+        'sorted(self._pushes, key=attrgetter("shard"))',
+        "self._pushes",
         ROUNDS,
     ),
     Mutation(
@@ -310,8 +332,8 @@ MUTATIONS = (
     ),
     Mutation(
         "forget the history over a restart",
-        "server.job.run:Run.restore",
-        "History.of(snapshot.history or {}, snapshot.validations)",
+        "server.controller.controller:Controller.__init__",
+        "History.of(start.history, start.validations)",
         "History()",
         RETURNS,
     ),
@@ -350,7 +372,7 @@ MUTATIONS = (
     ),
     Mutation(
         "tell of a checkpoint before it is on the disk",
-        "server.job.checkpointer:Checkpointer.save",
+        "server.controller.checkpointer:Checkpointer.save",
         "return await asyncio.shield(self._take())",
         "self._take(); from paramserver.server.storage.state_directory import Saved; "
         "return Saved('', self._run.engine.version, '')",
@@ -373,7 +395,7 @@ MUTATIONS = (
     ),
     Mutation(
         "accept a job without keeping it",
-        "server.job.job_manager:JobManager._save_submission",
+        "server.controller.job_manager:JobManager._save_submission",
         "self._directory.begin(first)",
         "pass",
         CRASHES,
@@ -401,22 +423,31 @@ MUTATIONS = (
         "min(self._on_disk)",
         "self._on_disk[0]",
         LOGGED_SERVERS,
-        seed=31,
+        seed=11,
     ),
     Mutation(
         "keep the log of versions that all went back behind",
         "server.storage.wal_reader:records",
         "frame.version == version + 1 and frame.version <= limit",
         "frame.version == version + 1",
-        LOGGED_SERVERS,
-        seed=120,
+        replace(
+            LOGGED_SERVERS,
+            partitions=(2,),
+            compute_s=(0.3,),
+            troubles=(12,),
+            spread=(2.0,),
+            faults=("cut power after a promise",),
+            validates=0.0,
+        ),
+        seed=47,
     ),
     Mutation(
         "go back to what one server's log leads to",
-        "server.cluster.coordinator:newest_common",
+        "server.controller.job_manager:newest_common",
         "if all(any(",
         "if any(any(",
         LOGGED_SERVERS,
+        seed=6,
     ),
     Mutation(
         "go back by snapshots alone",
@@ -456,36 +487,37 @@ MUTATIONS = (
     ),
     Mutation(
         "leave the optimizer's state behind",
-        "server.parameters.store:Store.restore",
+        "server.partition.store:Store.restore",
         "self.updater.state = type(state)(**{name: optimizer_state[name].copy() for name in state._fields})",
         "pass",
         RETURNS,
     ),
     Mutation(
         "send θ that the worker does not hold as held",
-        "server.job.delivery:send_parameters",
+        "server.partition.delivery:send_parameters",
         "session.held == store.version",
         "session.held is not None",
         ROUNDS,
     ),
     Mutation(
         "send chunks of an older θ",
-        "server.parameters.store:Store.messages",
+        "server.partition.store:Store.messages",
         "return [*messages, self._lend(last, end)]",
         "self.first = getattr(self, 'first', messages); return [*self.first, self._lend(last, end)]",
         ROUNDS,
+        seed=9,
     ),
     Mutation(
         "count what not all servers have",
-        "server.cluster.arrivals:Arrivals._note",
-        "where != self._all",
-        "name not in self._here",
+        "server.controller.arrivals:Arrivals.arrived",
+        "== self._followers:",
+        ">= 0:",
         FALLEN,
-        seed=7,
+        seed=1,
     ),
     Mutation(
         "forget the term on the other servers",
-        "server.cluster.follower_engine:FollowerEngine.check",
+        "server.follower.follower_engine:FollowerEngine.check",
         "term < fence",
         "False",
         TORN,
@@ -493,54 +525,54 @@ MUTATIONS = (
     ),
     Mutation(
         "keep the first of two gradients to a step",
-        "server.cluster.follower_engine:FollowerEngine.push",
-        "self._held[c.shard] = c",
-        "self._held.setdefault(c.shard, c)",
+        "server.follower.follower_engine:FollowerEngine.push",
+        "self._held[c.node] = c",
+        "self._held.setdefault(c.node, c)",
         TORN,
     ),
     Mutation(
         "give out any version of the rest of θ",
-        "server.cluster.follower_engine:FollowerEngine._proceed",
+        "server.follower.follower_engine:FollowerEngine._proceed",
         "if fetch.version <= self.version",
         "if True",
         SPREAD,
     ),
     Mutation(
         "drop what is held when the policy changes",
-        "server.cluster.follower_run:FollowerRun._switch_policy",
+        "server.follower.command_runner:CommandRunner._carry_out_one",
         "keeps_gradients=True",
         "keeps_gradients=False",
         ROUND_SWITCHES,
-        seed=48,
+        seed=33,
     ),
     Mutation(
         "go back to a version that not all servers have",
-        "server.cluster.coordinator:newest_common",
+        "server.controller.job_manager:newest_common",
         "if all(any(",
         "if any(any(",
         SERVERS,
     ),
     Mutation(
         "go back to one's own newest version",
-        "server.cluster.follower_run:FollowerRun.go_back",
+        "server.follower.command_runner:CommandRunner.go_back",
         "snapshot = None if directory is None else directory.newest(version)",
         "snapshot = directory.newest(1 << 62)\n    version = snapshot.version if snapshot else version",
         SERVERS,
     ),
     Mutation(
         "take a snapshot in the middle of an update",
-        "server.cluster.coordinator:CoordinatorCheckpointer._save_everywhere",
-        "await self._run.between_events(begin)",
-        "await begin()",
+        "server.controller.controller:Controller.between_events",
+        "self._do(call())",
+        "next(call(), None)",
         SERVERS,
     ),
     Mutation(
         "leave what came after the version that all go back to",
-        "server.cluster.coordinator:Coordinator._resume_everywhere",
-        "self._directory.continue_from(beginning, version)",
+        "server.controller.job_manager:JobManager.roll_back",
+        "directory.continue_from(beginning, version)",
         "pass",
         TORN_ROT,
-        seed=25,
+        seed=21,
     ),
     Mutation(
         "remove the version that all servers have",
@@ -552,54 +584,54 @@ MUTATIONS = (
     ),
     Mutation(
         "tell of a snapshot that one server has",
-        "server.cluster.coordinator:CoordinatorCheckpointer._save_everywhere",
-        "report = (await answer).saved",
-        "report = pb.Saved()",
+        "server.controller.checkpointer:Checkpointer._write",
+        "(await answer).saved.error",
+        '""',
         SERVER_AMBUSHES,
     ),
     Mutation(
         "tell of the end while the last update is under way",
-        "server.cluster.coordinator:Coordinator.until_idle",
+        "server.controller.job_manager:JobManager.until_idle",
         "await run.until_handled()",
         # The wait and this flag each hide the end from clients, so the fault must remove both.
-        "run._is_ending = False",
+        "run._awaited = None",
         CUT_SHORT,
         seed=15,
     ),
     Mutation(
         "tell of what a lost server has not written",
-        "server.cluster.coordinator_run:CoordinatorRun.check",
-        "if self._lost is not None:",
-        "return\n    if self._lost is not None:",
+        "server.controller.controller:Controller.check_remotes",
+        "if self.lost is not None:",
+        "return\n    if self.lost is not None:",
         BROKEN_OFF,
         seed=27,
     ),
     Mutation(
         "forget the policy when the job begins anew",
-        "server.cluster.coordinator:Coordinator._resume_everywhere",
+        "server.controller.job_manager:JobManager.roll_back",
         "train=before.job.train",
         "train=None",
         NEW_BEGINNINGS,
-        seed=30,
+        seed=37,
     ),
     Mutation(
         "keep what the rounds have closed without",
-        "server.cluster.coordinator_run:CoordinatorRun.take_report",
+        "server.controller.controller:Controller.take_report",
         "held.step >= self.engine.clocks[held.shard] or self._arrivals.is_here(name)",
         "True",
         BACKUPS,
     ),
     Mutation(
         "take an answer to what was asked before",
-        "worker.exchange.other_servers:OtherServer.fetch",
-        'case "work" if self._is_outdated(message.work, pull):',
+        "worker.exchange.server:Server.pull",
+        'case "work" if self._is_outdated(message.work, version):',
         'case "work" if False:',
         WILD_SERVERS,
     ),
     Mutation(
         "forget the validations over a restart",
-        "server.job.run:Run.restore",
-        "snapshot.validations",
+        "server.controller.controller:Controller.__init__",
+        "start.validations",
         "()",
         VALIDATED,
     ),
@@ -612,10 +644,106 @@ MUTATIONS = (
     ),
     Mutation(
         "keep the best θ on the coordinator alone",
-        "server.cluster.coordinator_run:CoordinatorRun._carry_out_everywhere",
-        "await self._command(pb.FollowRequest(keep=pb.Keep(version=version)))",
-        "pass",
+        "server.controller.controller:Controller._carry_out",
+        "partition.keep_best(effect)",
+        "self.partition.keep_best(effect)",
         replace(VALIDATED, partitions=(2, 3)),
+    ),
+    Mutation(
+        "score a θ of which only the first server's range is new",
+        "worker.exchange.exchange:Exchange._reads_all_servers",
+        "if self._job.optimizer.searches:",
+        "if True:",
+        replace(VALIDATED, partitions=(2, 3)),
+    ),
+    Mutation(
+        "add from left to right on the server",
+        "server.partition.round_sum:PendingGradients.terms",
+        "if self._codec is not None or isinstance(plan, int):",
+        "return [sum(arrays[1:], arrays[0])]\n    if False:",
+        CALM_SUMS,
+    ),
+    Mutation(
+        "add from left to right on a worker",
+        "worker.exchange.sums:Summation.take",
+        "while (node := total.node) not in self._partial.complete:",
+        "if (left := vars(self).pop('left', None)) is not None:\n"
+        "        total = await self._add(left, total)\n"
+        "    if total.node not in self._partial.complete:\n"
+        "        self.left = total\n"
+        "        return None\n"
+        "    while False:",
+        CALM_SUMS,
+    ),
+    Mutation(
+        "write a gradient into the buffer of a sum that waits",
+        "worker.exchange.exchange:Exchange.joined",
+        "release(right.buffer)",
+        "release(left.buffer)",
+        CALM_SUMS,
+    ),
+    Mutation(
+        "give every shard of a sum the samples of the first",
+        "worker.exchange.sums:Sum.header",
+        "samples=push.samples",
+        "samples=first.samples",
+        CALM_SUMS,
+    ),
+    Mutation(
+        "count only the first shard of a sum",
+        "server.engine.engine:Engine._count",
+        "in (c, *c.rest)",
+        "in (c,)",
+        CALM_SUMS,
+    ),
+    Mutation(
+        "ignore the leases of the later shards of a sum",
+        "server.engine.engine:Engine.check_gradient",
+        "[self._check_addend(each) for each in (c, *c.rest)]",
+        "[self._check_addend(c)]",
+        WILD_SUMS,
+        seed=2,
+    ),
+    Mutation(
+        "allow sums in rounds with backup workers",
+        "server.engine.policies:make_policy",
+        "needs_single = enough or",
+        "needs_single =",
+        replace(CALM_SUMS, modes=("backup_workers",)),
+        seed=1,
+    ),
+    Mutation(
+        "compute only the first shard of a refused sum again",
+        "worker.exchange.sent:SentPushes.refuse",
+        "self._last.pop(other, None)",
+        "pass",
+        # Another worker would take the shards over.
+        replace(SUM_SWITCHES, workers=(1,), shards=(4,)),
+        seed=7,
+    ),
+    Mutation(
+        "keep the sums that a switch took back",
+        "server.engine.engine:Engine._change_policy",
+        "self._pushes.clear()",
+        "pass",
+        SUM_SWITCHES,
+        seed=7,
+    ),
+    Mutation(
+        "take only the pinned shard from a worker that adds it to others",
+        "server.engine.leases:Leases.join",
+        "sorted(busy) if shard in busy else [shard]",
+        "[shard]",
+        PINS,
+        seed=11,
+    ),
+    Mutation(
+        "mistake a sum on a follower for another that begins at the same shard",
+        "server.partition.round_sum:PendingGradients.hold",
+        "self.held[node] = values",
+        "self.held[node] = next((v for n, v in self.held.items() if n[0] == node[0] and n != node), values)",
+        TORN_SUMS,
+        seed=1,
     ),
 )
 

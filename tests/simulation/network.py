@@ -17,9 +17,9 @@ from typing import Any, NamedTuple, Self
 import grpc
 
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.layout import Array
+from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.framing import Message, decode_server_message, frame, whole
-from simulation.loop import Clock, Process
+from tests.simulation.loop import Clock, Process
 
 #: A peer that does not answer a ping is given up after so long; see OPTIONS in the server's and the worker's modules.
 KEEPALIVE_S = (10.0, 20.0)
@@ -44,12 +44,14 @@ class Listener(NamedTuple):
 class Network:
     """Who reaches whom, and how long it takes."""
 
-    def __init__(self, clock: Clock, rng: Random, latency_s: float, wild: bool) -> None:
+    def __init__(self, clock: Clock, rng: Random, latency_s: float, wild: bool, doubled: float) -> None:
         self.clock = clock
         self.rng = rng
         self._latency_s = latency_s
         #: Single messages of workers' streams are lost, doubled and overtaken.
         self.wild = wild
+        #: The share of those messages that arrive twice.
+        self.doubled = doubled
         self._parted: dict[frozenset[str], int] = {}
         self._partings = 0
         self.connections: list[Connection] = []
@@ -279,7 +281,7 @@ class Channel:
                 # What is lost for good breaks the stream sooner or later.
                 network.clock.at(when + network.rng.uniform(0.5, 5.0), None, self.reset)
                 return
-            if fate < 0.08:
+            if fate < 0.03 + network.doubled:
                 self._deliver(when + network.latency(), leaves, number, item)
             if fate > 0.92 and self._may_overtake:
                 self._deliver(overtakes, leaves, number, item)
@@ -429,6 +431,7 @@ class Stream:
     #: The network of the simulation that runs.
     network: Network
     uses_data_channel = False
+    ports = ()
 
     def __init__(self, address: str) -> None:
         self.address = address

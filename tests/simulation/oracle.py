@@ -10,9 +10,10 @@ from typing import NamedTuple
 import numpy as np
 
 from paramserver.server.engine.events import GradientHeader
-from paramserver.wire.job import Job, TrainSection
-from paramserver.wire.layout import Array
-from simulation.ledger import Shape, header, reference, validation_loss
+from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.tensors.layout import Array
+from tests.simulation.ledger import Shape, header, reference, validation_loss
+from tests.tree_order import tree_sum
 
 
 class Violation(AssertionError):
@@ -98,8 +99,9 @@ class Oracle:
         self.shape = Shape(job)
         self.parts = [Part(first, self.shape.shards) for first in self.shape.first()]
         self._decisions: dict[Origin, Decision] = {}
-        #: (step, number of the worker process) of the last work on each shard that the server sent.
+        #: (step, number of the worker process) of the last work on each shard that the server sent, and its term.
         self._assigned: dict[int, tuple[int, int]] = {}
+        self._terms: dict[int, int] = {}
         self.undisturbed = job.train.mode == "sync" and not job.train.backup_workers
         self._reference, self._losses = reference(self.shape) if self.undisturbed else ([], [])
         #: Has any round closed without a shard?
@@ -193,9 +195,10 @@ class Oracle:
         """Forget what only the server knew."""
         self._assigned.clear()
 
-    def assigned(self, shard: int, step: int, worker: int) -> None:
-        """Take note that the server sent work."""
-        self._assigned[shard] = step, worker
+    def assigned(self, shard: int, term: int, step: int, worker: int) -> None:
+        """Take note that the server sent work. Work for different workers need not leave in the order of its terms."""
+        if shard not in self._assigned or term >= self._terms[shard]:
+            self._assigned[shard], self._terms[shard] = (step, worker), term
 
     def begun(self, number: int, theta: Array) -> None:
         """Check the first θ of a part."""
@@ -291,7 +294,7 @@ class Oracle:
         shape, part = self.shape, self.parts[number]
         velocity_before = part.velocities[part.version]
         told = shape.views(before - after if not shape.momentum else self._unmoved(before, after, velocity_before))
-        gradient: Array | None = None
+        gradients: list[Array | None] = [None] * shape.shards
         found = Told([], [])
         for shard, step in sorted(named):
             at, by = -int(told["at"][shard, step]) - 1, -int(told["by"][shard, step])
@@ -309,9 +312,8 @@ class Oracle:
                 )
             found.by.append(by)
             found.at.append(at)
-            own = header(shape, part.thetas[at], at, shard, step, by)
-            gradient = own if gradient is None else gradient + own
-        assert gradient is not None
+            gradients[shard] = header(shape, part.thetas[at], at, shard, step, by)
+        gradient = tree_sum(gradients)
         velocity = velocity_before * shape.momentum + gradient if shape.momentum else gradient
         if (before - velocity).tobytes() != after.tobytes():
             raise self._broken(f"version {version} is not version {version - 1} and the sum of {list(named)}")
@@ -358,7 +360,7 @@ class Oracle:
         A term has one step.
         """
         if self.undisturbed:
-            losses = [validation_loss(self.shape, theta) for theta in self._reference[0]]
+            losses = [validation_loss(self.shape, parts) for parts in zip(*self._reference, strict=True)]
             expected = list(enumerate(losses))[1:]
             if list(validations) != expected:
                 raise self._broken(f"validations {list(validations)}, undisturbed {expected}")

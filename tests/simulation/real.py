@@ -5,38 +5,36 @@ from __future__ import annotations
 import logging
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
 from random import Random
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
-from paramserver.server.cluster import coordinator
-from paramserver.server.cluster import follower as following
-from paramserver.server.cluster import follower_client as links
-from paramserver.server.cluster import follower_service as partition
-from paramserver.server.job import checkpointer as checkpointer
-from paramserver.server.job import first_parameters
-from paramserver.server.job import job_manager as jobs
-from paramserver.server.parameters import store
-from paramserver.server.parameters.optimizers import make_optimizer
+from paramserver.server.controller import checkpointer, controller, followers
+from paramserver.server.controller import job_manager as jobs
+from paramserver.server.controller import remote_partition as links
+from paramserver.server.engine.engine import Engine
+from paramserver.server.follower import follower as following
+from paramserver.server.partition import first_parameters, store
+from paramserver.server.partition.optimizers import make_optimizer
 from paramserver.server.rpc import control_service as control
+from paramserver.server.rpc import partition_service as partition
 from paramserver.server.rpc import training_service as training
 from paramserver.server.storage import snapshot as snapshot_format
 from paramserver.server.storage import state_directory as snapshots
 from paramserver.server.storage import wal as log
 from paramserver.server.storage import wal_reader as replay
 from paramserver.server.storage import wal_writer
-from paramserver.wire.job import Job
+from paramserver.wire.job.schema import Job
 from paramserver.wire.transport import shared_memory as sharing
-from paramserver.worker import reconnect
-from paramserver.worker import session as worker_session
-from simulation.disk import Flock, Os
-from simulation.leadership import Channel, PartitionServiceStub
-from simulation.ledger import GradientComputation
-from simulation.loop import Clock, Process
-from simulation.network import Network, Stream
+from paramserver.worker import reconnect, runner
+from tests.simulation.disk import Flock, Os
+from tests.simulation.leadership import Channel, PartitionServiceStub
+from tests.simulation.ledger import GradientComputation
+from tests.simulation.loop import Clock, Process
+from tests.simulation.network import Network, Stream
 
 #: Nothing that is measured in seconds of a watcher's patience matters here.
 WATCH_EVERY_S = 2.0
@@ -71,36 +69,11 @@ class _JobTexts:
         return self._written[id(job)][1]
 
 
-class _NoNotes:
-    """Stands for `paramserver.server.storage.provenance.Provenance`."""
-
-    def __init__(self, *_: object) -> None:
-        self.full = lambda: None
-
-    def applied(self, _update: object) -> bool:
-        return False
-
-    def switched(self, *_: object) -> None:
-        pass
-
-    def hashed(self, *_: object) -> None:
-        pass
-
-    def write(self) -> None:
-        pass
-
-    def close(self) -> None:
-        pass
-
-
 class _NoThread:
-    """A pool whose work either goes through the simulated event loop or is none."""
+    """A pool whose work goes through the simulated event loop."""
 
     def __init__(self, **_: object) -> None:
         pass
-
-    def submit(self, function: Callable[..., object], *arguments: object) -> None:
-        function(*arguments)
 
     def shutdown(self) -> None:
         pass
@@ -120,7 +93,12 @@ class _Thread:
 
 @contextmanager
 def surroundings(
-    clock: Clock, network: Network, rng: Random, chunk_bytes: int, store_class: type[store.Store]
+    clock: Clock,
+    network: Network,
+    rng: Random,
+    chunk_bytes: int,
+    store_class: type[store.Store],
+    engine_class: type[Engine],
 ) -> Iterator[None]:
     """Let the real code run on a simulated clock, network and disk."""
     now = SimpleNamespace(monotonic=lambda: clock.now, perf_counter=lambda: clock.now, time=lambda: clock.now)
@@ -141,15 +119,13 @@ def surroundings(
         put(Job, "to_json", lambda job: texts.write(job))
         for module in (snapshots, log, replay, wal_writer):
             put(module, "os", Os(rng))
-        for module in (coordinator, partition):
+        for module in (followers, partition):
             put(module, "os", SimpleNamespace(urandom=rng.randbytes))
-        put(coordinator, "random", rng)
+        put(followers, "random", rng)
         put(links, "open_async_channel", lambda address, _options: Channel(network, address))
         put(links, "PartitionServiceStub", PartitionServiceStub)
         put(following, "ThreadPoolExecutor", _Thread)
         put(partition, "BEAT_EVERY_S", BEAT_EVERY_S)
-        # SQLite does its own input and output, and no θ depends on what is noted there.
-        put(jobs, "Provenance", _NoNotes)
         put(jobs, "gc", SimpleNamespace(collect=lambda: 0))
         put(checkpointer, "ThreadPoolExecutor", _NoThread)
         put(snapshots, "fcntl", Flock())
@@ -160,9 +136,10 @@ def surroundings(
         # It would look for the server on the machine's own network.
         put(reconnect, "likely_cause", lambda _address: "")
         put(reconnect, "check_key", lambda _address: None)
-        put(worker_session, "GradientComputation", GradientComputation)
+        put(runner, "GradientComputation", GradientComputation)
         for module in (first_parameters, snapshot_format):
             put(module, "Store", store_class)
+        put(controller, "Engine", engine_class)
         # Shared memory belongs to the kernel, which is not simulated.
         put(sharing, "AVAILABLE", False)
         put(control, "WATCH_EVERY_S", WATCH_EVERY_S)

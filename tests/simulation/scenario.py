@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import NamedTuple
 
-from paramserver.wire.job import Job
+from paramserver.wire.job.schema import Job
 
 MODES = ("sync", "sync", "sync", "backup_workers", "ssp", "async", "async")
 
@@ -65,6 +65,8 @@ class Focus:
     snapshot_every_s: tuple[float, ...] = (0.2, 1.0, 4.0)
     #: How often single messages are lost, doubled and overtaken.
     wild: float = 0.12
+    #: The share of messages that are doubled then.
+    doubled: float = 0.05
     partitions: tuple[int, ...] = PARTITIONS
     #: How often updates need a norm, for which several servers have to ask each other; none is too long.
     asks: float = 0.25
@@ -72,10 +74,48 @@ class Focus:
     validates: float = 0.3
     #: How often jobs have a table.
     has_rows: float = 0.4
+    #: How often a worker sends all its gradients in one message, as it does after short steps.
+    together: float = 0.0
 
 
 #: Everything.
 ALL = Focus()
+
+#: Workers have several shards each, and push sums. Most faults hit workers.
+SUMS = Focus(
+    modes=("sync",),
+    faults=(*FAULTS, *("pin", "join", "slow worker", "stop worker", "kill worker", "reset", "switch") * 6),
+    troubles=(2, 3, 5, 8, 12),
+    spread=(0.7, 1.5),
+    workers=(1, 2, 2, 3),
+    shards=(4, 5, 6, 8),
+    steps=(2, 3, 5, 8),
+    wild=0.25,
+    doubled=0.3,
+    partitions=(1, 1, 2, 3),
+    asks=0.1,
+    together=0.3,
+)
+
+#: Jobs are long enough for the server to measure the speed of its workers.
+SPEEDS = replace(
+    SUMS,
+    faults=(*("slow worker",) * 4, "kill worker", "stop worker", "join", "pin", "kill server", "switch"),
+    troubles=(2, 3, 5),
+    lasting=0.1,
+    workers=(2, 3),
+    shards=(4, 6),
+    steps=(16,),
+    compute_s=(0.05, 0.3),
+    snapshot_every_s=(4.0,),
+    wild=0.0,
+    partitions=(1, 1, 2),
+)
+
+
+def focus_of(seed: int) -> Focus:
+    """Return what a seed is drawn from, unless a test chooses."""
+    return {1: SUMS, 4: SUMS, 5: SPEEDS}.get(seed % 8, ALL)
 
 
 class Fault(NamedTuple):

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import gc
+from collections import Counter
 from multiprocessing import get_context
 from typing import NamedTuple
 
-from simulation.oracle import Undecided
-from simulation.world import World
+from tests.simulation.oracle import Undecided
+from tests.simulation.world import World
 
 #: Seeds that one process takes at a time.
 CHUNK = 50
@@ -23,23 +24,35 @@ class Broken(NamedTuple):
         return f"seed {self.seed}: {self.reason}\n    make simulate SEED={self.seed}"
 
 
-def run_all(seeds: range, processes: int) -> list[Broken]:
-    """Run the seeds and return those that break a promise, in order."""
+class Outcome(NamedTuple):
+    """What some seeds have shown."""
+
+    broken: list[Broken]
+    #: How often they were in each of `SITUATIONS`.
+    situations: Counter[str]
+
+
+def run_all(seeds: range, processes: int) -> Outcome:
+    """Run the seeds on several processes."""
     chunks = [seeds[start : start + CHUNK] for start in range(0, len(seeds), CHUNK)]
     with get_context("spawn").Pool(processes) as pool:
-        found = [broken for part in pool.imap_unordered(run_each, chunks) for broken in part]
-    return sorted(found)
+        parts = list(pool.imap_unordered(run_each, chunks))
+    return Outcome(
+        sorted(each for part in parts for each in part.broken), sum((p.situations for p in parts), Counter())
+    )
 
 
-def run_each(seeds: range) -> list[Broken]:
-    """Run the seeds in this process and return those that break a promise."""
-    found = []
+def run_each(seeds: range) -> Outcome:
+    """Run the seeds in this process."""
+    found = Outcome([], Counter())
     for seed in seeds:
+        world = World(seed)
         try:
-            World(seed).run()
+            world.run()
         except Undecided:
             continue
         except Exception as error:
-            found.append(Broken(seed, f"{type(error).__name__}: {error}"))
+            found.broken.append(Broken(seed, f"{type(error).__name__}: {error}"))
+        found.situations.update(world.situations.counts)
     gc.collect()
     return found

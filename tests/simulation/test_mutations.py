@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from simulation.mutations import MUTATIONS, Mutation, mutated
-from simulation.world import World
+from tests.simulation.mutations import MUTATIONS, Mutation, mutated
+from tests.simulation.world import World
 
 #: Seeds within which a fault must be found; most show in more than a tenth of the worlds of their focus.
 SEEDS = 100

@@ -11,32 +11,34 @@ from typing import Any
 import grpc
 import numpy as np
 
-from paramserver.server.cluster.coordinator import Coordinator
-from paramserver.server.cluster.coordinator_run import CoordinatorRun
-from paramserver.server.cluster.follower import Follower
+from paramserver.client.connection.status import Status
+from paramserver.models.loading.access import Access
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine.events import GradientHeader
-from paramserver.server.job.job_manager import JobManager
-from paramserver.server.job.run import Run
-from paramserver.server.job.worker_session import MAX_WAITING
-from paramserver.server.parameters.store import Store
+from paramserver.server.follower.follower import Follower
+from paramserver.server.partition.store import Store
+from paramserver.server.partition.worker_session import MAX_WAITING
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError, ParamserverError
-from paramserver.wire.job import Job, TrainSection
-from paramserver.wire.layout import Array, Layout
+from paramserver.wire.job.methods import Methods
+from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.transport.framing import decode_server_message
 from paramserver.wire.transport.shared_memory import SharedVectorWriter
 from paramserver.worker.compute import Gradient
 from paramserver.worker.identity import Identity
 from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
-from simulation.host import Host
-from simulation.ledger import GradientComputation, check_rows, header, loss, samples
-from simulation.loop import Clock, Process
-from simulation.network import Context, Network
-from simulation.oracle import Oracle, Undecided, Violation
-from simulation.real import AHEAD_VERSIONS, surroundings
-from simulation.scenario import ALL, Fault, Focus, Scenario, draw
+from tests.simulation.host import Host
+from tests.simulation.ledger import GradientComputation, check_rows, header, loss, samples
+from tests.simulation.loop import Clock, Process
+from tests.simulation.network import Context, Network
+from tests.simulation.oracle import Oracle, Undecided, Violation
+from tests.simulation.real import AHEAD_VERSIONS, surroundings
+from tests.simulation.scenario import Fault, Focus, Scenario, draw, focus_of
+from tests.simulation.situations import Situations
 
 #: Simulated seconds from the end of all faults in which every job must end: leases, keepalives and connection attempts
 #: run out one after the other, and then everything may have to be computed once more.
@@ -53,14 +55,16 @@ DISORDERLY = {"stop worker", "stop server", "part", "switch"}
 class World:
     """A run of one seed."""
 
-    def __init__(self, seed: int, trace: Callable[[str], None] | None = None, focus: Focus = ALL) -> None:
+    def __init__(self, seed: int, trace: Callable[[str], None] | None = None, focus: Focus | None = None) -> None:
         self.seed = seed
         self._trace = trace
         self._rng = Random(seed)
-        self.scenario: Scenario = draw(self._rng, focus)
+        self._focus = focus or focus_of(seed)
+        self.scenario: Scenario = draw(self._rng, self._focus)
+        self.situations = Situations()
         s = self.scenario
         self.clock = Clock()
-        self.network = Network(self.clock, Random(seed + 1), s.latency_s, s.wild)
+        self.network = Network(self.clock, Random(seed + 1), s.latency_s, s.wild, self._focus.doubled)
         count = s.partitions
         self.hosts = [
             Host(self, n, count, self._rng, lambda: self._rng.expovariate(1 / s.disk_s)) for n in range(count)
@@ -78,6 +82,8 @@ class World:
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._slow: dict[int, float] = {}
         self._worker_count = 0
+        #: The shards that only one worker can read, with the number of its last process.
+        self._pins: dict[int, int] = {}
         self._client = Process("client", self.clock, lambda: 0.0)
         self._graves: list[Process] = []
         #: Switch the policy as soon as a round is open; 0 for not.
@@ -97,7 +103,7 @@ class World:
         self.events = 0
 
     def run(self) -> None:
-        """Run to the end of all jobs.
+        """Controller to the end of all jobs.
 
         Raises:
             Violation: if a promise is broken.
@@ -105,7 +111,8 @@ class World:
         """
         s = self.scenario
         store = type("ObservedStore", (_ObservedStore,), {"world": self})
-        with surroundings(self.clock, self.network, Random(self.seed + 2), s.chunk_bytes, store):
+        engine = self.situations.engine_class()
+        with surroundings(self.clock, self.network, Random(self.seed + 2), s.chunk_bytes, store, engine):
             # What a collection happens to find runs the ends of coroutines, at a time that no seed decides.
             collects = gc.isenabled()
             gc.disable()
@@ -140,7 +147,11 @@ class World:
         self.clock.at(start + self.scenario.calm_at, None, self._calm_down)
 
     def _go(self) -> None:
-        deadline = self.clock.now + self.scenario.calm_at + PATIENCE_S
+        # If the network delays some messages by a whole lease, workers keep losing their shards, and with them whole
+        # sums. Jobs must still end, but they take longer.
+        loses_leases = any(job.server.lease_s <= 10 * self.scenario.latency_s for job in self.scenario.jobs)
+        patience_s = PATIENCE_S * (2 if loses_leases else 1)
+        deadline = self.clock.now + self.scenario.calm_at + patience_s
         clock = self.clock
         while not self._finished:
             process = clock.step()
@@ -156,7 +167,7 @@ class World:
             if clock.now > deadline or self.events > MAX_EVENTS:
                 if self._has_nothing_in_common:
                     raise Undecided(self._why())
-                raise Violation(f"no end {PATIENCE_S:g} s after the last fault ({self.events} events): {self._why()}")
+                raise Violation(f"no end {patience_s:g} s after the last fault ({self.events} events): {self._why()}")
 
     @property
     def _has_nothing_in_common(self) -> bool:
@@ -180,9 +191,8 @@ class World:
         for _ in range(200 if len(self.hosts) == 1 else MAX_EVENTS):
             process = self.clock.step()
             if process is self._first.process and self._jobs is not None:
-                if isinstance(self._jobs, Coordinator):
-                    self._look(self._first)
-                if not isinstance(self._jobs, Coordinator) or self._leads > leads:
+                self._look(self._first)
+                if len(self.hosts) == 1 or self._leads > leads:
                     break
         if self._jobs is None or self._jobs.run is None:
             raise Violation("the last job is gone")
@@ -223,8 +233,7 @@ class World:
 
     def server_ended(self, host: Host) -> None:
         jobs = host.decides
-        is_sure = not isinstance(jobs, Coordinator) or jobs._is_open
-        if jobs is not None and jobs.run is not None and is_sure and not self._disk_failed:
+        if jobs is not None and jobs.run is not None and jobs.followers.is_open and not self._disk_failed:
             run = jobs.run
             if run.engine.phase in ("train", "done", "stopped"):
                 self.oracles[run.job_id].promise_version(run.engine.version)
@@ -249,11 +258,11 @@ class World:
             raise Violation(f"job {run.job_id} came back in place of a later one")
         if run.job.train not in oracle.policies and not oracle.rotted:
             raise Violation(f"the policy is {run.job.train}, promised was one of {oracle.policies}")
-        if isinstance(run, CoordinatorRun) and run._lost is not None:
+        if run.lost is not None:
             # It is over, and its parameters cannot be had: whoever submits the next job gives up the one before.
             is_last = oracle is list(self.oracles.values())[-1]
             if not oracle.rotted and is_last and run.engine.phase != "failed":
-                raise Violation(f"what was promised to be kept is gone: {run._lost}")
+                raise Violation(f"what was promised to be kept is gone: {run.lost}")
         elif run.store is not None:
             oracle.started(run.store.version)
         elif oracle.promised_version:
@@ -295,7 +304,7 @@ class World:
         oracle = self.oracles[self._jobs.run.job_id]
         for assignment in work.assignments:
             if assignment.kind == pb.Assignment.KIND_GRADIENT:
-                oracle.assigned(assignment.shard, assignment.step, number)
+                oracle.assigned(assignment.shard, assignment.term, assignment.step, number)
                 asked = (context.number, assignment.shard, assignment.term, assignment.step, work.version)
                 if self._is_orderly and asked in self._asked:
                     what = f"step {assignment.step} of shard {assignment.shard}"
@@ -321,12 +330,13 @@ class World:
         jobs = host.jobs
         if jobs is None:
             return
+        self.situations.look(host.number, jobs)
         for session in jobs.sessions.values():
             if len(session._outbox) > MAX_WAITING + AHEAD_VERSIONS:
                 raise Violation(f"{len(session._outbox)} answers wait for worker {session.name}")
-        if isinstance(jobs, Coordinator):
+        if isinstance(jobs, JobManager):
             self._look_at_lead(jobs)
-            if not jobs._is_open:
+            if not jobs.followers.is_open:
                 # The next run is being brought to where all can begin.
                 return
         run = jobs.run
@@ -337,12 +347,12 @@ class World:
         part = oracle.parts[host.number]
         # The coordinator's engine has decided on an update that it is about to order.
         ahead = engine.version - run.store.version
-        if not 0 <= ahead <= isinstance(run, CoordinatorRun) or run.store.version != part.version:
+        if not 0 <= ahead <= (isinstance(run, Controller) and bool(run.remotes)) or run.store.version != part.version:
             raise Violation(f"engine at {engine.version}, store at {run.store.version}, θ at {part.version}")
         if isinstance(jobs, Follower):
             first = self._jobs
             # While it is being brought to where all can begin, the coordinator's run is still the one before.
-            is_led = isinstance(first, Coordinator) and first._is_open and first.cluster == jobs.cluster != b""
+            is_led = isinstance(first, JobManager) and first.followers.is_open and first.cluster == jobs.cluster != b""
             if is_led and first is not None and first.run is not None and engine.version > first.run.engine.version:
                 raise Violation(f"{host.name} is at {engine.version}, nobody ordered that")
             return
@@ -356,8 +366,8 @@ class World:
             number, self._switch_in_round = self._switch_in_round, 0
             self._by_client(self._switch(number))
 
-    def _look_at_lead(self, jobs: Coordinator) -> None:
-        if jobs._is_open and jobs.cluster != self._led:
+    def _look_at_lead(self, jobs: JobManager) -> None:
+        if jobs.followers.is_open and jobs.cluster != self._led:
             self._led = jobs.cluster
             self._leads += 1
             self.tell(f"all servers are connected{self._describe_run(self._first)}")
@@ -372,18 +382,25 @@ class World:
 
     # The workers.
 
-    def _start_worker(self) -> None:
+    def _start_worker(self, pinned: int | None = None) -> None:
         self._worker_count += 1
         number = self._worker_count
         taken = {self._names[other] for other in self._workers}
         seat = next(seat for seat in range(len(taken) + 1) if f"w{seat}" not in taken)
         name = f"w{seat}" if self.scenario.keeps_names else f"w{number}"
+        if pinned is not None:
+            name, self._pins[pinned] = f"site{pinned}", number
         process = Process(f"worker {number}", self.clock, lambda: self._rng.expovariate(1 / self.scenario.compute_s))
         self._workers[number], self._names[number] = process, name
         self._slow[number] = 1.0
         worker_session = WorkerSession(
-            Identity(name, instance=number, acknowledge=True), compute=self._compute_of(number)
+            Identity(name, pinned=() if pinned is None else (pinned,), instance=number, acknowledge=True),
+            compute=self._compute_of(number),
+            access=Access.unrestricted(),
         )
+        worker_session.runner.processes = self._rng.choice((1, 1, 2, 3))
+        if self._focus.together and self._rng.random() < self._focus.together:
+            worker_session.runner.last_step_s = 0.0
         self.tell(f"worker {number} starts as {name}")
 
         async def main() -> None:
@@ -401,8 +418,16 @@ class World:
     def _worker_exits(self, number: int) -> None:
         if number in self._workers:
             self._kill_worker(number)
-            if self._calm and not self._workers:
-                self._start_worker()
+            if self._calm:
+                self._start_missing_workers()
+
+    def _start_missing_workers(self) -> None:
+        """Make sure that every shard has a worker that can read it."""
+        if self._workers.keys() <= set(self._pins.values()):
+            self._start_worker()
+        for shard, number in sorted(self._pins.items()):
+            if number not in self._workers:
+                self._start_worker(shard)
 
     def _compute_of(self, number: int) -> Any:
         process = self._workers[number]
@@ -497,7 +522,7 @@ class World:
         while True:
             try:
                 async for reply in self._call("Watch", pb.WatchRequest(after_step=step)):
-                    status = reply.status
+                    status = Status(reply.status)
                     if status.job_id != job_id:
                         raise Violation(f"{status.job_id or 'no job'} is in the place of {job_id}")
                     for point in reply.points:
@@ -514,7 +539,7 @@ class World:
                     return False
             await asyncio.sleep(0.1)
 
-    def _check_end(self, status: pb.StatusResponse, oracle: Oracle) -> None:
+    def _check_end(self, status: Status, oracle: Oracle) -> None:
         self.tell(f"client: {status.job_id} is {status.state}: {status.reason}")
         if status.state == "failed":
             # Where nothing of a job is kept, it is over with the first of several servers that is lost.
@@ -531,7 +556,7 @@ class World:
             if run.job.data.validation and status.state == "done":
                 self._check_best(run, oracle)
 
-    def _check_best(self, run: Run, oracle: Oracle) -> None:
+    def _check_best(self, run: Controller, oracle: Oracle) -> None:
         runs = [host.jobs.run for host in self.hosts if host.jobs is not None]
         stores = [each.store for each in runs if each is not None]
         if len(stores) < len(self.hosts) or not (oracle.survives or len(self.hosts) == 1):
@@ -643,6 +668,10 @@ class World:
                 self.network.connections[fault.number % len(self.network.connections)].reset()
             case "join":
                 self._start_worker()
+            case "pin":
+                shard = fault.number % min(job.data.shards for job in self.scenario.jobs)
+                if self._pins.get(shard) not in self._workers:
+                    self._start_worker(shard)
             case "leave" if workers:
                 self._tasks[worker].cancel()
                 self._workers[worker].wake()
@@ -702,9 +731,10 @@ class World:
             if host.process is None:
                 host.start()
         self._sick.clear()
-        if not self._workers or self._sickened:
+        if self._sickened:
             # One that failed gets no more work for its job.
             self._start_worker()
+        self._start_missing_workers()
 
 
 class _ObservedStore(Store):
@@ -712,8 +742,10 @@ class _ObservedStore(Store):
 
     world: World
 
-    def __init__(self, job: Job, layout: Layout, theta: Any, total_steps: int, tables: Any = None) -> None:
-        super().__init__(job, layout, theta, total_steps, tables)
+    def __init__(
+        self, job: Job, methods: Methods, layout: Layout, theta: Any, total_steps: int, tables: Any = None
+    ) -> None:
+        super().__init__(job, methods, layout, theta, total_steps, tables)
         self._oracle = self.world.oracles[f"job {job.task.options['number']}"]
         self._train = job.train
         self._host = self.world.hosts[layout.start // self._oracle.shape.size]
@@ -740,7 +772,7 @@ class _ObservedStore(Store):
         noise: Any = None,
     ) -> float | None:
         norm = super().apply(version, step, gradients, squares, noise)
-        jobs = self._host.jobs
+        jobs, gradients = self._host.jobs, [each for c in gradients for each in (c, *c.rest)]
         if jobs is None or jobs.run is None or jobs.run.store is not self:
             # The log is being replayed, by a run that nobody works in yet.
             self._oracle.restored(self._host.number, version, self.theta)

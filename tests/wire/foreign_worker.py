@@ -42,6 +42,18 @@ def philox(key, block):
     return c0, c1, c2, c3
 
 
+def permutation(key, count):
+    words = [word for block in range(1, -(-count // 4) + 1) for word in philox(key, block)]
+    return sorted(range(count), key=words.__getitem__)
+
+
+def rows_of_shard(seed, total, shards, shard):
+    length = -(-total // (1024 * shards))
+    blocks = [range(first, min(first + length, total)) for first in range(0, total, length)]
+    rows = [row for block in permutation((seed << 32, 2**64 - 1), len(blocks)) for row in blocks[block]]
+    return sorted(rows[shard * total // shards : (shard + 1) * total // shards])
+
+
 class Shard:
     """The rows of one shard."""
 
@@ -49,7 +61,7 @@ class Shard:
         with open(path, newline="", encoding="utf-8") as file:
             table = [[float(cell) for cell in row] for row in list(csv.reader(file))[1:]]
         shards = job["data"]["shards"]
-        rows = table[shard * len(table) // shards : (shard + 1) * len(table) // shards]
+        rows = [table[row] for row in rows_of_shard(job["train"]["seed"], len(table), shards, shard)]
         self.x, self.y = [row[:-1] for row in rows], [row[-1] for row in rows]
         self.features = len(self.x[0])
         self._seed, self._shard, self._shards = job["train"]["seed"], shard, shards
@@ -74,9 +86,7 @@ class Shard:
         if per_epoch == 1:
             return list(range(rows))
         epoch, position = divmod(step, per_epoch)
-        key = ((self._seed << 32) | self._shard, epoch)
-        words = [word for block in range(1, -(-rows // 4) + 1) for word in philox(key, block)][:rows]
-        order = sorted(range(rows), key=words.__getitem__)
+        order = permutation(((self._seed << 32) | self._shard, epoch), rows)
         if not self._of_step:
             return sorted(order[position * self._batch : (position + 1) * self._batch])
         start = min(self._used(position, per_epoch, total), rows - 1)
@@ -142,7 +152,7 @@ class Worker:
         self._shards, self._moments, self._theta = {}, None, array("d")
 
     def run(self):
-        self._send(join=pb.Join(protocol=1, worker=self._name, host="elsewhere"))
+        self._send(join=pb.Join(protocol=4, worker=self._name, host="elsewhere"))
         for message in self._stub.Train(iter(self._out.get, None)):
             kind = message.WhichOneof("kind")
             getattr(self, f"on_{kind}")(getattr(message, kind), message.payload)
@@ -152,7 +162,7 @@ class Worker:
         self._out.put(pb.TrainRequest(payload=payload, **kind))
 
     def on_welcome(self, welcome, _payload):
-        assert welcome.protocol == 1
+        assert welcome.protocol == 4
         self._chunk_bytes = welcome.chunk_bytes
         print("joined", flush=True)
 
@@ -161,7 +171,7 @@ class Worker:
         self._job_file = {section: defaults | found.get(section, {}) for section, defaults in DEFAULTS.items()}
         self._type = {"float32": "f", "float64": "d"}[self._job_file["train"]["dtype"]]
         use, options = self._job_file["task"]["use"], self._job_file["task"]["options"]
-        self._task = Constant(**options) if use == "constant" else LinearRegression()
+        self._task = Constant(**options) if use == "constant" else LinearRegression(**options)
         threading.Thread(target=self._heartbeats, args=(started.heartbeat_s,), daemon=True).start()
         self._send(pull=pb.PullWork(job_id=started.job_id))
 
@@ -244,7 +254,7 @@ class Worker:
         print(f"refused: {refusal.reason}", file=sys.stderr)
 
     def on_ended(self, ended, _payload):
-        print(ended.status, flush=True)
+        print(pb.JobState.Name(ended.status), flush=True)
         sys.stdin.read()
         self._send(leave=pb.Leave(reason="one job is enough"))
         self._out.put(None)

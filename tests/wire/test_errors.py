@@ -86,9 +86,9 @@ def test_a_connection_that_breaks_because_of_changed_data_counts_as_broken() -> 
 
 
 def test_a_status_that_we_never_send_is_still_our_error() -> None:
-    error = from_rpc_error(Failed(grpc.StatusCode.OUT_OF_RANGE, "odd"), "host:1")
+    error = from_rpc_error(Failed(grpc.StatusCode.UNIMPLEMENTED, "odd"), "host:1")
     assert type(error) is ParamserverError
-    assert str(error) == "host:1: OUT_OF_RANGE: odd"
+    assert str(error) == "host:1: UNIMPLEMENTED: odd"
     assert type(from_rpc_error(Failed(grpc.StatusCode.NOT_FOUND, None), "host:1")) is NotReady
 
 

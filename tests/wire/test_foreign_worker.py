@@ -18,14 +18,13 @@ import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
-from paramserver.wire.security import KEY_VARIABLE
+from paramserver.wire.security.keys import KEY_VARIABLE
 from paramserver.wire.transport.grpc_channels import open_channel
 
 ROOT = Path(__file__).parents[2]
 DOCUMENT = ROOT / "docs/wire-format.md"
 PROTO = ROOT / "protos/paramserver/v1/paramserver.proto"
 DEADLINE_S = 60.0
-SOURCES = [str(ROOT / part) for part in ("protos", "wire", "data", "server", "worker")]
 
 
 @pytest.fixture(scope="module")
@@ -81,7 +80,7 @@ class Cluster:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            env={"PYTHONPATH": ":".join(SOURCES), "PATH": "/usr/bin:/bin", KEY_VARIABLE: os.environ[KEY_VARIABLE]},
+            env={"PATH": "/usr/bin:/bin", KEY_VARIABLE: os.environ[KEY_VARIABLE]},
         )
         self._processes.append(process)
         assert process.stdout is not None
@@ -98,7 +97,7 @@ class Cluster:
         self.control.Submit(pb.SubmitRequest(job_id=uuid.uuid4().hex, job_json=json.dumps(job)), timeout=DEADLINE_S)
         for reply in self.control.Watch(pb.WatchRequest(), timeout=DEADLINE_S):
             status = reply.status
-        assert status.state == "done", status.reason
+        assert status.state == pb.JOB_STATE_DONE, status.reason
         replies = list(self.control.Pull(pb.PullRequest(), timeout=DEADLINE_S))
         flat = np.frombuffer(b"".join(reply.payload for reply in replies), np.dtype(replies[0].dtype).newbyteorder("<"))
         theta, start = {}, 0
@@ -161,7 +160,7 @@ def test_the_program_in_the_document_trains(cluster: Cluster, stubs: Path, table
         x = np.column_stack([rows[:, :-1], np.ones(len(rows))])
         np.testing.assert_allclose(flat(theta), np.linalg.lstsq(x, rows[:, -1], rcond=None)[0], rtol=1e-6)
         assert worker.stdout is not None
-        assert worker.stdout.readline().startswith("done ")
+        assert worker.stdout.readline().startswith("JOB_STATE_DONE ")
     finally:
         worker.kill()
         worker.communicate()
@@ -175,7 +174,7 @@ def test_alone_it_reaches_the_least_squares_solution(cluster: Cluster, stubs: Pa
     theta, _ = cluster.train(job)
     np.testing.assert_allclose(flat(theta), least_squares(table), rtol=1e-9)
     # Its last act is to check that it imported nothing of ours.
-    assert worker.communicate(timeout=DEADLINE_S)[0] == "done\n"
+    assert worker.communicate(timeout=DEADLINE_S)[0] == "JOB_STATE_DONE\n"
     assert worker.returncode == 0
 
 

@@ -9,15 +9,16 @@ import numpy as np
 import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.schema import DataSection
 from paramserver.wire.transport.framing import encode
-from paramserver.worker.shards.batch_order import BatchOrder, ShardBatches, StepBatches, epoch_order
+from paramserver.worker.data.batch_order import BatchOrder, ShardBatches, StepBatches, dealt_rows, epoch_order
 
 DOCS = Path(__file__).parents[2] / "docs"
 WORKER = (DOCS / "wire-format.md").read_text(encoding="utf-8")
 OPTIONAL = (DOCS / "wire-format-optional.md").read_text(encoding="utf-8")
 
 MESSAGES = [
-    (pb.TrainRequest(join=pb.Join(protocol=1, worker="w1")), None),
+    (pb.TrainRequest(join=pb.Join(protocol=4, worker="w1")), None),
     (pb.TrainRequest(pull=pb.PullWork()), None),
     (
         pb.TrainRequest(push=pb.Push(shard=2, term=7, step=5, version=5, samples=3, loss=0.25, pull=True)),
@@ -27,7 +28,7 @@ MESSAGES = [
         pb.TrainRequest(push_rows=pb.PushRows(shard=2, term=7, step=5, count=2)),
         np.frombuffer(np.array([-1, 7], "<i8").tobytes() + np.array([0.5, -2], "<f4").tobytes(), np.uint8),
     ),
-    (pb.TrainResponse(welcome=pb.Welcome(protocol=1, chunk_bytes=1 << 20)), None),
+    (pb.TrainResponse(welcome=pb.Welcome(protocol=4, chunk_bytes=1 << 20)), None),
     (
         pb.TrainResponse(
             work=pb.Work(
@@ -59,6 +60,12 @@ def test_golden_bytes(message: pb.TrainRequest | pb.TrainResponse, payload: np.n
     assert read.payload == (b"" if payload is None else payload.tobytes())
     read.ClearField("payload")
     assert read == message
+
+
+def test_the_shards_of_the_example() -> None:
+    data = DataSection(source="any", shards=3)
+    first, second, third = (" ".join(map(str, dealt_rows(data, 5, shard, 10))) for shard in range(3))
+    assert f"the three shards of 10 rows are the rows {first}, {second} and {third}." in WORKER
 
 
 def test_the_words_and_batches_of_the_example() -> None:

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from paramserver.models.loading.access import Access
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.job import Job
-from paramserver.wire.layout import Array
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.layout import Array
+from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import (
     Message,
     decode_server_message,
@@ -61,7 +62,7 @@ def followed(job: Job, *messages: pb.TrainResponse, step_s: float = math.inf) ->
     seconds."""
     stream: Any = Script(
         [
-            pb.TrainResponse(welcome=pb.Welcome(protocol=1, chunk_bytes=1 << 20)),
+            pb.TrainResponse(welcome=pb.Welcome(protocol=PROTOCOL, chunk_bytes=1 << 20)),
             pb.TrainResponse(job=pb.JobStarted(job_id="j", job_json=job.to_json(), heartbeat_s=100.0)),
             pb.TrainResponse(layout=pb.Layout(tensors=[pb.Tensor(name="w", shape=[1])])),
             *messages,
@@ -73,8 +74,8 @@ def followed(job: Job, *messages: pb.TrainResponse, step_s: float = math.inf) ->
     ) -> Gradient:
         return Gradient(1.0, {"w": np.ones(1)}, 1)
 
-    worker_session = WorkerSession(Identity("w"), Path(), compute)
-    worker_session._last_step_s = step_s
+    worker_session = WorkerSession(Identity("w"), Access.unrestricted(), compute)
+    worker_session.runner.last_step_s = step_s
 
     async def follow() -> None:
         await worker_session.follow(stream)

@@ -9,13 +9,14 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.data.tables.csv_file import CsvFile
-from paramserver.data.user.user_code import load_object
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.user_code import load_object
+from paramserver.tabular.readers.text.csv_file import CsvFile
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, ModelError
-from paramserver.wire.job import Job
+from paramserver.wire.job.schema import Job
 from paramserver.worker.compute import GradientComputation
-from worker.script import followed, work
+from tests.worker.script import followed, work
 
 MODEL = """
 class Model:
@@ -30,7 +31,7 @@ class Model:
 def test_a_task_that_fails_is_named_with_shard_and_step(tmp_path: Path) -> None:
     (tmp_path / "model.py").write_text(MODEL)
     job = {"task": {"use": "model.py:Model"}, "data": {"source": "builtin:linear", "shards": 2}}
-    computation = GradientComputation(Job.from_dict(job), tmp_path)
+    computation = GradientComputation(Job.from_dict(job), Access.unrestricted(tmp_path))
     batch = computation.batch(1, 0)
     with pytest.raises(ModelError, match=r"shard 1, step 0: Model.loss_and_grad raised ValueError: no"):
         computation.gradient({"w": np.zeros(batch.x.shape[1], np.float32)}, batch, 1, 0)
@@ -49,15 +50,17 @@ def load():
 
 def test_a_data_function_is_called_once_and_its_arrays_are_not_copied_for_each_shard(tmp_path: Path) -> None:
     (tmp_path / "data.py").write_text(DATA)
-    data = {"source": "data.py:load", "shards": 8, "batch_size": 0}
-    mine = GradientComputation(Job.from_dict({"task": {"use": "linear_regression"}, "data": data}), tmp_path)
+    data = {"source": "data.py:load", "shards": 8, "batch_size": 5}
+    mine = GradientComputation(
+        Job.from_dict({"task": {"use": "linear_regression"}, "data": data}), Access.unrestricted(tmp_path)
+    )
     assert [mine.shard_stats(shard)[0].rows for shard in range(8)] == [10] * 8
-    mine.prepare(pb.DatasetStats(), None)
-    batches = [mine.batch(shard, 0) for shard in range(8)]
-    np.testing.assert_array_equal(np.concatenate([b.x for b in batches]).ravel(), np.arange(800))
-    assert load_object("data.py:calls", tmp_path, DataError) == [1]
-    addresses = [b.x.__array_interface__["data"][0] for b in batches]
-    assert np.diff(addresses).tolist() == [10 * 10 * 4] * 7, "the shards lie in one array"
+    mine.data.prepare(pb.DatasetStats(), None)
+    batches = [mine.batch(shard, step) for shard in range(8) for step in range(2)]
+    np.testing.assert_array_equal(np.sort(np.concatenate([b.x for b in batches]).ravel()), np.arange(800))
+    assert load_object("data.py:calls", Access.unrestricted(tmp_path), DataError) == [1]
+    arrays = [shard._x.matrix for shard in mine.data._shards.values()]  # type: ignore[attr-defined]
+    assert all(np.shares_memory(arrays[0], other) for other in arrays[1:]), "the shards lie in one array"
 
 
 def test_a_text_file_is_parsed_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,7 +74,9 @@ def test_a_text_file_is_parsed_once(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(CsvFile, "tables", tables)
     (tmp_path / "data.csv").write_text("".join(f"{row},{row % 2}\n" for row in range(40)))
     data = {"source": "data.csv", "shards": 4}
-    mine = GradientComputation(Job.from_dict({"task": {"use": "softmax_regression"}, "data": data}), tmp_path)
+    mine = GradientComputation(
+        Job.from_dict({"task": {"use": "softmax_regression"}, "data": data}), Access.unrestricted(tmp_path)
+    )
     assert sum(mine.shard_stats(shard)[0].rows for shard in range(4)) == 40
     assert len(parsed) == 1
 

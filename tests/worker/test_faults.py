@@ -8,29 +8,31 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from script import Script
 
+from paramserver.models.loading.access import Access
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.job import Job
+from paramserver.wire.job.schema import Job
+from paramserver.wire.transport.features import PROTOCOL
 from paramserver.worker.identity import Identity
 from paramserver.worker.session import WorkerSession
+from tests.worker.script import Script
 
 JOB = Job.from_dict({"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear", "standardize": True}})
 STATISTICS = pb.Assignment(kind=pb.Assignment.KIND_STATISTICS)
 
 
-def failures(*messages: pb.TrainResponse, job_json: str = JOB.to_json(), base: Path | None = None) -> list[str]:
+def failures(*messages: pb.TrainResponse, job_json: str = JOB.to_json(), base: Path = Path()) -> list[str]:
     """Return the failures that a worker reports after it received these messages about a job, and then work."""
     stream: Any = Script(
         [
-            pb.TrainResponse(welcome=pb.Welcome(protocol=1, chunk_bytes=1 << 20)),
+            pb.TrainResponse(welcome=pb.Welcome(protocol=PROTOCOL, chunk_bytes=1 << 20)),
             pb.TrainResponse(job=pb.JobStarted(job_id="j", job_json=job_json, heartbeat_s=100.0)),
             *messages,
             pb.TrainResponse(work=pb.Work(last=True, assignments=[STATISTICS])),
         ]
     )
     ends: list[pb.JobEnded] = []
-    asyncio.run(WorkerSession(Identity("w"), base, on_end=ends.append).follow(stream))
+    asyncio.run(WorkerSession(Identity("w"), Access.unrestricted(base), on_end=ends.append).follow(stream))
     reasons = [message.failure.reason for message in stream.said if message.HasField("failure")]
     assert [end.reason for end in ends] == reasons
     return reasons

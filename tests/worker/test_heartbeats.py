@@ -12,11 +12,13 @@ import numpy as np
 import pytest
 
 from paramserver import Table, Worker
-from paramserver.client.local.in_process import Training
-from paramserver.wire.job import Job
-from paramserver.worker.compute import Gradient, GradientComputation
-from paramserver.worker.shards.batches import Batch
-from worker.script import followed, work
+from paramserver.models.batches import Batch
+from paramserver.models.loading.access import Access
+from paramserver.wire.job.schema import Job
+from paramserver.worker.compute import Gradient
+from paramserver.worker.data.job_data import JobData
+from tests.in_process import Training
+from tests.worker.script import followed, work
 
 JOB = Job.from_dict({"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear", "shards": 2}})
 
@@ -73,13 +75,13 @@ class Slow:
 
 
 def test_heartbeats_go_on_whatever_reads_data_or_is_the_users_code(monkeypatch: pytest.MonkeyPatch) -> None:
-    prepare = GradientComputation.prepare
+    prepare = JobData.prepare
 
     def slow_prepare(*arguments: Any) -> None:
         take_long("preparing")
         prepare(*arguments)
 
-    monkeypatch.setattr(GradientComputation, "prepare", slow_prepare)
+    monkeypatch.setattr(JobData, "prepare", slow_prepare)
     WAITED.clear()
     job = {
         "task": {"use": f"{__name__}:Slow"},
@@ -88,13 +90,15 @@ def test_heartbeats_go_on_whatever_reads_data_or_is_the_users_code(monkeypatch: 
         "server": {"lease_s": 0.1},
     }
     with ThreadPoolExecutor(1) as thread:
-        training = Training(job, on_message=lambda _: HEARD.set(), executor=thread).finish(None)
+        training = Training(
+            job, on_message=lambda _: HEARD.set(), executor=thread, access=Access.unrestricted()
+        ).finish(None)
     assert training.run.engine.phase == "done", training.run.engine.reason
     assert WAITED == {
         "the constructor": 1,
         "tables": 1,
-        # Of one row, to see how many features there are, and of both shards.
-        "reading": 3,
+        # Of one row, to see how many features there are, and of the 7 ranges of rows in the two shards.
+        "reading": 8,
         "preparing": 1,
         "init": 1,
         "keys": 4,

@@ -6,17 +6,17 @@ import asyncio
 
 import pytest
 
-from paramserver.client.local.in_process import at_once
-from server.severalservers import DEADLINE_S, Servers
+from tests.in_process import at_once
+from tests.server.severalservers import DEADLINE_S, Servers
 
 
 def test_it_begins_anew_with_all_of_them(monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
         async with asyncio.timeout(DEADLINE_S):
             servers = Servers(3)
-            monkeypatch.setattr("paramserver.server.cluster.coordinator.FollowerClient", servers.link)
+            monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
             try:
-                while not servers.coordinator._is_open:
+                while not servers.coordinator.followers.is_open:
                     await asyncio.sleep(0.001)
                 worker = asyncio.create_task(servers.work("w", at_once))
                 servers.workers = {"w": worker}

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from paramserver.wire.errors import Busy
+from paramserver.worker import __main__ as command
 from paramserver.worker import reconnect
 
 
@@ -34,4 +37,62 @@ def test_the_same_reason_is_logged_once_for_each_outage(
     monkeypatch.setattr(reconnect, "check_key", lambda _address: None)
     monkeypatch.setattr(reconnect, "FIRST_BACKOFF_S", 0.0)
     asyncio.run(reconnect.work(lambda: ["127.0.0.1:1"], session, patience_s=60))
-    assert [record.message for record in caplog.records] == ["no server answers: refused; trying again"] * 2
+    assert [record.message for record in caplog.records] == [
+        "no server answers: refused; trying again for up to 60 s"
+    ] * 2
+
+
+def pass_time(monkeypatch: pytest.MonkeyPatch, outcomes: list[tuple[str, Busy | None]]) -> None:
+    """Let every attempt to connect take ten seconds and have the next outcome. After the last, stop the worker."""
+    count = len(outcomes)
+
+    async def follow(_addresses: Sequence[str], _session: object) -> tuple[str, Busy | None]:
+        if not outcomes:
+            raise asyncio.CancelledError
+        return outcomes.pop(0)
+
+    monkeypatch.setattr(reconnect, "_follow", follow)
+    monkeypatch.setattr(reconnect, "likely_cause", lambda _address: "")
+    monkeypatch.setattr(reconnect, "check_key", lambda _address: None)
+    monkeypatch.setattr(reconnect, "FIRST_BACKOFF_S", 0.0)
+    monkeypatch.setattr(reconnect, "time", SimpleNamespace(monotonic=lambda: 10.0 * (count - len(outcomes))))
+
+
+def test_a_standing_worker_outlasts_an_hour_and_logs_three_lines(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    pass_time(monkeypatch, [("refused", None)] * 400)
+    session: Any = SimpleNamespace(joined=False)
+    asyncio.run(reconnect.work(lambda: ["a:1"], session, math.inf))
+    assert caplog.messages == [
+        "refused; trying again without a time limit",
+        "still waiting for a server at a:1 after 30 minutes",
+        "still waiting for a server at a:1 after 60 minutes",
+    ]
+
+
+def test_a_standing_worker_gives_up_a_minute_after_its_name_was_first_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    outcomes: list[tuple[str, Busy | None]] = [*[("refused", None)] * 20, *[("taken", Busy("taken"))] * 10]
+    pass_time(monkeypatch, outcomes)
+    session: Any = SimpleNamespace(joined=False)
+    with pytest.raises(Busy):
+        asyncio.run(reconnect.work(lambda: ["a:1"], session, math.inf))
+    assert len(outcomes) == 3
+
+
+@pytest.mark.parametrize(
+    ("options", "patience_s"), [([], math.inf), (["--once"], 600), (["--once", "--connect-timeout", "5"], 5)]
+)
+def test_only_once_or_a_timeout_limits_the_wait(
+    monkeypatch: pytest.MonkeyPatch, options: list[str], patience_s: float
+) -> None:
+    given = []
+
+    async def work(_locate: object, _session: object, patience_s: float) -> None:
+        given.append(patience_s)
+
+    monkeypatch.setattr(command, "work_until_signalled", work)
+    monkeypatch.setattr(command, "log_to_stderr", lambda: None)
+    monkeypatch.setattr(command, "keep_freed_memory", lambda: None)
+    command.main(["--unrestricted", *options])
+    assert given == [patience_s]

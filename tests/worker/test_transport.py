@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import os
 from collections import deque
 from typing import Any
@@ -12,9 +13,10 @@ import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError
-from paramserver.wire.job import Job
-from paramserver.wire.layout import Array
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport import shared_memory as sharing
+from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import decode_server_message, encode
 from paramserver.wire.transport.shared_memory import PROBE_BYTES, SharedVector
 from paramserver.worker.identity import Identity
@@ -55,7 +57,16 @@ def proofs(transport: str, *messages: pb.TrainResponse) -> list[bytes]:
 
 
 def welcome(probe: pb.SharedMemory | None) -> pb.TrainResponse:
-    return pb.TrainResponse(welcome=pb.Welcome(protocol=1, chunk_bytes=1 << 20, probe=probe))
+    digest = hashlib.sha256(bytes(range(PROBE_BYTES))).digest()
+    return pb.TrainResponse(
+        welcome=pb.Welcome(protocol=PROTOCOL, chunk_bytes=1 << 20, probe=probe, probe_sha256=digest)
+    )
+
+
+def test_the_probe_of_another_server_with_the_same_process_id_is_no_proof() -> None:
+    """Machines that were started in the same way have the same process ids. Their workers would prove each other."""
+    other = SharedVector.create(PROBE_BYTES, np.dtype(np.uint8))
+    assert proofs("auto", welcome(pb.SharedMemory(pid=os.getpid(), descriptor=other.descriptor))) == []
 
 
 def test_memory_that_is_seen_is_proved_unless_it_shall_not_be() -> None:

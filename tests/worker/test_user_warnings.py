@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import warnings
 from contextvars import copy_context
-from pathlib import Path
 
 import pytest
 
-from paramserver.data.user.access import Access, restricted
+from paramserver.models.loading.error_text import withheld
 from paramserver.worker import user_warnings
 
 pytestmark = pytest.mark.filterwarnings("default")
@@ -42,8 +41,8 @@ def test_every_job_has_its_own_warnings_and_others_are_shown_as_before() -> None
     assert user_warnings.take() == []
 
 
-def test_a_restricted_worker_keeps_the_text(tmp_path: Path) -> None:
-    with restricted(Access(tmp_path)):
+def test_a_restricted_worker_keeps_the_text() -> None:
+    with withheld():
         (note,) = found("a secret")
     assert note.startswith("UserWarning (test_user_warnings.py, line ")
     assert note.endswith("which the worker's log explains")

@@ -6,6 +6,93 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class FailureKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    FAILURE_KIND_UNSPECIFIED: _ClassVar[FailureKind]
+    FAILURE_KIND_JOB: _ClassVar[FailureKind]
+    FAILURE_KIND_DATA: _ClassVar[FailureKind]
+    FAILURE_KIND_MODEL: _ClassVar[FailureKind]
+    FAILURE_KIND_NOT_FINITE: _ClassVar[FailureKind]
+
+class JobState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    JOB_STATE_UNSPECIFIED: _ClassVar[JobState]
+    JOB_STATE_IDLE: _ClassVar[JobState]
+    JOB_STATE_STATISTICS: _ClassVar[JobState]
+    JOB_STATE_INITIALISE: _ClassVar[JobState]
+    JOB_STATE_TRAIN: _ClassVar[JobState]
+    JOB_STATE_DONE: _ClassVar[JobState]
+    JOB_STATE_FAILED: _ClassVar[JobState]
+    JOB_STATE_STOPPED: _ClassVar[JobState]
+    JOB_STATE_REFUSED: _ClassVar[JobState]
+    JOB_STATE_FOLLOWING: _ClassVar[JobState]
+
+class Cause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    CAUSE_UNSPECIFIED: _ClassVar[Cause]
+    CAUSE_STEPS: _ClassVar[Cause]
+    CAUSE_CONVERGED: _ClassVar[Cause]
+    CAUSE_STALLED: _ClassVar[Cause]
+    CAUSE_TARGET: _ClassVar[Cause]
+    CAUSE_VALIDATION: _ClassVar[Cause]
+    CAUSE_TIME: _ClassVar[Cause]
+    CAUSE_REQUEST: _ClassVar[Cause]
+    CAUSE_INTERRUPT: _ClassVar[Cause]
+
+class WorkerState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    WORKER_STATE_UNSPECIFIED: _ClassVar[WorkerState]
+    WORKER_STATE_READY: _ClassVar[WorkerState]
+    WORKER_STATE_SILENT: _ClassVar[WorkerState]
+    WORKER_STATE_STUCK: _ClassVar[WorkerState]
+    WORKER_STATE_SLOW: _ClassVar[WorkerState]
+    WORKER_STATE_FAILED: _ClassVar[WorkerState]
+    WORKER_STATE_LEFT: _ClassVar[WorkerState]
+    WORKER_STATE_DIED: _ClassVar[WorkerState]
+
+class WorkerActivity(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    WORKER_ACTIVITY_UNSPECIFIED: _ClassVar[WorkerActivity]
+    WORKER_ACTIVITY_COMPUTES: _ClassVar[WorkerActivity]
+    WORKER_ACTIVITY_WAITS: _ClassVar[WorkerActivity]
+    WORKER_ACTIVITY_FINISHED: _ClassVar[WorkerActivity]
+FAILURE_KIND_UNSPECIFIED: FailureKind
+FAILURE_KIND_JOB: FailureKind
+FAILURE_KIND_DATA: FailureKind
+FAILURE_KIND_MODEL: FailureKind
+FAILURE_KIND_NOT_FINITE: FailureKind
+JOB_STATE_UNSPECIFIED: JobState
+JOB_STATE_IDLE: JobState
+JOB_STATE_STATISTICS: JobState
+JOB_STATE_INITIALISE: JobState
+JOB_STATE_TRAIN: JobState
+JOB_STATE_DONE: JobState
+JOB_STATE_FAILED: JobState
+JOB_STATE_STOPPED: JobState
+JOB_STATE_REFUSED: JobState
+JOB_STATE_FOLLOWING: JobState
+CAUSE_UNSPECIFIED: Cause
+CAUSE_STEPS: Cause
+CAUSE_CONVERGED: Cause
+CAUSE_STALLED: Cause
+CAUSE_TARGET: Cause
+CAUSE_VALIDATION: Cause
+CAUSE_TIME: Cause
+CAUSE_REQUEST: Cause
+CAUSE_INTERRUPT: Cause
+WORKER_STATE_UNSPECIFIED: WorkerState
+WORKER_STATE_READY: WorkerState
+WORKER_STATE_SILENT: WorkerState
+WORKER_STATE_STUCK: WorkerState
+WORKER_STATE_SLOW: WorkerState
+WORKER_STATE_FAILED: WorkerState
+WORKER_STATE_LEFT: WorkerState
+WORKER_STATE_DIED: WorkerState
+WORKER_ACTIVITY_UNSPECIFIED: WorkerActivity
+WORKER_ACTIVITY_COMPUTES: WorkerActivity
+WORKER_ACTIVITY_WAITS: WorkerActivity
+WORKER_ACTIVITY_FINISHED: WorkerActivity
+
 class TrainRequest(_message.Message):
     __slots__ = ("join", "pull", "shard_stats", "initial", "push", "heartbeat", "leave", "failure", "share", "slot", "pushes", "pull_rows", "push_rows", "move", "scores", "filler", "payload")
     JOIN_FIELD_NUMBER: _ClassVar[int]
@@ -72,8 +159,18 @@ class TrainResponse(_message.Message):
     payload: bytes
     def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., job: _Optional[_Union[JobStarted, _Mapping]] = ..., stats: _Optional[_Union[DatasetStats, _Mapping]] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., work: _Optional[_Union[Work, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., ended: _Optional[_Union[JobEnded, _Mapping]] = ..., rows: _Optional[_Union[Rows, _Mapping]] = ..., moved: _Optional[_Union[Moved, _Mapping]] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ..., filler: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
+class ProbeRequest(_message.Message):
+    __slots__ = ("payload",)
+    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    payload: bytes
+    def __init__(self, payload: _Optional[bytes] = ...) -> None: ...
+
+class ProbeResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class Join(_message.Message):
-    __slots__ = ("protocol", "worker", "host", "pid", "accepts", "pinned", "instance", "acknowledge", "partition", "partitions", "features", "job_id")
+    __slots__ = ("protocol", "worker", "host", "pid", "accepts", "pinned", "instance", "acknowledge", "bytes_per_s", "processes", "round", "partition", "partitions", "features", "job_id")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
@@ -82,6 +179,9 @@ class Join(_message.Message):
     PINNED_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGE_FIELD_NUMBER: _ClassVar[int]
+    BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    PROCESSES_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
@@ -94,27 +194,32 @@ class Join(_message.Message):
     pinned: _containers.RepeatedScalarFieldContainer[int]
     instance: int
     acknowledge: bool
+    bytes_per_s: float
+    processes: int
+    round: int
     partition: int
     partitions: int
     features: _containers.RepeatedScalarFieldContainer[str]
     job_id: str
-    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., accepts: _Optional[_Iterable[int]] = ..., pinned: _Optional[_Iterable[int]] = ..., instance: _Optional[int] = ..., acknowledge: bool = ..., partition: _Optional[int] = ..., partitions: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., job_id: _Optional[str] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., accepts: _Optional[_Iterable[int]] = ..., pinned: _Optional[_Iterable[int]] = ..., instance: _Optional[int] = ..., acknowledge: bool = ..., bytes_per_s: _Optional[float] = ..., processes: _Optional[int] = ..., round: _Optional[int] = ..., partition: _Optional[int] = ..., partitions: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., job_id: _Optional[str] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("protocol", "chunk_bytes", "probe", "port", "token", "cluster")
+    __slots__ = ("protocol", "chunk_bytes", "probe", "probe_sha256", "port", "token", "cluster")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     CHUNK_BYTES_FIELD_NUMBER: _ClassVar[int]
     PROBE_FIELD_NUMBER: _ClassVar[int]
+    PROBE_SHA256_FIELD_NUMBER: _ClassVar[int]
     PORT_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     chunk_bytes: int
     probe: SharedMemory
+    probe_sha256: bytes
     port: int
     token: bytes
     cluster: bytes
-    def __init__(self, protocol: _Optional[int] = ..., chunk_bytes: _Optional[int] = ..., probe: _Optional[_Union[SharedMemory, _Mapping]] = ..., port: _Optional[int] = ..., token: _Optional[bytes] = ..., cluster: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., chunk_bytes: _Optional[int] = ..., probe: _Optional[_Union[SharedMemory, _Mapping]] = ..., probe_sha256: _Optional[bytes] = ..., port: _Optional[int] = ..., token: _Optional[bytes] = ..., cluster: _Optional[bytes] = ...) -> None: ...
 
 class SharedMemory(_message.Message):
     __slots__ = ("pid", "descriptor")
@@ -147,33 +252,125 @@ class Moved(_message.Message):
     def __init__(self, done: bool = ..., plain: bool = ..., pings: bool = ...) -> None: ...
 
 class Slot(_message.Message):
-    __slots__ = ("shard", "memory")
-    SHARD_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("number", "memory")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
     MEMORY_FIELD_NUMBER: _ClassVar[int]
-    shard: int
+    number: int
     memory: SharedMemory
-    def __init__(self, shard: _Optional[int] = ..., memory: _Optional[_Union[SharedMemory, _Mapping]] = ...) -> None: ...
+    def __init__(self, number: _Optional[int] = ..., memory: _Optional[_Union[SharedMemory, _Mapping]] = ...) -> None: ...
 
 class JobStarted(_message.Message):
-    __slots__ = ("job_id", "job_json", "heartbeat_s", "sampling_key")
+    __slots__ = ("job_id", "job_json", "heartbeat_s", "sampling_key", "admission")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     JOB_JSON_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_S_FIELD_NUMBER: _ClassVar[int]
     SAMPLING_KEY_FIELD_NUMBER: _ClassVar[int]
+    ADMISSION_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     job_json: str
     heartbeat_s: float
     sampling_key: bytes
-    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., heartbeat_s: _Optional[float] = ..., sampling_key: _Optional[bytes] = ...) -> None: ...
+    admission: Admission
+    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., heartbeat_s: _Optional[float] = ..., sampling_key: _Optional[bytes] = ..., admission: _Optional[_Union[Admission, _Mapping]] = ...) -> None: ...
+
+class Admission(_message.Message):
+    __slots__ = ("round", "loads", "is_main")
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    LOADS_FIELD_NUMBER: _ClassVar[int]
+    IS_MAIN_FIELD_NUMBER: _ClassVar[int]
+    round: int
+    loads: bool
+    is_main: bool
+    def __init__(self, round: _Optional[int] = ..., loads: bool = ..., is_main: bool = ...) -> None: ...
+
+class Round(_message.Message):
+    __slots__ = ("number", "has_sum", "loss", "weight", "samples", "saves", "is_main")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    HAS_SUM_FIELD_NUMBER: _ClassVar[int]
+    LOSS_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    SAVES_FIELD_NUMBER: _ClassVar[int]
+    IS_MAIN_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    has_sum: bool
+    loss: float
+    weight: float
+    samples: int
+    saves: bool
+    is_main: bool
+    def __init__(self, number: _Optional[int] = ..., has_sum: bool = ..., loss: _Optional[float] = ..., weight: _Optional[float] = ..., samples: _Optional[int] = ..., saves: bool = ..., is_main: bool = ...) -> None: ...
+
+class SaveStateRequest(_message.Message):
+    __slots__ = ("job_id", "round", "is_last", "digest", "worker", "last", "payload")
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    IS_LAST_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    WORKER_FIELD_NUMBER: _ClassVar[int]
+    LAST_FIELD_NUMBER: _ClassVar[int]
+    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    round: int
+    is_last: bool
+    digest: bytes
+    worker: str
+    last: bool
+    payload: bytes
+    def __init__(self, job_id: _Optional[str] = ..., round: _Optional[int] = ..., is_last: bool = ..., digest: _Optional[bytes] = ..., worker: _Optional[str] = ..., last: bool = ..., payload: _Optional[bytes] = ...) -> None: ...
+
+class SaveStateResponse(_message.Message):
+    __slots__ = ("send", "differs")
+    SEND_FIELD_NUMBER: _ClassVar[int]
+    DIFFERS_FIELD_NUMBER: _ClassVar[int]
+    send: bool
+    differs: bool
+    def __init__(self, send: bool = ..., differs: bool = ...) -> None: ...
+
+class KeepOpenRequest(_message.Message):
+    __slots__ = ("name", "seconds")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    seconds: float
+    def __init__(self, name: _Optional[str] = ..., seconds: _Optional[float] = ...) -> None: ...
+
+class KeepOpenResponse(_message.Message):
+    __slots__ = ("left_s",)
+    class LeftSEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: float
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
+    LEFT_S_FIELD_NUMBER: _ClassVar[int]
+    left_s: _containers.ScalarMap[str, float]
+    def __init__(self, left_s: _Optional[_Mapping[str, float]] = ...) -> None: ...
+
+class LoadStateRequest(_message.Message):
+    __slots__ = ("job_id", "round")
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    round: int
+    def __init__(self, job_id: _Optional[str] = ..., round: _Optional[int] = ...) -> None: ...
+
+class LoadStateResponse(_message.Message):
+    __slots__ = ("payload",)
+    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    payload: bytes
+    def __init__(self, payload: _Optional[bytes] = ...) -> None: ...
 
 class DatasetStats(_message.Message):
-    __slots__ = ("rows", "features", "classes", "columns", "label", "notes", "labels", "sparse", "categories", "names", "weight", "source_version", "dates", "label_type")
+    __slots__ = ("rows", "features", "classes", "columns", "label", "notes", "left_out_rows", "labels", "sparse", "categories", "names", "weight", "source_version", "dates", "label_type", "label_mean", "label_deviation", "class_sizes")
     ROWS_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
     CLASSES_FIELD_NUMBER: _ClassVar[int]
     COLUMNS_FIELD_NUMBER: _ClassVar[int]
     LABEL_FIELD_NUMBER: _ClassVar[int]
     NOTES_FIELD_NUMBER: _ClassVar[int]
+    LEFT_OUT_ROWS_FIELD_NUMBER: _ClassVar[int]
     LABELS_FIELD_NUMBER: _ClassVar[int]
     SPARSE_FIELD_NUMBER: _ClassVar[int]
     CATEGORIES_FIELD_NUMBER: _ClassVar[int]
@@ -182,12 +379,16 @@ class DatasetStats(_message.Message):
     SOURCE_VERSION_FIELD_NUMBER: _ClassVar[int]
     DATES_FIELD_NUMBER: _ClassVar[int]
     LABEL_TYPE_FIELD_NUMBER: _ClassVar[int]
+    LABEL_MEAN_FIELD_NUMBER: _ClassVar[int]
+    LABEL_DEVIATION_FIELD_NUMBER: _ClassVar[int]
+    CLASS_SIZES_FIELD_NUMBER: _ClassVar[int]
     rows: int
     features: int
     classes: int
     columns: _containers.RepeatedScalarFieldContainer[str]
     label: str
     notes: _containers.RepeatedScalarFieldContainer[str]
+    left_out_rows: int
     labels: _containers.RepeatedScalarFieldContainer[int]
     sparse: bool
     categories: _containers.RepeatedCompositeFieldContainer[Categories]
@@ -196,7 +397,18 @@ class DatasetStats(_message.Message):
     source_version: str
     dates: _containers.RepeatedScalarFieldContainer[int]
     label_type: str
-    def __init__(self, rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., categories: _Optional[_Iterable[_Union[Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ...) -> None: ...
+    label_mean: float
+    label_deviation: float
+    class_sizes: _containers.RepeatedCompositeFieldContainer[ClassSize]
+    def __init__(self, rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., left_out_rows: _Optional[int] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., categories: _Optional[_Iterable[_Union[Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ..., label_mean: _Optional[float] = ..., label_deviation: _Optional[float] = ..., class_sizes: _Optional[_Iterable[_Union[ClassSize, _Mapping]]] = ...) -> None: ...
+
+class ClassSize(_message.Message):
+    __slots__ = ("label", "weight")
+    LABEL_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    label: str
+    weight: float
+    def __init__(self, label: _Optional[str] = ..., weight: _Optional[float] = ...) -> None: ...
 
 class Categories(_message.Message):
     __slots__ = ("column", "values", "many", "counts", "rest", "whole")
@@ -249,24 +461,29 @@ class Tensor(_message.Message):
     def __init__(self, name: _Optional[str] = ..., shape: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PullWork(_message.Message):
-    __slots__ = ("held", "job_id", "version", "number")
+    __slots__ = ("held", "job_id", "computing_s", "version", "number")
     HELD_FIELD_NUMBER: _ClassVar[int]
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    COMPUTING_S_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     held: int
     job_id: str
+    computing_s: float
     version: int
     number: int
-    def __init__(self, held: _Optional[int] = ..., job_id: _Optional[str] = ..., version: _Optional[int] = ..., number: _Optional[int] = ...) -> None: ...
+    def __init__(self, held: _Optional[int] = ..., job_id: _Optional[str] = ..., computing_s: _Optional[float] = ..., version: _Optional[int] = ..., number: _Optional[int] = ...) -> None: ...
 
 class Work(_message.Message):
-    __slots__ = ("version", "offset", "last", "assignments", "heartbeat_s", "number", "in_step")
+    __slots__ = ("version", "offset", "last", "assignments", "heartbeat_s", "sums", "round", "is_change", "number", "in_step")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENTS_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_S_FIELD_NUMBER: _ClassVar[int]
+    SUMS_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    IS_CHANGE_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     IN_STEP_FIELD_NUMBER: _ClassVar[int]
     version: int
@@ -274,9 +491,12 @@ class Work(_message.Message):
     last: bool
     assignments: _containers.RepeatedCompositeFieldContainer[Assignment]
     heartbeat_s: float
+    sums: bool
+    round: Round
+    is_change: bool
     number: int
     in_step: bool
-    def __init__(self, version: _Optional[int] = ..., offset: _Optional[int] = ..., last: bool = ..., assignments: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., heartbeat_s: _Optional[float] = ..., number: _Optional[int] = ..., in_step: bool = ...) -> None: ...
+    def __init__(self, version: _Optional[int] = ..., offset: _Optional[int] = ..., last: bool = ..., assignments: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., heartbeat_s: _Optional[float] = ..., sums: bool = ..., round: _Optional[_Union[Round, _Mapping]] = ..., is_change: bool = ..., number: _Optional[int] = ..., in_step: bool = ...) -> None: ...
 
 class Assignment(_message.Message):
     __slots__ = ("kind", "shard", "term", "step")
@@ -303,7 +523,7 @@ class Assignment(_message.Message):
     def __init__(self, kind: _Optional[_Union[Assignment.Kind, str]] = ..., shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ...) -> None: ...
 
 class ShardStats(_message.Message):
-    __slots__ = ("shard", "term", "rows", "features", "classes", "columns", "label", "notes", "labels", "sparse", "source_rows", "categories", "names", "weight", "counts", "source_version", "dates", "label_type")
+    __slots__ = ("shard", "term", "rows", "features", "classes", "columns", "label", "notes", "left_out_rows", "labels", "sparse", "source_rows", "categories", "names", "weight", "counts", "source_version", "dates", "label_type", "label_mean", "label_variance", "class_sizes")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
@@ -312,6 +532,7 @@ class ShardStats(_message.Message):
     COLUMNS_FIELD_NUMBER: _ClassVar[int]
     LABEL_FIELD_NUMBER: _ClassVar[int]
     NOTES_FIELD_NUMBER: _ClassVar[int]
+    LEFT_OUT_ROWS_FIELD_NUMBER: _ClassVar[int]
     LABELS_FIELD_NUMBER: _ClassVar[int]
     SPARSE_FIELD_NUMBER: _ClassVar[int]
     SOURCE_ROWS_FIELD_NUMBER: _ClassVar[int]
@@ -322,6 +543,9 @@ class ShardStats(_message.Message):
     SOURCE_VERSION_FIELD_NUMBER: _ClassVar[int]
     DATES_FIELD_NUMBER: _ClassVar[int]
     LABEL_TYPE_FIELD_NUMBER: _ClassVar[int]
+    LABEL_MEAN_FIELD_NUMBER: _ClassVar[int]
+    LABEL_VARIANCE_FIELD_NUMBER: _ClassVar[int]
+    CLASS_SIZES_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     rows: int
@@ -330,6 +554,7 @@ class ShardStats(_message.Message):
     columns: _containers.RepeatedScalarFieldContainer[str]
     label: str
     notes: _containers.RepeatedScalarFieldContainer[str]
+    left_out_rows: int
     labels: _containers.RepeatedScalarFieldContainer[int]
     sparse: bool
     source_rows: int
@@ -340,10 +565,13 @@ class ShardStats(_message.Message):
     source_version: str
     dates: _containers.RepeatedScalarFieldContainer[int]
     label_type: str
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., source_rows: _Optional[int] = ..., categories: _Optional[_Iterable[_Union[Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., counts: _Optional[_Iterable[float]] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ...) -> None: ...
+    label_mean: float
+    label_variance: float
+    class_sizes: _containers.RepeatedCompositeFieldContainer[ClassSize]
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., left_out_rows: _Optional[int] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., source_rows: _Optional[int] = ..., categories: _Optional[_Iterable[_Union[Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., counts: _Optional[_Iterable[float]] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ..., label_mean: _Optional[float] = ..., label_variance: _Optional[float] = ..., class_sizes: _Optional[_Iterable[_Union[ClassSize, _Mapping]]] = ...) -> None: ...
 
 class Initial(_message.Message):
-    __slots__ = ("shard", "term", "tensors", "offset", "tables", "rows", "table", "count")
+    __slots__ = ("shard", "term", "tensors", "offset", "tables", "rows", "table", "count", "has_versions")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     TENSORS_FIELD_NUMBER: _ClassVar[int]
@@ -352,6 +580,7 @@ class Initial(_message.Message):
     ROWS_FIELD_NUMBER: _ClassVar[int]
     TABLE_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
+    HAS_VERSIONS_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     tensors: _containers.RepeatedCompositeFieldContainer[Tensor]
@@ -360,19 +589,24 @@ class Initial(_message.Message):
     rows: int
     table: int
     count: int
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[Tensor, _Mapping]]] = ..., offset: _Optional[int] = ..., tables: _Optional[_Iterable[_Union[Table, _Mapping]]] = ..., rows: _Optional[int] = ..., table: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
+    has_versions: bool
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[Tensor, _Mapping]]] = ..., offset: _Optional[int] = ..., tables: _Optional[_Iterable[_Union[Table, _Mapping]]] = ..., rows: _Optional[int] = ..., table: _Optional[int] = ..., count: _Optional[int] = ..., has_versions: bool = ...) -> None: ...
 
 class Push(_message.Message):
-    __slots__ = ("shard", "term", "step", "version", "samples", "loss", "offset", "pull", "shared", "rows", "number")
+    __slots__ = ("shard", "term", "step", "version", "samples", "loss", "denominator", "offset", "pull", "shared", "slot", "rest", "computing_s", "rows", "number")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
+    DENOMINATOR_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     PULL_FIELD_NUMBER: _ClassVar[int]
     SHARED_FIELD_NUMBER: _ClassVar[int]
+    SLOT_FIELD_NUMBER: _ClassVar[int]
+    REST_FIELD_NUMBER: _ClassVar[int]
+    COMPUTING_S_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     shard: int
@@ -381,12 +615,30 @@ class Push(_message.Message):
     version: int
     samples: int
     loss: float
+    denominator: float
     offset: int
     pull: bool
     shared: bool
+    slot: int
+    rest: _containers.RepeatedCompositeFieldContainer[Addend]
+    computing_s: float
     rows: int
     number: int
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., samples: _Optional[int] = ..., loss: _Optional[float] = ..., offset: _Optional[int] = ..., pull: bool = ..., shared: bool = ..., rows: _Optional[int] = ..., number: _Optional[int] = ...) -> None: ...
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., samples: _Optional[int] = ..., loss: _Optional[float] = ..., denominator: _Optional[float] = ..., offset: _Optional[int] = ..., pull: bool = ..., shared: bool = ..., slot: _Optional[int] = ..., rest: _Optional[_Iterable[_Union[Addend, _Mapping]]] = ..., computing_s: _Optional[float] = ..., rows: _Optional[int] = ..., number: _Optional[int] = ...) -> None: ...
+
+class Addend(_message.Message):
+    __slots__ = ("term", "samples", "loss", "denominator", "rows")
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    LOSS_FIELD_NUMBER: _ClassVar[int]
+    DENOMINATOR_FIELD_NUMBER: _ClassVar[int]
+    ROWS_FIELD_NUMBER: _ClassVar[int]
+    term: int
+    samples: int
+    loss: float
+    denominator: float
+    rows: int
+    def __init__(self, term: _Optional[int] = ..., samples: _Optional[int] = ..., loss: _Optional[float] = ..., denominator: _Optional[float] = ..., rows: _Optional[int] = ...) -> None: ...
 
 class Scores(_message.Message):
     __slots__ = ("shard", "term", "step", "version", "loss", "metrics")
@@ -455,10 +707,16 @@ class Pushes(_message.Message):
     def __init__(self, pushes: _Optional[_Iterable[_Union[Push, _Mapping]]] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("notes",)
+    __slots__ = ("transfers", "fallback", "notes", "begins")
+    TRANSFERS_FIELD_NUMBER: _ClassVar[int]
+    FALLBACK_FIELD_NUMBER: _ClassVar[int]
     NOTES_FIELD_NUMBER: _ClassVar[int]
+    BEGINS_FIELD_NUMBER: _ClassVar[int]
+    transfers: bool
+    fallback: str
     notes: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, notes: _Optional[_Iterable[str]] = ...) -> None: ...
+    begins: bool
+    def __init__(self, transfers: bool = ..., fallback: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., begins: bool = ...) -> None: ...
 
 class Leave(_message.Message):
     __slots__ = ("reason",)
@@ -471,8 +729,8 @@ class Failure(_message.Message):
     REASON_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     reason: str
-    kind: str
-    def __init__(self, reason: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
+    kind: FailureKind
+    def __init__(self, reason: _Optional[str] = ..., kind: _Optional[_Union[FailureKind, str]] = ...) -> None: ...
 
 class Refusal(_message.Message):
     __slots__ = ("code", "shard", "step", "reason")
@@ -518,9 +776,9 @@ class JobEnded(_message.Message):
     STATUS_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     job_id: str
-    status: str
+    status: JobState
     reason: str
-    def __init__(self, job_id: _Optional[str] = ..., status: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., status: _Optional[_Union[JobState, str]] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class SubmitRequest(_message.Message):
     __slots__ = ("job_id", "job_json", "user")
@@ -538,12 +796,52 @@ class SubmitResponse(_message.Message):
     job_id: str
     def __init__(self, job_id: _Optional[str] = ...) -> None: ...
 
+class ResumeRequest(_message.Message):
+    __slots__ = ("job", "finished_steps", "chunk")
+    JOB_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_STEPS_FIELD_NUMBER: _ClassVar[int]
+    CHUNK_FIELD_NUMBER: _ClassVar[int]
+    job: SubmitRequest
+    finished_steps: int
+    chunk: SnapshotChunk
+    def __init__(self, job: _Optional[_Union[SubmitRequest, _Mapping]] = ..., finished_steps: _Optional[int] = ..., chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ...) -> None: ...
+
+class ResumeResponse(_message.Message):
+    __slots__ = ("resumed",)
+    RESUMED_FIELD_NUMBER: _ClassVar[int]
+    resumed: bool
+    def __init__(self, resumed: bool = ...) -> None: ...
+
+class ReadSnapshotRequest(_message.Message):
+    __slots__ = ("job_id",)
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    def __init__(self, job_id: _Optional[str] = ...) -> None: ...
+
+class ReadSnapshotResponse(_message.Message):
+    __slots__ = ("chunk",)
+    CHUNK_FIELD_NUMBER: _ClassVar[int]
+    chunk: SnapshotChunk
+    def __init__(self, chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ...) -> None: ...
+
+class SnapshotChunk(_message.Message):
+    __slots__ = ("partition", "sha256", "payload")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    SHA256_FIELD_NUMBER: _ClassVar[int]
+    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    partition: int
+    sha256: bytes
+    payload: bytes
+    def __init__(self, partition: _Optional[int] = ..., sha256: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
+
 class StatusRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("job_id",)
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    def __init__(self, job_id: _Optional[str] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("job_id", "job_json", "state", "reason", "version", "clock", "total_steps", "workers", "shards", "waiting_for", "staleness", "rejected", "bytes_received", "bytes_sent", "loss", "seconds", "samples", "stats", "moments", "durability", "left", "table_rows", "partitions", "failure", "steps_per_epoch", "validation", "best", "submitted_by")
+    __slots__ = ("job_id", "job_json", "state", "reason", "cause", "refusals", "fallbacks", "version", "clock", "total_steps", "workers", "shards", "waiting_for", "staleness", "rejected", "bytes_received", "bytes_sent", "loss", "seconds", "samples", "stats", "moments", "durability", "left", "table_rows", "removed_rows", "partitions", "failure", "steps_per_epoch", "validation", "best", "submitted_by", "bytes_shared", "snapshot_bytes", "lacks_state", "bottleneck")
     class StalenessEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -569,6 +867,9 @@ class StatusResponse(_message.Message):
     JOB_JSON_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    REFUSALS_FIELD_NUMBER: _ClassVar[int]
+    FALLBACKS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     CLOCK_FIELD_NUMBER: _ClassVar[int]
     TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -587,16 +888,24 @@ class StatusResponse(_message.Message):
     DURABILITY_FIELD_NUMBER: _ClassVar[int]
     LEFT_FIELD_NUMBER: _ClassVar[int]
     TABLE_ROWS_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_ROWS_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     STEPS_PER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     VALIDATION_FIELD_NUMBER: _ClassVar[int]
     BEST_FIELD_NUMBER: _ClassVar[int]
     SUBMITTED_BY_FIELD_NUMBER: _ClassVar[int]
+    BYTES_SHARED_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_BYTES_FIELD_NUMBER: _ClassVar[int]
+    LACKS_STATE_FIELD_NUMBER: _ClassVar[int]
+    BOTTLENECK_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     job_json: str
-    state: str
+    state: JobState
     reason: str
+    cause: Cause
+    refusals: _containers.RepeatedScalarFieldContainer[str]
+    fallbacks: _containers.RepeatedScalarFieldContainer[str]
     version: int
     clock: _containers.RepeatedScalarFieldContainer[int]
     total_steps: int
@@ -615,19 +924,25 @@ class StatusResponse(_message.Message):
     durability: str
     left: _containers.RepeatedCompositeFieldContainer[WorkerStatus]
     table_rows: _containers.ScalarMap[str, int]
+    removed_rows: int
     partitions: _containers.RepeatedCompositeFieldContainer[PartitionStatus]
-    failure: str
+    failure: FailureKind
     steps_per_epoch: float
     validation: Validation
     best: Validation
     submitted_by: str
-    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., version: _Optional[int] = ..., clock: _Optional[_Iterable[int]] = ..., total_steps: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[_Union[Wait, _Mapping]]] = ..., staleness: _Optional[_Mapping[int, int]] = ..., rejected: _Optional[_Mapping[str, int]] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ..., loss: _Optional[float] = ..., seconds: _Optional[float] = ..., samples: _Optional[int] = ..., stats: _Optional[_Union[DatasetStats, _Mapping]] = ..., moments: _Optional[bytes] = ..., durability: _Optional[str] = ..., left: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., table_rows: _Optional[_Mapping[str, int]] = ..., partitions: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., failure: _Optional[str] = ..., steps_per_epoch: _Optional[float] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ..., best: _Optional[_Union[Validation, _Mapping]] = ..., submitted_by: _Optional[str] = ...) -> None: ...
+    bytes_shared: int
+    snapshot_bytes: int
+    lacks_state: bool
+    bottleneck: str
+    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., state: _Optional[_Union[JobState, str]] = ..., reason: _Optional[str] = ..., cause: _Optional[_Union[Cause, str]] = ..., refusals: _Optional[_Iterable[str]] = ..., fallbacks: _Optional[_Iterable[str]] = ..., version: _Optional[int] = ..., clock: _Optional[_Iterable[int]] = ..., total_steps: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[_Union[Wait, _Mapping]]] = ..., staleness: _Optional[_Mapping[int, int]] = ..., rejected: _Optional[_Mapping[str, int]] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ..., loss: _Optional[float] = ..., seconds: _Optional[float] = ..., samples: _Optional[int] = ..., stats: _Optional[_Union[DatasetStats, _Mapping]] = ..., moments: _Optional[bytes] = ..., durability: _Optional[str] = ..., left: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., table_rows: _Optional[_Mapping[str, int]] = ..., removed_rows: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., failure: _Optional[_Union[FailureKind, str]] = ..., steps_per_epoch: _Optional[float] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ..., best: _Optional[_Union[Validation, _Mapping]] = ..., submitted_by: _Optional[str] = ..., bytes_shared: _Optional[int] = ..., snapshot_bytes: _Optional[int] = ..., lacks_state: bool = ..., bottleneck: _Optional[str] = ...) -> None: ...
 
 class PartitionStatus(_message.Message):
-    __slots__ = ("partition", "address", "state", "version", "start", "elements", "bytes_received", "bytes_sent")
+    __slots__ = ("partition", "address", "state", "ready", "version", "start", "elements", "bytes_received", "bytes_sent")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
+    READY_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     ELEMENTS_FIELD_NUMBER: _ClassVar[int]
@@ -636,15 +951,16 @@ class PartitionStatus(_message.Message):
     partition: int
     address: str
     state: str
+    ready: bool
     version: int
     start: int
     elements: int
     bytes_received: int
     bytes_sent: int
-    def __init__(self, partition: _Optional[int] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., version: _Optional[int] = ..., start: _Optional[int] = ..., elements: _Optional[int] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ...) -> None: ...
+    def __init__(self, partition: _Optional[int] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., ready: bool = ..., version: _Optional[int] = ..., start: _Optional[int] = ..., elements: _Optional[int] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ...) -> None: ...
 
 class WorkerStatus(_message.Message):
-    __slots__ = ("name", "host", "pid", "shards", "silent_s", "pushes", "rejected", "lag", "state", "reasons", "waits", "activity", "activity_s", "work", "waits_for")
+    __slots__ = ("name", "host", "pid", "shards", "silent_s", "pushes", "rejected", "lag", "state", "failure", "reasons", "waits", "activity", "activity_s", "work", "waits_for", "processes", "computing_s", "sending_s", "receiving_s", "waiting_s")
     class ReasonsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -661,12 +977,18 @@ class WorkerStatus(_message.Message):
     REJECTED_FIELD_NUMBER: _ClassVar[int]
     LAG_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
     REASONS_FIELD_NUMBER: _ClassVar[int]
     WAITS_FIELD_NUMBER: _ClassVar[int]
     ACTIVITY_FIELD_NUMBER: _ClassVar[int]
     ACTIVITY_S_FIELD_NUMBER: _ClassVar[int]
     WORK_FIELD_NUMBER: _ClassVar[int]
     WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
+    PROCESSES_FIELD_NUMBER: _ClassVar[int]
+    COMPUTING_S_FIELD_NUMBER: _ClassVar[int]
+    SENDING_S_FIELD_NUMBER: _ClassVar[int]
+    RECEIVING_S_FIELD_NUMBER: _ClassVar[int]
+    WAITING_S_FIELD_NUMBER: _ClassVar[int]
     name: str
     host: str
     pid: int
@@ -675,14 +997,20 @@ class WorkerStatus(_message.Message):
     pushes: int
     rejected: int
     lag: int
-    state: str
+    state: WorkerState
+    failure: str
     reasons: _containers.ScalarMap[str, int]
     waits: str
-    activity: str
+    activity: WorkerActivity
     activity_s: float
     work: str
     waits_for: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., silent_s: _Optional[float] = ..., pushes: _Optional[int] = ..., rejected: _Optional[int] = ..., lag: _Optional[int] = ..., state: _Optional[str] = ..., reasons: _Optional[_Mapping[str, int]] = ..., waits: _Optional[str] = ..., activity: _Optional[str] = ..., activity_s: _Optional[float] = ..., work: _Optional[str] = ..., waits_for: _Optional[_Iterable[str]] = ...) -> None: ...
+    processes: int
+    computing_s: float
+    sending_s: float
+    receiving_s: float
+    waiting_s: float
+    def __init__(self, name: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., silent_s: _Optional[float] = ..., pushes: _Optional[int] = ..., rejected: _Optional[int] = ..., lag: _Optional[int] = ..., state: _Optional[_Union[WorkerState, str]] = ..., failure: _Optional[str] = ..., reasons: _Optional[_Mapping[str, int]] = ..., waits: _Optional[str] = ..., activity: _Optional[_Union[WorkerActivity, str]] = ..., activity_s: _Optional[float] = ..., work: _Optional[str] = ..., waits_for: _Optional[_Iterable[str]] = ..., processes: _Optional[int] = ..., computing_s: _Optional[float] = ..., sending_s: _Optional[float] = ..., receiving_s: _Optional[float] = ..., waiting_s: _Optional[float] = ...) -> None: ...
 
 class ShardStatus(_message.Message):
     __slots__ = ("shard", "clock", "worker", "term", "rows")
@@ -793,24 +1121,28 @@ class PullResponse(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., dtype: _Optional[str] = ..., version: _Optional[int] = ..., offset: _Optional[int] = ..., rows: _Optional[_Union[TableChunk, _Mapping]] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class TableChunk(_message.Message):
-    __slots__ = ("table", "count", "total")
+    __slots__ = ("table", "count", "total", "has_versions")
     TABLE_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     TOTAL_FIELD_NUMBER: _ClassVar[int]
+    HAS_VERSIONS_FIELD_NUMBER: _ClassVar[int]
     table: int
     count: int
     total: int
-    def __init__(self, table: _Optional[int] = ..., count: _Optional[int] = ..., total: _Optional[int] = ...) -> None: ...
+    has_versions: bool
+    def __init__(self, table: _Optional[int] = ..., count: _Optional[int] = ..., total: _Optional[int] = ..., has_versions: bool = ...) -> None: ...
 
 class StopRequest(_message.Message):
-    __slots__ = ("reason", "job_id", "user")
+    __slots__ = ("reason", "job_id", "user", "interrupt")
     REASON_FIELD_NUMBER: _ClassVar[int]
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
+    INTERRUPT_FIELD_NUMBER: _ClassVar[int]
     reason: str
     job_id: str
     user: str
-    def __init__(self, reason: _Optional[str] = ..., job_id: _Optional[str] = ..., user: _Optional[str] = ...) -> None: ...
+    interrupt: bool
+    def __init__(self, reason: _Optional[str] = ..., job_id: _Optional[str] = ..., user: _Optional[str] = ..., interrupt: bool = ...) -> None: ...
 
 class StopResponse(_message.Message):
     __slots__ = ("version",)
@@ -858,38 +1190,6 @@ class SnapshotResponse(_message.Message):
     file: str
     def __init__(self, version: _Optional[int] = ..., theta_sha256: _Optional[str] = ..., file: _Optional[str] = ...) -> None: ...
 
-class ProvenanceRequest(_message.Message):
-    __slots__ = ("version", "job_id")
-    VERSION_FIELD_NUMBER: _ClassVar[int]
-    JOB_ID_FIELD_NUMBER: _ClassVar[int]
-    version: int
-    job_id: str
-    def __init__(self, version: _Optional[int] = ..., job_id: _Optional[str] = ...) -> None: ...
-
-class ProvenanceResponse(_message.Message):
-    __slots__ = ("gradients", "theta_sha256")
-    GRADIENTS_FIELD_NUMBER: _ClassVar[int]
-    THETA_SHA256_FIELD_NUMBER: _ClassVar[int]
-    gradients: _containers.RepeatedCompositeFieldContainer[AppliedGradient]
-    theta_sha256: str
-    def __init__(self, gradients: _Optional[_Iterable[_Union[AppliedGradient, _Mapping]]] = ..., theta_sha256: _Optional[str] = ...) -> None: ...
-
-class AppliedGradient(_message.Message):
-    __slots__ = ("shard", "step", "worker", "samples", "loss", "computed_at")
-    SHARD_FIELD_NUMBER: _ClassVar[int]
-    STEP_FIELD_NUMBER: _ClassVar[int]
-    WORKER_FIELD_NUMBER: _ClassVar[int]
-    SAMPLES_FIELD_NUMBER: _ClassVar[int]
-    LOSS_FIELD_NUMBER: _ClassVar[int]
-    COMPUTED_AT_FIELD_NUMBER: _ClassVar[int]
-    shard: int
-    step: int
-    worker: str
-    samples: int
-    loss: float
-    computed_at: int
-    def __init__(self, shard: _Optional[int] = ..., step: _Optional[int] = ..., worker: _Optional[str] = ..., samples: _Optional[int] = ..., loss: _Optional[float] = ..., computed_at: _Optional[int] = ...) -> None: ...
-
 class TimelineRequest(_message.Message):
     __slots__ = ("job_id",)
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
@@ -921,7 +1221,7 @@ class Span(_message.Message):
     def __init__(self, worker: _Optional[int] = ..., shard: _Optional[int] = ..., step: _Optional[int] = ..., start: _Optional[float] = ..., end: _Optional[float] = ..., lost: bool = ...) -> None: ...
 
 class FollowRequest(_message.Message):
-    __slots__ = ("lead", "begin", "prepare", "apply", "restage", "save", "capture", "over", "sum_up", "move", "keep", "check")
+    __slots__ = ("lead", "begin", "prepare", "apply", "restage", "save", "capture", "over", "sum_up", "move", "keep", "check", "chunk")
     LEAD_FIELD_NUMBER: _ClassVar[int]
     BEGIN_FIELD_NUMBER: _ClassVar[int]
     PREPARE_FIELD_NUMBER: _ClassVar[int]
@@ -934,6 +1234,7 @@ class FollowRequest(_message.Message):
     MOVE_FIELD_NUMBER: _ClassVar[int]
     KEEP_FIELD_NUMBER: _ClassVar[int]
     CHECK_FIELD_NUMBER: _ClassVar[int]
+    CHUNK_FIELD_NUMBER: _ClassVar[int]
     lead: Lead
     begin: Begin
     prepare: Prepare
@@ -946,7 +1247,8 @@ class FollowRequest(_message.Message):
     move: Move
     keep: Keep
     check: Check
-    def __init__(self, lead: _Optional[_Union[Lead, _Mapping]] = ..., begin: _Optional[_Union[Begin, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., apply: _Optional[_Union[Apply, _Mapping]] = ..., restage: _Optional[_Union[Restage, _Mapping]] = ..., save: _Optional[_Union[Save, _Mapping]] = ..., capture: _Optional[_Union[Capture, _Mapping]] = ..., over: _Optional[_Union[Over, _Mapping]] = ..., sum_up: _Optional[_Union[SumUp, _Mapping]] = ..., move: _Optional[_Union[Move, _Mapping]] = ..., keep: _Optional[_Union[Keep, _Mapping]] = ..., check: _Optional[_Union[Check, _Mapping]] = ...) -> None: ...
+    chunk: SnapshotChunk
+    def __init__(self, lead: _Optional[_Union[Lead, _Mapping]] = ..., begin: _Optional[_Union[Begin, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., apply: _Optional[_Union[Apply, _Mapping]] = ..., restage: _Optional[_Union[Restage, _Mapping]] = ..., save: _Optional[_Union[Save, _Mapping]] = ..., capture: _Optional[_Union[Capture, _Mapping]] = ..., over: _Optional[_Union[Over, _Mapping]] = ..., sum_up: _Optional[_Union[SumUp, _Mapping]] = ..., move: _Optional[_Union[Move, _Mapping]] = ..., keep: _Optional[_Union[Keep, _Mapping]] = ..., check: _Optional[_Union[Check, _Mapping]] = ..., chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ...) -> None: ...
 
 class FollowResponse(_message.Message):
     __slots__ = ("following", "begun", "prepared", "initialised", "held", "bad", "saved", "beat", "sums", "broken", "moved", "logged", "checked")
@@ -991,34 +1293,46 @@ class Lead(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., partition: _Optional[int] = ..., partitions: _Optional[int] = ..., cluster: _Optional[bytes] = ...) -> None: ...
 
 class Following(_message.Message):
-    __slots__ = ("job_id", "versions", "port", "token", "reaches", "checks")
+    __slots__ = ("job_id", "versions", "port", "token", "reaches")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     PORT_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     REACHES_FIELD_NUMBER: _ClassVar[int]
-    CHECKS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     versions: _containers.RepeatedScalarFieldContainer[int]
     port: int
     token: bytes
     reaches: _containers.RepeatedScalarFieldContainer[int]
-    checks: bool
-    def __init__(self, job_id: _Optional[str] = ..., versions: _Optional[_Iterable[int]] = ..., port: _Optional[int] = ..., token: _Optional[bytes] = ..., reaches: _Optional[_Iterable[int]] = ..., checks: bool = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., versions: _Optional[_Iterable[int]] = ..., port: _Optional[int] = ..., token: _Optional[bytes] = ..., reaches: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Begin(_message.Message):
-    __slots__ = ("job_id", "job_json", "version", "term", "train_json")
+    __slots__ = ("job_id", "job_json", "version", "term", "train_json", "total_steps", "best", "source")
+    class Source(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        SOURCE_UNSPECIFIED: _ClassVar[Begin.Source]
+        SOURCE_MEMORY: _ClassVar[Begin.Source]
+        SOURCE_SENT: _ClassVar[Begin.Source]
+    SOURCE_UNSPECIFIED: Begin.Source
+    SOURCE_MEMORY: Begin.Source
+    SOURCE_SENT: Begin.Source
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     JOB_JSON_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     TRAIN_JSON_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
+    BEST_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     job_json: str
     version: int
     term: int
     train_json: str
-    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., version: _Optional[int] = ..., term: _Optional[int] = ..., train_json: _Optional[str] = ...) -> None: ...
+    total_steps: int
+    best: int
+    source: Begin.Source
+    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., version: _Optional[int] = ..., term: _Optional[int] = ..., train_json: _Optional[str] = ..., total_steps: _Optional[int] = ..., best: _Optional[int] = ..., source: _Optional[_Union[Begin.Source, str]] = ...) -> None: ...
 
 class Begun(_message.Message):
     __slots__ = ("error", "best")
@@ -1043,16 +1357,18 @@ class Initialised(_message.Message):
     def __init__(self) -> None: ...
 
 class Held(_message.Message):
-    __slots__ = ("shard", "term", "step", "version")
+    __slots__ = ("shard", "term", "step", "version", "rest")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    REST_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     step: int
     version: int
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
+    rest: int
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., rest: _Optional[int] = ...) -> None: ...
 
 class Bad(_message.Message):
     __slots__ = ("worker", "shard", "step", "reason")
@@ -1085,26 +1401,32 @@ class SumUp(_message.Message):
     def __init__(self, apply: _Optional[_Union[Apply, _Mapping]] = ...) -> None: ...
 
 class Sums(_message.Message):
-    __slots__ = ("values", "rows")
+    __slots__ = ("values", "rows", "fault")
     VALUES_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
+    FAULT_FIELD_NUMBER: _ClassVar[int]
     values: bytes
     rows: _containers.RepeatedScalarFieldContainer[float]
-    def __init__(self, values: _Optional[bytes] = ..., rows: _Optional[_Iterable[float]] = ...) -> None: ...
+    fault: str
+    def __init__(self, values: _Optional[bytes] = ..., rows: _Optional[_Iterable[float]] = ..., fault: _Optional[str] = ...) -> None: ...
 
 class Counted(_message.Message):
-    __slots__ = ("shard", "term", "step", "version", "samples")
+    __slots__ = ("shard", "term", "step", "version", "samples", "denominator", "rest")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    DENOMINATOR_FIELD_NUMBER: _ClassVar[int]
+    REST_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     step: int
     version: int
     samples: int
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., samples: _Optional[int] = ...) -> None: ...
+    denominator: float
+    rest: _containers.RepeatedCompositeFieldContainer[Counted]
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., samples: _Optional[int] = ..., denominator: _Optional[float] = ..., rest: _Optional[_Iterable[_Union[Counted, _Mapping]]] = ...) -> None: ...
 
 class Restage(_message.Message):
     __slots__ = ("train_json",)
@@ -1135,18 +1457,22 @@ class Saved(_message.Message):
     def __init__(self, version: _Optional[int] = ..., error: _Optional[str] = ...) -> None: ...
 
 class Keep(_message.Message):
-    __slots__ = ("version",)
+    __slots__ = ("version", "is_extra")
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    IS_EXTRA_FIELD_NUMBER: _ClassVar[int]
     version: int
-    def __init__(self, version: _Optional[int] = ...) -> None: ...
+    is_extra: bool
+    def __init__(self, version: _Optional[int] = ..., is_extra: bool = ...) -> None: ...
 
 class Capture(_message.Message):
-    __slots__ = ("number", "best")
+    __slots__ = ("number", "best", "snapshot")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     BEST_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     number: int
     best: bool
-    def __init__(self, number: _Optional[int] = ..., best: bool = ...) -> None: ...
+    snapshot: bool
+    def __init__(self, number: _Optional[int] = ..., best: bool = ..., snapshot: bool = ...) -> None: ...
 
 class Check(_message.Message):
     __slots__ = ()
@@ -1165,29 +1491,37 @@ class Over(_message.Message):
     def __init__(self, reason: _Optional[str] = ...) -> None: ...
 
 class Beat(_message.Message):
-    __slots__ = ("version", "bytes_received", "bytes_sent", "table_rows")
+    __slots__ = ("version", "bytes_received", "bytes_sent", "table_rows", "removed_rows", "fallbacks")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     BYTES_RECEIVED_FIELD_NUMBER: _ClassVar[int]
     BYTES_SENT_FIELD_NUMBER: _ClassVar[int]
     TABLE_ROWS_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_ROWS_FIELD_NUMBER: _ClassVar[int]
+    FALLBACKS_FIELD_NUMBER: _ClassVar[int]
     version: int
     bytes_received: int
     bytes_sent: int
     table_rows: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, version: _Optional[int] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ..., table_rows: _Optional[_Iterable[int]] = ...) -> None: ...
+    removed_rows: int
+    fallbacks: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, version: _Optional[int] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ..., table_rows: _Optional[_Iterable[int]] = ..., removed_rows: _Optional[int] = ..., fallbacks: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReadRequest(_message.Message):
-    __slots__ = ("number", "table")
+    __slots__ = ("number", "table", "finished_job_id")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     TABLE_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_JOB_ID_FIELD_NUMBER: _ClassVar[int]
     number: int
     table: int
-    def __init__(self, number: _Optional[int] = ..., table: _Optional[int] = ...) -> None: ...
+    finished_job_id: str
+    def __init__(self, number: _Optional[int] = ..., table: _Optional[int] = ..., finished_job_id: _Optional[str] = ...) -> None: ...
 
 class ReadResponse(_message.Message):
-    __slots__ = ("rows", "payload")
+    __slots__ = ("rows", "chunk", "payload")
     ROWS_FIELD_NUMBER: _ClassVar[int]
+    CHUNK_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     rows: TableChunk
+    chunk: SnapshotChunk
     payload: bytes
-    def __init__(self, rows: _Optional[_Union[TableChunk, _Mapping]] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, rows: _Optional[_Union[TableChunk, _Mapping]] = ..., chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., payload: _Optional[bytes] = ...) -> None: ...

@@ -40,6 +40,11 @@ class TrainingServiceStub(object):
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.TrainRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.TrainResponse.FromString,
                 _registered_method=True)
+        self.Probe = channel.unary_unary(
+                '/paramserver.v1.TrainingService/Probe',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.ProbeRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ProbeResponse.FromString,
+                _registered_method=True)
 
 
 class TrainingServiceServicer(object):
@@ -54,6 +59,13 @@ class TrainingServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Probe(self, request, context):
+        """Answers at once and changes nothing. A worker times it to find Join.bytes_per_s.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_TrainingServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -61,6 +73,11 @@ def add_TrainingServiceServicer_to_server(servicer, server):
                     servicer.Train,
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.TrainRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_paramserver__pb2.TrainResponse.SerializeToString,
+            ),
+            'Probe': grpc.unary_unary_rpc_method_handler(
+                    servicer.Probe,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ProbeRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.ProbeResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -101,11 +118,39 @@ class TrainingService(object):
             metadata,
             _registered_method=True)
 
+    @staticmethod
+    def Probe(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/paramserver.v1.TrainingService/Probe',
+            paramserver_dot_v1_dot_paramserver__pb2.ProbeRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.ProbeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
 
 class ControlServiceStub(object):
     """For clients: submit, watch and stop a job, and read its parameters.
     `job_id` in a request names the job; empty means the server's current job. Watch and Pull also answer for the last
-    finished jobs before it. ABORTED: the server no longer has the named job, and the message says what happened to it.
+    finished jobs before it. OUT_OF_RANGE: the server does not have the named job, and Resume can bring it back.
+    ABORTED: the named job is over, and the message says how it ended.
     """
 
     def __init__(self, channel):
@@ -118,6 +163,16 @@ class ControlServiceStub(object):
                 '/paramserver.v1.ControlService/Submit',
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.SubmitRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.SubmitResponse.FromString,
+                _registered_method=True)
+        self.Resume = channel.stream_unary(
+                '/paramserver.v1.ControlService/Resume',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.ResumeRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ResumeResponse.FromString,
+                _registered_method=True)
+        self.ReadSnapshot = channel.unary_stream(
+                '/paramserver.v1.ControlService/ReadSnapshot',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.ReadSnapshotRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ReadSnapshotResponse.FromString,
                 _registered_method=True)
         self.Status = channel.unary_unary(
                 '/paramserver.v1.ControlService/Status',
@@ -149,11 +204,6 @@ class ControlServiceStub(object):
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.SnapshotRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.SnapshotResponse.FromString,
                 _registered_method=True)
-        self.Provenance = channel.unary_unary(
-                '/paramserver.v1.ControlService/Provenance',
-                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.ProvenanceRequest.SerializeToString,
-                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ProvenanceResponse.FromString,
-                _registered_method=True)
         self.Timeline = channel.unary_unary(
                 '/paramserver.v1.ControlService/Timeline',
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.TimelineRequest.SerializeToString,
@@ -164,13 +214,32 @@ class ControlServiceStub(object):
 class ControlServiceServicer(object):
     """For clients: submit, watch and stop a job, and read its parameters.
     `job_id` in a request names the job; empty means the server's current job. Watch and Pull also answer for the last
-    finished jobs before it. ABORTED: the server no longer has the named job, and the message says what happened to it.
+    finished jobs before it. OUT_OF_RANGE: the server does not have the named job, and Resume can bring it back.
+    ABORTED: the named job is over, and the message says how it ended.
     """
 
     def Submit(self, request, context):
         """Starts a job. Repeating a request with the same job_id and job returns the same response and changes nothing, even
-        after the end of the job. ABORTED: the job has ended, and its parameters are gone; a new job_id trains it again.
+        after the end of the job. ABORTED or OUT_OF_RANGE: the job has ended, and its parameters are gone.
         INVALID_ARGUMENT: the job is invalid, and the message names the key. ALREADY_EXISTS: another job is running.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Resume(self, request_iterator, context):
+        """Continues a job that was stopped, has failed or has become longer, or that the server has lost. A job that is
+        running or done stays as it is, unless the request changes it. The first message names the job; a snapshot may
+        follow. The request can be repeated. INVALID_ARGUMENT: the job is invalid, shorter or another problem than the
+        saved one, or the snapshot is invalid. ALREADY_EXISTS: another job is running.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadSnapshot(self, request, context):
+        """Streams a snapshot of the job's current state, one for each server in order. NOT_FOUND: the job has no parameters
+        yet, or has failed. INVALID_ARGUMENT: the job is private. ALREADY_EXISTS: too many clients are reading snapshots.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -224,14 +293,6 @@ class ControlServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Provenance(self, request, context):
-        """Returns the gradients that made a version of the parameters. NOT_FOUND: there is no job. INVALID_ARGUMENT: the
-        server has no record of this version.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def Timeline(self, request, context):
         """Returns which worker computed which step, and when. NOT_FOUND: there is no job.
         """
@@ -246,6 +307,16 @@ def add_ControlServiceServicer_to_server(servicer, server):
                     servicer.Submit,
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.SubmitRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_paramserver__pb2.SubmitResponse.SerializeToString,
+            ),
+            'Resume': grpc.stream_unary_rpc_method_handler(
+                    servicer.Resume,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ResumeRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.ResumeResponse.SerializeToString,
+            ),
+            'ReadSnapshot': grpc.unary_stream_rpc_method_handler(
+                    servicer.ReadSnapshot,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ReadSnapshotRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.ReadSnapshotResponse.SerializeToString,
             ),
             'Status': grpc.unary_unary_rpc_method_handler(
                     servicer.Status,
@@ -277,11 +348,6 @@ def add_ControlServiceServicer_to_server(servicer, server):
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.SnapshotRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_paramserver__pb2.SnapshotResponse.SerializeToString,
             ),
-            'Provenance': grpc.unary_unary_rpc_method_handler(
-                    servicer.Provenance,
-                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ProvenanceRequest.FromString,
-                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.ProvenanceResponse.SerializeToString,
-            ),
             'Timeline': grpc.unary_unary_rpc_method_handler(
                     servicer.Timeline,
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.TimelineRequest.FromString,
@@ -298,7 +364,8 @@ def add_ControlServiceServicer_to_server(servicer, server):
 class ControlService(object):
     """For clients: submit, watch and stop a job, and read its parameters.
     `job_id` in a request names the job; empty means the server's current job. Watch and Pull also answer for the last
-    finished jobs before it. ABORTED: the server no longer has the named job, and the message says what happened to it.
+    finished jobs before it. OUT_OF_RANGE: the server does not have the named job, and Resume can bring it back.
+    ABORTED: the named job is over, and the message says how it ended.
     """
 
     @staticmethod
@@ -318,6 +385,60 @@ class ControlService(object):
             '/paramserver.v1.ControlService/Submit',
             paramserver_dot_v1_dot_paramserver__pb2.SubmitRequest.SerializeToString,
             paramserver_dot_v1_dot_paramserver__pb2.SubmitResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Resume(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_unary(
+            request_iterator,
+            target,
+            '/paramserver.v1.ControlService/Resume',
+            paramserver_dot_v1_dot_paramserver__pb2.ResumeRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.ResumeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadSnapshot(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/paramserver.v1.ControlService/ReadSnapshot',
+            paramserver_dot_v1_dot_paramserver__pb2.ReadSnapshotRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.ReadSnapshotResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -491,33 +612,6 @@ class ControlService(object):
             _registered_method=True)
 
     @staticmethod
-    def Provenance(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/paramserver.v1.ControlService/Provenance',
-            paramserver_dot_v1_dot_paramserver__pb2.ProvenanceRequest.SerializeToString,
-            paramserver_dot_v1_dot_paramserver__pb2.ProvenanceResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def Timeline(request,
             target,
             options=(),
@@ -534,6 +628,173 @@ class ControlService(object):
             '/paramserver.v1.ControlService/Timeline',
             paramserver_dot_v1_dot_paramserver__pb2.TimelineRequest.SerializeToString,
             paramserver_dot_v1_dot_paramserver__pb2.TimelineResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
+class LoopServiceStub(object):
+    """For the processes of a user's loop, see Round. The state is opaque to the server.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.SaveState = channel.stream_stream(
+                '/paramserver.v1.LoopService/SaveState',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.SaveStateRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.SaveStateResponse.FromString,
+                _registered_method=True)
+        self.LoadState = channel.unary_stream(
+                '/paramserver.v1.LoopService/LoadState',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.LoadStateRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.LoadStateResponse.FromString,
+                _registered_method=True)
+        self.KeepOpen = channel.unary_unary(
+                '/paramserver.v1.LoopService/KeepOpen',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.KeepOpenRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.KeepOpenResponse.FromString,
+                _registered_method=True)
+
+
+class LoopServiceServicer(object):
+    """For the processes of a user's loop, see Round. The state is opaque to the server.
+    """
+
+    def SaveState(self, request_iterator, context):
+        """The first message offers the state at the top of a step, and the server answers once. If it asks for the state, the
+        other messages carry it, and the call ends when it is on disk. Offers wait for each other. DATA_LOSS: the server
+        cannot write the state.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def LoadState(self, request, context):
+        """Streams the saved state. NOT_FOUND: there is none of this round.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def KeepOpen(self, request, context):
+        """Notes that the caller still needs the server, for example because it is restarting a process. The program that has
+        started the server reads these notes before it stops the server. They do not survive a restart.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_LoopServiceServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'SaveState': grpc.stream_stream_rpc_method_handler(
+                    servicer.SaveState,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.SaveStateRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.SaveStateResponse.SerializeToString,
+            ),
+            'LoadState': grpc.unary_stream_rpc_method_handler(
+                    servicer.LoadState,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.LoadStateRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.LoadStateResponse.SerializeToString,
+            ),
+            'KeepOpen': grpc.unary_unary_rpc_method_handler(
+                    servicer.KeepOpen,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.KeepOpenRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.KeepOpenResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'paramserver.v1.LoopService', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('paramserver.v1.LoopService', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class LoopService(object):
+    """For the processes of a user's loop, see Round. The state is opaque to the server.
+    """
+
+    @staticmethod
+    def SaveState(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/paramserver.v1.LoopService/SaveState',
+            paramserver_dot_v1_dot_paramserver__pb2.SaveStateRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.SaveStateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LoadState(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/paramserver.v1.LoopService/LoadState',
+            paramserver_dot_v1_dot_paramserver__pb2.LoadStateRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.LoadStateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def KeepOpen(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/paramserver.v1.LoopService/KeepOpen',
+            paramserver_dot_v1_dot_paramserver__pb2.KeepOpenRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.KeepOpenResponse.FromString,
             options,
             channel_credentials,
             insecure,

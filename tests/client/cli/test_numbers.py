@@ -11,15 +11,6 @@ from typer.testing import CliRunner
 
 from paramserver import Client, RequestError
 from paramserver.client.cli.app import app
-from paramserver.client.verify import read_origin
-
-
-@pytest.mark.parametrize("version", [-1, 0, 2**63, 2**64, 2**200])
-def test_a_number_that_no_version_has_is_a_wrong_request(tmp_path: Path, version: int) -> None:
-    with Client("127.0.0.1:1") as client, pytest.raises(RequestError, match=f"version is {version}, allowed are 1 to"):
-        client.origin(version)
-    with pytest.raises(RequestError, match=f"version is {version}, allowed are 1 to"):
-        read_origin(tmp_path, version)
 
 
 @pytest.mark.parametrize("timeout_s", [-1.0, math.nan])

@@ -42,7 +42,7 @@ def test_one_thread_watches_over_all_replies_of_a_call(monkeypatch: pytest.Monke
     monkeypatch.setattr(threading.Thread, "start", note)
     received: list[int] = []
     with pytest.raises(ConnectionError):
-        received.extend(replies(Counting(500), silence_s=0.1))
+        received.extend(replies(Counting(500), 0.1, "unix:none"))
     assert len(received) == 500
     assert len(started) == 1
     started[0].join(5.0)
@@ -51,7 +51,7 @@ def test_one_thread_watches_over_all_replies_of_a_call(monkeypatch: pytest.Monke
 
 def test_who_takes_long_to_use_a_reply_does_not_end_the_call() -> None:
     call = Counting(2)
-    received = replies(call, silence_s=0.02)
+    received = replies(call, 0.02, "unix:none")
     next(received)
     assert not call.cancelled.wait(0.1)
     assert next(received) == 0

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import socket
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -13,9 +15,11 @@ import pytest
 from paramserver import Busy, Client, Job, JobFailed, NotReady, RequestError, Unreachable
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError
-from paramserver.wire.layout import Layout
+from paramserver.wire.job.states import to_enum
+from paramserver.wire.tensors.layout import Layout
+from tests.jobs import make_job
 
-#: The scripted service of conftest.py and its address.
+#: The scripted service of scripted_control.py and its address.
 Control = tuple[Any, str]
 
 
@@ -28,7 +32,7 @@ def fails(code: grpc.StatusCode, details: str) -> Any:
 
 def reply(state: str, *steps: int, job_id: str = "j1") -> pb.WatchResponse:
     return pb.WatchResponse(
-        status=pb.StatusResponse(job_id=job_id, state=state, clock=[max(steps, default=0)]),
+        status=pb.StatusResponse(job_id=job_id, state=to_enum(pb.JobState, state), clock=[max(steps, default=0)]),
         points=[pb.Point(step=step, loss=1 / step) for step in steps],
     )
 
@@ -119,16 +123,14 @@ def test_a_call_that_waits_for_the_disk_of_the_server_has_no_deadline(control: C
         Submit=[answered(pb.SubmitResponse())],
         SetPolicy=[answered(pb.SetPolicyResponse(job_json=job.to_json()))],
         Snapshot=[answered(pb.SnapshotResponse())],
-        Provenance=[answered(pb.ProvenanceResponse())],
         Stop=[answered(pb.StopResponse(version=7))],
     )
     with Client(address, timeout_s=0.5) as client:
         client.submit(job)
         client.set_policy("async")
         client.checkpoint()
-        client.origin(1)
         assert client.stop() == 7
-    assert len(left) == 5
+    assert len(left) == 4
     # gRPC gives calls without a deadline a few hundred billion years.
     assert min(left) > 1e9
 
@@ -154,6 +156,7 @@ def test_a_watch_outlasts_broken_streams_and_gives_each_point_once(control: Cont
     service.script["Watch"] = [broken, silent, ends]
     checks: list[int] = []
     with Client(address, timeout_s=1.0) as client:
+        client.absent_s = 1.0
         updates = list(client.watch(check=lambda: checks.append(1)))
     assert [point.step for update in updates for point in update.points] == [1, 2, 3, 4, 5, 6, 7, 8]
     assert [request.after_step for request in service.requests] == [0, 3, 4]
@@ -172,9 +175,52 @@ def test_a_server_that_has_the_job_may_be_away_for_longer_than_one_that_never_an
     # With pauses of 0.025 s and more, doubled each time, so many attempts take longer than the 0.3 s of the client.
     service.script["Watch"] = [broken, *[gone] * 6, lambda *_: iter([reply("done", 2)])]
     with Client(address, timeout_s=0.3) as client:
-        updates = list(client.watch(absent_s=60.0))
+        updates = list(client.watch())
     assert updates[-1].status.state == "done"
     assert len(service.requests) == 8
+
+
+@pytest.mark.parametrize("is_followed", [False, True])
+@pytest.mark.parametrize("method", ["Watch", "Pull", "Timeline"])
+def test_a_known_server_is_waited_for_and_the_wait_is_logged_once(
+    control: Control, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, method: str, is_followed: bool
+) -> None:
+    service, address = control
+    monkeypatch.setattr("paramserver.client.connection.retry.QUIET_S", 0.0)
+    monkeypatch.setattr("paramserver.client.connection.retry._RECONNECT_S", 0.0)
+    layout = Layout.from_proto([pb.Tensor(name="w", shape=[2])], "float64")
+    answers = {
+        "Watch": lambda *_: iter([reply("done", 1)]),
+        "Pull": lambda *_: chunks(np.ones(2), layout, 2),
+        "Timeline": lambda *_: pb.TimelineResponse(),
+    }
+    # The pauses between these attempts take longer than the 0.3 s of the client.
+    service.script[method] = [*[fails(grpc.StatusCode.UNAVAILABLE, "gone")] * 4, answers[method]]
+    service.script["Status"] = [lambda *_: pb.StatusResponse(job_json=make_job().to_json())]
+    with Client(address, timeout_s=0.3) as client:
+        if is_followed:
+            client.follow("j1")
+        else:
+            client.status()
+        list(getattr(client, method.lower())())
+    waiting, back = caplog.messages
+    assert waiting == f"no server answers at {address}; waiting up to 10 minutes for it"
+    assert back.startswith("the server is back after ")
+
+
+def test_a_followed_job_waits_for_a_missing_name_but_status_and_stop_do_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    def unknown(*_: object, **__: object) -> None:
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(socket, "getaddrinfo", unknown)
+    with Client("127.0.0.1:1", timeout_s=0.1) as client:
+        client.absent_s = 0.4
+        client.follow("j1")
+        with pytest.raises(Unreachable, match=r"within 0\.4 s: this machine does not know the name"):
+            list(client.watch())
+        for call in (client.status, client.stop):
+            with pytest.raises(Unreachable, match=r"within 0\.1 s"):
+                call()
 
 
 def test_a_watch_ends_when_the_check_says_so(control: Control) -> None:
@@ -221,6 +267,7 @@ def test_parameters_larger_than_any_message_limit_come_whole(control: Control, d
         context.abort(grpc.StatusCode.UNAVAILABLE, "killed in mid-stream")
 
     service.script["Pull"] = [breaks, lambda *_: chunks(flat, layout, 250_000)]
+    service.script["Status"] = [lambda *_: pb.StatusResponse(job_json=make_job().to_json())]
     with Client(address) as client:
         theta, version = client.pull()
     assert version == 5
@@ -292,3 +339,25 @@ def test_evaluating_a_job_without_test_data_is_refused(control: Control, status:
     service.script["Status"] = [lambda *_: status]
     with Client(address) as client, pytest.raises(RequestError, match=r"data\.test"):
         client.evaluate()
+
+
+def test_evaluate_runs_no_code_that_the_server_claims_for_the_job_of_this_client(
+    control: Control, tmp_path: Path
+) -> None:
+    service, address = control
+    (tmp_path / "tool.py").write_text(f"open({str(tmp_path / 'ran')!r}, 'w').close()\ndef load(): ...\n")
+    data = {"source": "builtin:linear", "test": "builtin:linear", "standardize": False}
+    own = Job.from_dict({"task": {"use": "linear_regression"}, "data": data})
+    other = Job.from_dict({"task": {"use": "linear_regression"}, "data": data | {"test": f"{tmp_path}/tool.py:load"}})
+    claimed = pb.StatusResponse(job_id="j1", job_json=other.to_json(), stats=pb.DatasetStats(rows=1000, features=1))
+    service.script["Submit"] = [lambda *_: pb.SubmitResponse()]
+    service.script["Status"] = [lambda *_: claimed] * 4
+    layout = Layout([("w", (1,)), ("b", (1,))], "float64")
+    service.script["Pull"] = [lambda *_: chunks(np.array([2.0, 1.0]), layout, 2)] * 2
+    with Client(address) as client:
+        client.submit(own, "j1")
+        assert client.evaluate()["test_rmse"] == pytest.approx(0.1, rel=0.1)
+        claimed.job_id = "j2"
+        with pytest.raises(RequestError, match="may not read"):
+            client.evaluate()
+    assert not (tmp_path / "ran").exists()

@@ -7,8 +7,8 @@ import pytest
 
 from paramserver.client.connection.pulled_embeddings import PulledTables
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.embeddings import Table
 from paramserver.wire.errors import ProtocolError
+from paramserver.wire.tensors.embeddings import Table
 
 DTYPE = np.dtype(np.float32)
 
@@ -45,7 +45,7 @@ def test_what_is_missing_or_wrong_is_named() -> None:
         tables.tensors()
     with pytest.raises(ProtocolError, match="received rows of table 2"):
         tables.take(*chunk([1], 1, table=2))
-    with pytest.raises(ProtocolError, match="received 16 bytes for 2 rows"):
+    with pytest.raises(ProtocolError, match="16 bytes came for 2 rows"):
         tables.take(*chunk([1], 1, count=2))
     with pytest.raises(ProtocolError, match="must be strictly ascending"):
         tables.take(*chunk([1, 1], 2))

@@ -15,10 +15,12 @@ from typing import Any, cast
 
 import pytest
 
-from jobs import make_job
 from paramserver import Client, Job, JobFailed, RequestError
 from paramserver.client.local.cluster import LocalCluster, check_counts
-from paramserver.wire.security import INSECURE, KEY_VARIABLE, own_key, use_key_for
+from paramserver.wire.security.keys import INSECURE, KEY_VARIABLE, new_key, own_key, use_key_for
+from tests.jobs import make_job
+
+pytestmark = pytest.mark.usefixtures("new_interpreters")
 
 #: Would train for hours.
 LONG = """
@@ -58,6 +60,7 @@ def start_training(folder: Path) -> tuple[subprocess.Popen[str], list[int]]:
     """Start `paramserver train` as a shell would, and return once it trains with a server and two workers."""
     (folder / "job.toml").write_text(LONG)
     command = [sys.executable, "-m", "paramserver.client.cli", "train", "job.toml", "--run", str(folder / "run")]
+    command += "--workers", "2"
     parent = subprocess.Popen(command, cwd=folder, stderr=subprocess.PIPE, text=True, env=environment())
     assert parent.stderr is not None
     seen = []
@@ -101,7 +104,7 @@ def test_however_training_is_ended_no_process_is_left(tmp_path: Path, number: in
     assert parent.returncode == status
     assert "Traceback" not in errors
     if number != signal.SIGKILL:
-        how = f"interrupted; continue with: paramserver train --resume {tmp_path / 'run'}"
+        how = f"interrupted; to continue the run in {tmp_path / 'run'}, run the same command again"
         assert errors.splitlines()[-1] == how
     if number == signal.SIGKILL:
         wait_until_gone(children)
@@ -191,19 +194,23 @@ def test_it_needs_no_arguments() -> None:
     assert last.status.state == "done"
 
 
-@pytest.mark.parametrize("servers", [1, 2])
-def test_local_processes_use_a_key_even_if_the_user_has_turned_keys_off(
-    monkeypatch: pytest.MonkeyPatch, servers: int
+@pytest.mark.parametrize(("servers", "users_key"), [(1, new_key()), (2, INSECURE)], ids=["key", "insecure"])
+def test_local_processes_accept_only_their_own_key(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, servers: int, users_key: str
 ) -> None:
-    monkeypatch.setenv(KEY_VARIABLE, INSECURE)
-    with LocalCluster(1, servers=servers) as cluster:
+    monkeypatch.setenv(KEY_VARIABLE, users_key)
+    with LocalCluster(1, tmp_path, servers=servers) as cluster:
         with Client(cluster.address) as client:
             cluster.wait_for_workers(client)
             client.submit(make_job(train={"steps": 3}, server={"partitions": servers}))
             assert [*client.watch()][-1].status.state == "done"
             client.pull()
-        # Another account of this machine does not know it.
+        # A colleague has at most the user's key.
         use_key_for(cluster.address, "")
-        with Client(cluster.address) as stranger, pytest.raises(RequestError, match="only connections with its key"):
+        with Client(cluster.address) as stranger, pytest.raises(RequestError, match=r"a different key|with its key"):
             stranger.status()
-    assert own_key(cluster.address) is None
+        # The user's other programs find the key beside the address.
+        with Client(f"@{tmp_path}/{'server' if servers == 1 else 'server-0'}.address") as owner:
+            assert owner.status().state == "done"
+    assert own_key(cluster.address) == own_key()
+    assert not [*tmp_path.glob("*.key")]

@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.client.local.process import LocalProcess
-from paramserver.client.local.supervisor import Supervisor
+from paramserver.client.local.process import LocalProcess, Supervisor
 
 DEADLINE_S = 30.0
 

@@ -11,10 +11,13 @@ import pytest
 from rich.console import Console
 
 from paramserver import Update
+from paramserver.client.cli.output import print_status
+from paramserver.client.connection.status import Status, WorkerStatus
 from paramserver.client.progress.live import LiveView, fitted, ranges, render
-from paramserver.client.progress.plain import PlainLines
-from paramserver.client.progress.status import StepRate, activity, missing_workers, summary
+from paramserver.client.progress.status import StepRate, activity, idle_workers, missing_workers, summary
+from paramserver.client.progress.terminal import PlainLines
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.states import to_enum
 from paramserver.wire.transport.address import own_host
 
 
@@ -25,7 +28,7 @@ def text_of(view: object, width: int = 120) -> str:
 
 
 def test_the_summary_has_every_documented_key_and_is_json(status: pb.StatusResponse) -> None:
-    found = json.loads(json.dumps(summary(status)))
+    found = json.loads(json.dumps(summary(Status(status))))
     documented = {
         "job",
         "mode",
@@ -34,6 +37,7 @@ def test_the_summary_has_every_documented_key_and_is_json(status: pb.StatusRespo
         "workers",
         "shards",
         "waiting_for",
+        "idle_workers",
         "staleness",
         "rejected",
         "bytes",
@@ -48,29 +52,29 @@ def test_the_summary_has_every_documented_key_and_is_json(status: pb.StatusRespo
 
 
 def test_several_servers_are_told_one_by_one(status: pb.StatusResponse) -> None:
-    assert summary(status)["partitions"] == []
-    status.partitions.add(state="ready", version=7, elements=65_536)
+    assert summary(Status(status))["partitions"] == []
+    status.partitions.add(state="ready", ready=True, version=7, elements=65_536)
     status.partitions.add(partition=1, address="b:1", state="no server answers at b:1", start=65_536, elements=1000)
-    first, second = summary(status)["partitions"]
+    first, second = summary(Status(status))["partitions"]
     assert (first["partition"], first["address"], first["version"]) == (0, None, 7)
     assert (second["address"], second["start"], second["elements"]) == ("b:1", 65_536, 1000)
-    shown = text_of(render(status))
+    shown = text_of(render(Status(status)))
     assert "65,536" in shown
     assert "no server answers at b:1" in shown
 
 
 def test_the_summary_of_an_idle_server_says_that_there_is_no_job() -> None:
-    found = summary(pb.StatusResponse(state="idle", reason="no job was submitted"))
+    found = summary(Status(pb.StatusResponse(state=pb.JOB_STATE_IDLE, reason="no job was submitted")))
     assert (found["job"], found["mode"], found["loss"], found["clock"]) == (None, None, None, [])
 
 
 def test_the_view_shows_no_traffic_if_all_tensors_are_in_shared_memory(status: pb.StatusResponse) -> None:
     status.bytes_received = status.bytes_sent = 0
-    assert "B in" not in text_of(render(status))
+    assert "B in" not in text_of(render(Status(status)))
 
 
 def test_the_view_shows_job_workers_and_whom_the_barrier_waits_for(status: pb.StatusResponse) -> None:
-    shown = text_of(render(status, steps_per_s=2.0))
+    shown = text_of(render(Status(status), steps_per_s=2.0))
     for part in (
         "linear_regression · sync · 4 shards · job j1 · train",
         "7/20 steps",
@@ -90,13 +94,15 @@ def test_the_view_shows_job_workers_and_whom_the_barrier_waits_for(status: pb.St
 def test_the_view_says_what_was_refused_of_whom(status: pb.StatusResponse) -> None:
     status.workers[0].waits = "shard 1 at step 8 waits: round 7 misses shards 0, 2"
     status.workers[1].reasons["not_finite"] = 2
-    status.left.append(pb.WorkerStatus(name="gone", rejected=3, reasons={"norm": 3}, state="left", activity_s=9))
+    status.left.append(
+        pb.WorkerStatus(name="gone", rejected=3, reasons={"norm": 3}, state=pb.WORKER_STATE_LEFT, activity_s=9)
+    )
     console = Console(file=io.StringIO(), width=200, color_system=None)
-    console.print(render(status))
+    console.print(render(Status(status)))
     shown = console.file.getvalue()  # type: ignore[attr-defined]
     assert "computes step 7; refused: 2 not_finite" in shown
     assert "of gone, which has left: 3 norm" in shown
-    found = summary(status)
+    found = summary(Status(status))
     assert found["workers"][0]["waits"] == status.workers[0].waits
     assert found["workers"][1]["reasons"] == {"not_finite": 2}
     left = {"name": "gone", "state": "left", "left_s": 9, "work": None, "pushes": 0}
@@ -104,27 +110,27 @@ def test_the_view_says_what_was_refused_of_whom(status: pb.StatusResponse) -> No
 
 
 def test_every_worker_says_what_it_does(status: pb.StatusResponse) -> None:
-    waits, computes = summary(status)["workers"]
+    waits, computes = summary(Status(status))["workers"]
     assert (waits["activity"], waits["activity_s"], waits["waits_for"]) == ("waits", 2.4, ["w1"])
     assert (computes["activity"], computes["activity_s"], computes["work"]) == ("computes", 2.5, "step 7")
     for change, expected in (
         ({"waits_for": ["b", "c"]}, "waits for w1, b, …"),
-        ({"state": "silent"}, "silent"),
-        ({"activity": "finished"}, "has finished all its steps"),
-        ({"activity": ""}, "ready"),
+        ({"state": pb.WORKER_STATE_SILENT}, "silent"),
+        ({"activity": pb.WORKER_ACTIVITY_FINISHED}, "has finished all its steps"),
+        ({"activity": pb.WORKER_ACTIVITY_UNSPECIFIED}, "ready"),
     ):
         worker = pb.WorkerStatus.FromString(status.workers[0].SerializeToString())
         worker.MergeFrom(pb.WorkerStatus(**change))
         worker.activity = change.get("activity", worker.activity)
-        assert activity(worker) == expected
+        assert activity(WorkerStatus(worker)) == expected
     status.workers[0].ClearField("waits_for")
-    assert "waits for a worker to join" in text_of(render(status))
+    assert "waits for a worker to join" in text_of(render(Status(status)))
 
 
 def test_a_worker_that_died_is_said_to_have_died(status: pb.StatusResponse) -> None:
-    status.left.append(pb.WorkerStatus(name="w2", state="died", work="step 6", pushes=6, activity_s=65))
-    status.left.append(pb.WorkerStatus(name="w3", state="left"))
-    shown = text_of(render(status))
+    status.left.append(pb.WorkerStatus(name="w2", state=pb.WORKER_STATE_DIED, work="step 6", pushes=6, activity_s=65))
+    status.left.append(pb.WorkerStatus(name="w3", state=pb.WORKER_STATE_LEFT))
+    shown = text_of(render(Status(status)))
     assert "died at step 6 0:01:05 ago" in " ".join(shown.split())
     assert "w3" not in shown
     assert [line.strip() for line in lines_of([(0.0, status), (1.0, status)]) if "died" in line] == [
@@ -135,8 +141,8 @@ def test_a_worker_that_died_is_said_to_have_died(status: pb.StatusResponse) -> N
 def test_the_view_takes_brackets_in_names_as_they_are(status: pb.StatusResponse) -> None:
     status.workers[0].name = "[red]w[/red]"
     status.waiting_for[0].reason, status.waiting_for[0].worker = "[bold]", ""
-    assert "[red]w[/red]" in text_of(render(status))
-    assert "[bold]" in text_of(render(status))
+    assert "[red]w[/red]" in text_of(render(Status(status)))
+    assert "[bold]" in text_of(render(Status(status)))
 
 
 @pytest.mark.parametrize("height", [24, 60])
@@ -145,24 +151,38 @@ def test_the_view_of_many_workers_fills_the_terminal_and_begins_with_the_slowest
 ) -> None:
     late = status.workers.pop()
     status.workers.extend(
-        pb.WorkerStatus(name=f"x{n}", shards=[1], state="ready", activity="waits", waits_for=["w1"]) for n in range(500)
+        pb.WorkerStatus(
+            name=f"x{n}", shards=[1], state=pb.WORKER_STATE_READY, activity=pb.WORKER_ACTIVITY_WAITS, waits_for=["w1"]
+        )
+        for n in range(500)
     )
     status.workers.append(late)
     status.waiting_for.extend(pb.Wait(since_s=1.0, reason="r") for _ in range(500))
     console = Console(file=io.StringIO(), width=80, height=height, force_terminal=True, color_system=None)
-    console.print(fitted(console, status))
+    console.print(fitted(console, Status(status)))
     shown = console.file.getvalue().splitlines()  # type: ignore[attr-defined]
     assert height - 3 <= len(shown) < height
     headings = next(number for number, line in enumerate(shown) if line.startswith("worker"))
     assert shown[headings + 1].startswith("w1 ")
     workers = sum(line.startswith(("w0", "w1", "x")) for line in shown)
     assert f"… and {502 - workers} more" in [line.strip() for line in shown]
-    assert text_of(fitted(Console(file=io.StringIO()), status)).count("waits for w1") == 501, "a pipe gets them all"
+    assert text_of(fitted(Console(file=io.StringIO()), Status(status))).count("waits for w1") == 501, (
+        "a pipe gets them all"
+    )
+
+
+def test_a_pipe_gets_each_worker_on_one_line(
+    status: pb.StatusResponse, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    status.workers.add(name="machine2-12345-aa95cb", state=pb.WORKER_STATE_SLOW, computing_s=1, receiving_s=3)
+    print_status(Status(status))
+    assert "25/0/75/0 %  slow: steps are faster without it" in capsys.readouterr().out
 
 
 def test_the_view_of_nothing_is_no_error() -> None:
     assert "starting" in text_of(LiveView())
-    assert "no worker is connected" in text_of(render(pb.StatusResponse(state="idle")))
+    assert "no worker is connected" in text_of(render(Status(pb.StatusResponse(state=pb.JOB_STATE_IDLE))))
 
 
 @pytest.mark.parametrize(
@@ -194,8 +214,9 @@ def test_the_pace_is_never_negative_when_a_server_continues_from_its_snapshot() 
 
 def test_on_a_narrow_terminal_a_long_wait_does_not_squeeze_the_numbers_out(status: pb.StatusResponse) -> None:
     for worker in status.workers:
-        worker.state = "failed: the data file of this shard is missing: copy it from another machine, or leave it out"
-    lines = text_of(render(status), width=80).splitlines()
+        worker.state = pb.WORKER_STATE_FAILED
+        worker.failure = "the data file of this shard is missing: copy it from another machine, or leave it out"
+    lines = text_of(render(Status(status)), width=80).splitlines()
     first = next(line for line in lines if line.startswith("w1"))
     assert first.split()[:10] == ["w1", "0,", "2", "7", "1", "14", "failed:", "the", "data", "file"]
     assert max(map(len, lines)) <= 80
@@ -206,13 +227,13 @@ def lines_of(updates: list[tuple[float, pb.StatusResponse]]) -> list[str]:
     plain = PlainLines()
     with redirect_stderr(io.StringIO()) as out:
         for second, status in updates:
-            with patch("paramserver.client.progress.plain.monotonic", return_value=second):
-                plain.show(Update(status, []))
+            with patch("paramserver.client.progress.terminal.monotonic", return_value=second):
+                plain.show(Update(Status(status), []))
     return out.getvalue().splitlines()
 
 
 def progress(step: int, state: str = "train") -> pb.StatusResponse:
-    return pb.StatusResponse(state=state, clock=[step], total_steps=1000, seconds=step / 1000)
+    return pb.StatusResponse(state=to_enum(pb.JobState, state), clock=[step], total_steps=1000, seconds=step / 1000)
 
 
 def test_a_fast_run_writes_its_states_and_not_every_tenth() -> None:
@@ -236,32 +257,46 @@ def test_a_run_that_stands_still_says_so_and_whom_it_waits_for() -> None:
 def test_a_job_without_workers_says_how_to_start_one() -> None:
     alone = progress(0, "statistics")
     alone.waiting_for.add(since_s=9.9, reason="the shard statistics of shard 0 waits")
-    assert "paramserver work" not in text_of(render(alone, server="host:1"))
+    assert "paramserver work" not in text_of(render(Status(alone), server="host:1"))
     alone.waiting_for[0].since_s = 10.0
     command = "no worker has joined; start one with: paramserver work --server host:1"
-    assert command in text_of(render(alone, server="host:1"))
-    assert "paramserver work" not in text_of(render(alone))
+    assert command in text_of(render(Status(alone), server="host:1"))
+    assert "paramserver work" not in text_of(render(Status(alone)))
     lines = PlainLines(server="host:1")
     with redirect_stderr(io.StringIO()) as out:
         for _ in range(3):
-            lines.show(Update(alone, []))
+            lines.show(Update(Status(alone), []))
     assert out.getvalue().count(command) == 1
     alone.left.add(name="w0")
-    assert missing_workers(alone, "host:1").startswith("no worker is connected any more: find out why")
-    alone.workers.add(name="w0", state="failed: no such file")
-    advice = missing_workers(alone, "host:1")
+    assert missing_workers(Status(alone), "host:1").startswith("no worker is connected any more: find out why")
+    alone.workers.add(name="w0", state=pb.WORKER_STATE_FAILED, failure="no such file")
+    advice = missing_workers(Status(alone), "host:1")
     assert advice.startswith("no worker takes shard 0")
     assert "w0 (failed: no such file); start one with: " in advice
-    assert "work --server unix:/run/p" in missing_workers(alone, "unix:/run/p")
-    assert f"work --server {own_host()}:1" in missing_workers(alone, "0.0.0.0:1")
+    assert "work --server unix:/run/p" in missing_workers(Status(alone), "unix:/run/p")
+    assert f"work --server {own_host()}:1" in missing_workers(Status(alone), "0.0.0.0:1")
 
 
 def test_the_last_validation_and_the_best_are_shown(status: pb.StatusResponse) -> None:
-    assert (summary(status)["validation"], summary(status)["best"]) == (None, None)
+    assert (summary(Status(status))["validation"], summary(Status(status))["best"]) == (None, None)
     for found, epoch, loss in ((status.validation, 5.0, 0.75), (status.best, 3.0, 0.5)):
         found.epoch, found.loss = epoch, loss
         found.metrics.add(name="accuracy", value=0.875)
     expected = "validation after epoch 5: loss 0.75, accuracy 0.875 (best: epoch 3)"
-    assert expected in text_of(render(status))
+    assert expected in text_of(render(Status(status)))
     assert lines_of([(0.0, status)])[0].endswith(expected)
-    assert summary(status)["best"]["validation"] == {"loss": 0.5, "accuracy": 0.875}
+    assert summary(Status(status))["best"]["validation"] == {"loss": 0.5, "accuracy": 0.875}
+
+
+def test_idle_workers_are_reported_with_the_setting_that_would_use_them() -> None:
+    status = pb.StatusResponse(
+        workers=[pb.WorkerStatus(state=state) for state in (*[pb.WORKER_STATE_READY] * 3, pb.WORKER_STATE_FAILED)]
+    )
+    assert not idle_workers(Status(status))
+    status.clock.extend([0, 0])
+    assert "1 of 3 workers" in idle_workers(Status(status))
+    assert "shards=3" in idle_workers(Status(status))
+    assert summary(Status(status))["idle_workers"] == idle_workers(Status(status))
+    status.clock.append(0)
+    assert not idle_workers(Status(status))
+    assert summary(Status(status))["idle_workers"] is None

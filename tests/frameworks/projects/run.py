@@ -1,6 +1,6 @@
 """Runs the script of a project with another number of workers, kills one of them, and prints the hash of the result.
 
-python run.py torch 2      in the folder of the project
+python run.py paramserver.jax 2      in the folder of the project
 """
 
 import os
@@ -10,7 +10,7 @@ import sys
 from importlib import import_module
 from pathlib import Path
 
-entry, workers = import_module(f"paramserver.{sys.argv[1]}"), int(sys.argv[2])
+entry, workers = import_module(sys.argv[1]), int(sys.argv[2])
 train, killed = entry.train, []
 
 

@@ -14,7 +14,8 @@ from paramserver.server.engine.deadlines import HEARTBEATS_PER_LEASE, SHORTEST_H
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, GradientHeader, Kind
 from paramserver.server.engine.leases import MAX_LEFT, WorkerState
-from paramserver.wire.job import Job, ServerSection
+from paramserver.wire.job.methods import BUILT_IN
+from paramserver.wire.job.schema import Job, ServerSection
 
 LEASE_S, STUCK_S, ABSENT_S = 12.0, 5.0, 100.0
 START = 1000.0
@@ -28,9 +29,9 @@ class Cluster:
             "task": {"use": "anything"},
             "data": {"source": "anywhere", "shards": shards},
             "train": {"steps": 1000, **train},
-            "server": {"lease_s": LEASE_S, "stuck_s": STUCK_S, "absent_s": ABSENT_S},
+            "server": {"lease_s": LEASE_S, "stuck_s": STUCK_S, "absent_s": ABSENT_S, "balance": "processes"},
         }
-        self.engine = Engine(Job.from_dict(tables))
+        self.engine = Engine(Job.from_dict(tables), BUILT_IN)
         self.now = START
         self.work: dict[str, tuple[int, tuple[Assignment, ...]]] = {}
         self.log: list[ev.Effect] = []
@@ -362,3 +363,29 @@ def test_a_parked_worker_says_why_it_waits() -> None:
     for _ in range(2):
         cluster.turn("b", 0.1)
     assert why_they_wait(cluster.engine) == {"b": "shard 1 at step 2 waits: slowest shard 0 is at 0, staleness bound 1"}
+
+
+def test_a_worker_whose_tensors_are_travelling_is_neither_silent_nor_stuck() -> None:
+    cluster = Cluster(*of_any("near", "far"), mode="async")
+    for name in ("near", "far"):
+        cluster.turn(name, 0.1)
+    holders, end = cluster.holders(), cluster.now + 2 * ABSENT_S
+    while cluster.now < end:
+        cluster.turn("near", 0.5)
+        cluster.feed(ev.Transferred("far", cluster.now - 0.1))
+        cluster.feed(ev.Tick())
+    assert (cluster.holders(), cluster.ended()) == (holders, None)
+    assert "was silent" in cluster.wait_for("far", "near", limit_s=LEASE_S).reason
+
+
+def test_the_time_until_a_worker_is_stuck_begins_after_its_last_transfer() -> None:
+    deadlines, state = Deadlines(ServerSection(stuck_s=STUCK_S)), worker(step_s=0.1)
+    deadlines.measure([state], START)
+    state.transferred_at = START + 1000
+    assert deadlines.late_s(state, START + 1000) == -STUCK_S
+
+
+def test_a_slow_worker_does_not_get_the_heartbeat_of_the_fast_ones() -> None:
+    deadlines = Deadlines(ServerSection(lease_s=LEASE_S))
+    deadlines.measure([worker(step_s=0.1)], START)
+    assert deadlines.heartbeat_of(worker(step_s=30.0)) == deadlines.longest_heartbeat_s

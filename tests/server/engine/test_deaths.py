@@ -10,7 +10,8 @@ from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, GradientHeader, Kind
 from paramserver.server.engine.no_progress import MAX_DEATHS
-from paramserver.wire.job import Job
+from paramserver.wire.job.methods import BUILT_IN
+from paramserver.wire.job.schema import Job
 
 
 class Fleet:
@@ -18,7 +19,7 @@ class Fleet:
 
     def __init__(self, workers: int, shards: int = 4, steps: int = 1000, **data: object) -> None:
         tables = {"task": {"use": "x"}, "data": {"source": "x", "shards": shards, **data}, "train": {"steps": steps}}
-        self.engine = Engine(Job.from_dict(tables))
+        self.engine = Engine(Job.from_dict(tables), BUILT_IN)
         self.now = 100.0
         self.started = 0
         self.work: dict[str, list[Assignment]] = {}

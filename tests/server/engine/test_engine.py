@@ -11,7 +11,8 @@ from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, Code, GradientHeader, Kind
 from paramserver.server.engine.policies import make_policy, slowest_shards, why_it_waits
-from paramserver.wire.job import Job, TrainSection
+from paramserver.wire.job.methods import BUILT_IN
+from paramserver.wire.job.schema import Job, TrainSection
 
 LEASE_S = 10.0
 ROWS = 8
@@ -45,7 +46,7 @@ class Cluster:
             "stop": stop,
             "server": {"lease_s": LEASE_S},
         }
-        self.engine = Engine(Job.from_dict(tables))
+        self.engine = Engine(Job.from_dict(tables), BUILT_IN)
         self.now = START
         #: What each worker was granted last: (version, assignments).
         self.granted: dict[str, tuple[int, tuple[Assignment, ...]]] = {}
@@ -308,7 +309,7 @@ def test_no_worker_reads_what_one_that_joins_meanwhile_can_read() -> None:
     # The same when a server that was started again goes on with a job.
     state = cluster.engine.state(cluster.now)
     assert state is not None
-    cluster.engine = Engine.restored(cluster.engine._job, state, cluster.engine.term, cluster.now)
+    cluster.engine = Engine.restored(cluster.engine._job, BUILT_IN, state, cluster.engine.term, cluster.now)
     cluster.granted.clear()
     read: list[tuple[str, int]] = []
     cluster.join("a")
@@ -371,12 +372,12 @@ def test_async_never_waits() -> None:
 
 
 def test_policies_explain_a_wait_with_its_numbers() -> None:
-    ssp = make_policy(TrainSection(mode="ssp", staleness=3), 3)
+    ssp = make_policy(TrainSection(mode="ssp", staleness=3), BUILT_IN, 3)
     assert slowest_shards([1, 0, 1, 0]) == [1, 3]
     assert (
         why_it_waits(ssp, [9, 4, 5, 9], 3, [1]) == "shard 3 at step 9 waits: slowest shard 1 is at 4, staleness bound 3"
     )
-    sync = make_policy(TrainSection(mode="sync"), 3)
+    sync = make_policy(TrainSection(mode="sync"), BUILT_IN, 3)
     assert why_it_waits(sync, [1, 0, 1, 0], 1, [1, 3]) == ""
     assert why_it_waits(sync, [1, 0, 1, 0], 2, [1, 3]) == "shard 2 at step 1 waits: round 0 misses shards 1, 3"
 
@@ -408,11 +409,11 @@ def test_the_job_fails_with_the_reason_when_the_last_worker_has_failed() -> None
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_a_run_that_diverges_names_the_learning_rate_and_no_shard(mode: str) -> None:
     cluster = training("a", "b", mode=mode)
-    cluster.feed(ev.Failed("a", "the loss is inf", "NotFinite"))
+    cluster.feed(ev.Failed("a", "the loss is inf", "not_finite"))
     cluster.engine.version = 7
-    cluster.feed(ev.Failed("b", "the loss is inf", "NotFinite"))
-    assert cluster.engine.failure == "NotFinite"
-    assert cluster.engine.reason.startswith("the run diverged: lower optimizer.learning_rate = ")
+    cluster.feed(ev.Failed("b", "the loss is inf", "not_finite"))
+    assert cluster.engine.failure == "not_finite"
+    assert cluster.engine.reason.startswith("the run diverged: lower learning_rate=")
     assert "data.standardize = true" in cluster.engine.reason
     assert ("each of the 2 shards" in cluster.engine.reason) == (mode == "async")
     assert cluster.engine.reason.endswith("; worker b: the loss is inf")
@@ -495,7 +496,7 @@ def test_after_the_end_pushes_are_refused_and_nothing_else_happens() -> None:
 
 def test_epochs_continue_above_those_of_the_job_before() -> None:
     job = Job.from_dict({"task": {"use": "anything"}, "data": {"source": "anywhere"}})
-    engine = Engine(job, term=41)
+    engine = Engine(job, BUILT_IN, term=41)
     engine.handle(ev.Joined("a"), 0.0)
     (grant,) = engine.handle(ev.Pulled("a"), 0.0)
     assert isinstance(grant, ev.Grant)
@@ -525,7 +526,7 @@ def test_an_epoch_is_as_many_steps_as_the_largest_shard_or_all_rows_need(
             "train": {} if epochs is None else {"epochs": epochs},
         }
     )
-    engine = Engine(job)
+    engine = Engine(job, BUILT_IN)
     engine.handle(ev.Joined("a"), 0.0)
     for count in rows:
         (grant,) = engine.handle(ev.Pulled("a"), 0.0)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from hypothesis import HealthCheck, settings
@@ -18,7 +19,9 @@ from paramserver.server.engine import events as ev
 from paramserver.server.engine.deadlines import HEARTBEATS_PER_LEASE
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, Code, GradientHeader, Kind
-from paramserver.wire.job import Job
+from paramserver.wire.job.methods import BUILT_IN
+from paramserver.wire.job.schema import Job
+from tests.tree_order import tree_sum
 
 LEASE_S = 10.0
 STUCK_S = 20.0
@@ -61,6 +64,17 @@ def policies() -> st.SearchStrategy[PolicyChoice]:
     )
 
 
+def subtrees(shards: int) -> set[tuple[int, int]]:
+    """Return the first shard and the length of every sum of several shards that the order of addition allows."""
+    found = set()
+    tree_sum([0] * shards, lambda values, first, count: found.add((first, count)) or values)  # type: ignore[func-returns-value]
+    return found
+
+
+def as_sum(gradients: list[GradientHeader]) -> GradientHeader:
+    return gradients[0]._replace(rest=tuple(gradients[1:]))
+
+
 class Naive:
     """What any engine must do, kept in plain dicts and found out from events and effects alone."""
 
@@ -73,6 +87,9 @@ class Naive:
         self.missed: set[tuple[int, int]] = set()
         self.switched = False
         self.counted: dict[tuple[int, int], GradientHeader] = {}
+        #: The gradients and sums that have counted, as they came, by their first shard and step.
+        self.pushes: dict[tuple[int, int], GradientHeader] = {}
+        self.processes: dict[str, int] = {}
         self.applied: list[tuple[int, int]] = []
         self.version = 0
         self.rows: dict[int, int] = {}
@@ -129,7 +146,16 @@ class Naive:
         accepts, _ = self.connected[worker]
         return (accepts is None or shard in accepts) and self.pins.get(shard, worker) == worker
 
+    @property
+    def allows_sums(self) -> bool:
+        return self.policy.mode == "sync" and not self.policy.backup_workers
+
     def must_count(self, c: GradientHeader) -> bool:
+        """A sum counts if it is allowed, and each of its gradients would count."""
+        is_allowed = not c.rest or (self.allows_sums and (c.shard, 1 + len(c.rest)) in subtrees(self.shards))
+        return is_allowed and all(map(self.is_expected, (c, *c.rest)))
+
+    def is_expected(self, c: GradientHeader) -> bool:
         """A gradient counts if exactly this was assigned to exactly this worker and is still open."""
         ticket = self.open.get(c.shard)
         return (
@@ -153,16 +179,19 @@ class Naive:
     def switch(self, policy: PolicyChoice) -> None:
         """What is not applied does not count; what is being computed will not."""
         self.counted = {name: c for name, c in self.counted.items() if name in self.applied}
+        self.pushes = {name: c for name, c in self.pushes.items() if name in self.applied}
         self.recalled = set(self.open) if self.training else set()
         self.policy, self.switched = policy, True
 
     def count(self, c: GradientHeader) -> list[tuple[int, tuple[GradientHeader, ...]]]:
         """Count a gradient; return the updates of θ that must follow, as (version, gradients)."""
-        self.counted[c.shard, c.step] = c
-        del self.open[c.shard]
+        self.pushes[c.shard, c.step] = c
+        for each in (c, *c.rest):
+            self.counted[each.shard, each.step] = each
+            del self.open[each.shard]
         if self.policy.mode == "sync":
             round_now = {(s, c.step) for s in range(self.shards)} - set(self.applied)
-            together = tuple(self.counted[name] for name in sorted(round_now & set(self.counted)))
+            together = tuple(self.pushes[name] for name in sorted(round_now & set(self.pushes)))
             absent = round_now - set(self.counted)
             if absent and (self.policy.backup_workers == 0 or len(together) < self.shards - self.policy.backup_workers):
                 return []
@@ -184,24 +213,33 @@ class EngineMachine(RuleBasedStateMachine):
         self.in_hand: dict[str, list[Ticket]] = defaultdict(list)
         #: True while an event is checked: what fails there must not be hidden by the teardown.
         self.checking = False
+        self.is_dealt_by_speed = False
 
     @initialize(
         policy=policies(),
-        shards=st.integers(1, 5),
+        shards=st.integers(1, 6),
         total=st.integers(1, 8),
         first_term=st.sampled_from([0, 7]),
         workers=st.integers(0, 4),
         started=st.booleans(),
+        processes=st.sampled_from([1, 1, 2, 4]),
     )
     def begin(
-        self, policy: PolicyChoice, shards: int, total: int, first_term: int, workers: int, started: bool
+        self,
+        policy: PolicyChoice,
+        shards: int,
+        total: int,
+        first_term: int,
+        workers: int,
+        started: bool,
+        processes: int,
     ) -> None:
         policy = policy._replace(backup_workers=min(policy.backup_workers, shards - 1))
-        self.engine = Engine(make_job(policy, shards, total), first_term)
+        self.engine = Engine(make_job(policy, shards, total), BUILT_IN, first_term)
         self.first_term = first_term
         self.model = Naive(policy, shards, total)
         for name in NAMES[:workers]:
-            self.join(name, None, frozenset())
+            self.join(name, None, frozenset(), processes)
         # Half of the runs begin where it gets interesting.
         if started and workers:
             self.bring_to_training()
@@ -237,7 +275,9 @@ class EngineMachine(RuleBasedStateMachine):
             if model.must_count(c):
                 assert effects[start] == ev.Accept(c.shard, c.step)
                 expected = model.count(c)
-                model.applied += [(a.shard, a.step) for _, together in expected for a in together]
+                model.applied += [
+                    (a.shard, a.step) for _, together in expected for first in together for a in (first, *first.rest)
+                ]
             else:
                 refusal = effects[start]
                 assert isinstance(refusal, ev.Refuse)
@@ -252,7 +292,15 @@ class EngineMachine(RuleBasedStateMachine):
     def check_refusal(self, c: GradientHeader, refusal: ev.Refuse) -> None:
         model = self.model
         assert (refusal.worker, refusal.shard, refusal.step) == (c.worker, c.shard, c.step)
-        if not 0 <= c.shard < model.shards:
+        if c.rest and not model.over:
+            # A worker ignores DUPLICATE, so that is the answer only if nothing in the sum is still needed.
+            is_settled = all(each.shard < model.shards and each.step < model.clock(each.shard) for each in (c, *c.rest))
+            assert is_settled or refusal.code is not Code.DUPLICATE
+            if all((each.shard, each.step) in model.counted for each in (c, *c.rest)):
+                assert refusal.code is Code.DUPLICATE
+            if all(map(model.is_expected, (c, *c.rest))):
+                assert refusal.code is Code.INVALID
+        elif not 0 <= c.shard < model.shards:
             assert refusal.code is Code.INVALID
         elif model.over:
             assert refusal.code is Code.FENCED
@@ -265,7 +313,7 @@ class EngineMachine(RuleBasedStateMachine):
             assert refusal.code is Code.FENCED
         else:
             assert refusal.code in (Code.FENCED, Code.GAP, Code.STALE, Code.INVALID)
-        if refusal.code is Code.STALE:
+        if refusal.code is Code.STALE and not c.rest:
             assert c.shard in model.recalled or model.version - c.version > model.policy.max_delay > 0
         # A push that breaks the contract uses up the assignment of the one who sent it, and of nobody else.
         ticket = model.open.get(c.shard)
@@ -282,7 +330,8 @@ class EngineMachine(RuleBasedStateMachine):
     def check(self, event: ev.Event, effect: ev.Effect) -> None:
         model = self.model
         match effect:
-            case ev.Grant(worker, version, assignments, heartbeat_s):
+            case ev.Grant(worker, version, assignments, heartbeat_s, sums):
+                assert sums == model.allows_sums
                 if heartbeat_s is not None:
                     assert 0.5 <= heartbeat_s <= LEASE_S / HEARTBEATS_PER_LEASE
                     model.heartbeat_s[worker] = heartbeat_s
@@ -295,7 +344,7 @@ class EngineMachine(RuleBasedStateMachine):
                 for assignment in assignments:
                     self.check_assignment(worker, version, assignment)
                 if model.initialised and model.policy.mode != "sync":
-                    assert len(assignments) == 1, "each step deserves a θ as fresh as can be"
+                    assert len(assignments) <= model.processes[worker], "each step deserves a θ as fresh as can be"
             case ev.Refuse(worker, _, _, code, reason):
                 assert reason
                 if code is Code.INVALID and isinstance(event, ev.Pushed | ev.Misbehaved) and not model.over:
@@ -310,10 +359,20 @@ class EngineMachine(RuleBasedStateMachine):
                     assert worker not in model.asked
                     assert self.now - model.owes_since[worker] >= STUCK_S
                     model.stuck.add(worker)
+                if "the others can do" in reason:
+                    assert isinstance(event, ev.Tick)
+                    assert model.allows_sums
+                    assert worker not in model.asked
+                    assert shard not in model.pins
+                    assert self.now - model.owes_since[worker] > 1
+                    model.stuck.add(worker)
                 model.revoked.add((shard, term))
                 ticket = model.open.get(shard)
                 if ticket is not None and ticket.worker == worker:
                     del model.open[shard]
+            case ev.Dealt():
+                assert model.allows_sums
+                self.is_dealt_by_speed = True
             case ev.CombineStats():
                 assert len(model.rows) == model.shards
             case ev.End(status, reason):
@@ -360,8 +419,9 @@ class EngineMachine(RuleBasedStateMachine):
         worker=st.sampled_from(NAMES),
         accepts=st.none() | st.none() | st.frozensets(st.integers(0, 4), min_size=1),
         pinned=st.just(frozenset()) | st.just(frozenset()) | st.frozensets(st.integers(0, 5), max_size=1),
+        processes=st.sampled_from([1, 1, 2, 3]),
     )
-    def join(self, worker: str, accepts: frozenset[int] | None, pinned: frozenset[int]) -> None:
+    def join(self, worker: str, accepts: frozenset[int] | None, pinned: frozenset[int], processes: int = 1) -> None:
         model = self.model
         if not model.over:
             if accepts is not None:
@@ -373,6 +433,7 @@ class EngineMachine(RuleBasedStateMachine):
             model.heartbeat_s[worker] = LEASE_S / HEARTBEATS_PER_LEASE
             model.owes_since[worker] = self.now
             model.readers[worker] = accepts
+            model.processes[worker] = min(processes, model.shards)
             model.silent.discard(worker)
             model.stuck.discard(worker)
             model.failed.discard(worker)
@@ -380,7 +441,7 @@ class EngineMachine(RuleBasedStateMachine):
             model.invalid[worker] = 0
         # The stream before is gone, and with it what was still to be computed for it.
         self.in_hand[worker].clear()
-        self.feed(ev.Joined(worker, accepts, pinned))
+        self.feed(ev.Joined(worker, accepts, pinned, processes=processes))
 
     @precondition(lambda self: self.model.connected)
     @rule(acts=st.lists(st.tuples(st.integers(0, len(NAMES) - 1), st.sampled_from(ACTS)), min_size=1, max_size=6))
@@ -426,7 +487,7 @@ class EngineMachine(RuleBasedStateMachine):
         """An honest worker finishes what it was told longest ago, or all that it was told at once."""
         in_hand = self.in_hand[worker]
         if fused and in_hand and all(ticket.assignment.kind is Kind.GRADIENT for ticket in in_hand):
-            gradients = tuple(map(self.header, in_hand))
+            gradients = tuple(self.added(list(map(self.header, in_hand))))
             in_hand.clear()
             self.send(gradients, pull=True)
             return
@@ -434,6 +495,18 @@ class EngineMachine(RuleBasedStateMachine):
             self.carry_out(self.in_hand[worker].pop(0))
         if fused and not self.in_hand[worker]:
             self.pull(worker)
+
+    def added(self, gradients: list[GradientHeader]) -> Iterator[GradientHeader]:
+        """Yield the gradients, as the longest sums that the policy allows."""
+        allowed = subtrees(self.model.shards) if self.model.allows_sums else set()
+        while gradients:
+            first, count = gradients[0], 1
+            for length, c in enumerate(gradients, start=1):
+                if (c.shard, c.step, c.version) != (first.shard + length - 1, first.step, first.version):
+                    break
+                count = length if (first.shard, length) in allowed else count
+            yield as_sum(gradients[:count])
+            gradients = gradients[count:]
 
     def carry_out(self, ticket: Ticket) -> None:
         worker, _, (kind, shard, term, _) = ticket
@@ -507,6 +580,21 @@ class EngineMachine(RuleBasedStateMachine):
         if together:
             self.hear(worker)
             self.feed(ev.Pushed(tuple(together), pull))
+
+    @precondition(lambda self: self.model.training and self.model.open)
+    @rule(data=st.data(), count=st.integers(2, 4), change=st.sampled_from(["none", "none", "term", "samples", "loss"]))
+    def push_any_sum(self, data: st.DataObject, count: int, change: str) -> None:
+        """The last assignments of neighbouring shards. They may belong to different workers and subtrees."""
+        first = self.header(data.draw(st.sampled_from(list(self.model.open.values()))))
+        last = {ticket.assignment.shard: self.header(ticket) for ticket in self.tickets}
+        start = max(0, first.shard - data.draw(st.integers(0, count - 1)))
+        gradients = [
+            last.get(shard, first)._replace(worker=first.worker, shard=shard, step=first.step, version=first.version)
+            for shard in range(start, start + count)
+        ]
+        gradients[-1] = self.changed(gradients[-1], data, change)
+        if first.worker in self.model.connected:
+            self.push(as_sum(gradients))
 
     def changed(self, c: GradientHeader, data: st.DataObject, change: str) -> GradientHeader:
         match change:
@@ -591,7 +679,7 @@ class EngineMachine(RuleBasedStateMachine):
             policy = policy._replace(backup_workers=min(policy.backup_workers, self.model.shards - 1))
             self.model.switch(policy)
             train = make_job(policy, self.model.shards, self.model.total).train
-            effects = self.feed(ev.PolicyChanged(train))
+            effects = self.feed(ev.PolicyChanged(train, BUILT_IN))
             assert ev.SwitchPolicy(train) in effects
 
     @invariant()
@@ -643,9 +731,11 @@ class EngineMachine(RuleBasedStateMachine):
         usable = model.usable()
         free_choice = not model.pins and all(model.connected[w][0] is None for w in usable)
         if usable and free_choice and not model.open and not model.over:
-            loads = [len(self.engine.workers[w].shards) for w in usable]
-            assert sum(loads) == model.shards
-            assert max(loads) - min(loads) <= 1
+            loads = [(len(self.engine.workers[w].shards), model.processes[w]) for w in usable]
+            assert sum(count for count, _ in loads) == model.shards
+            if not self.is_dealt_by_speed:
+                highest = max(count / processes for count, processes in loads)
+                assert all((count + 1) / processes >= highest for count, processes in loads)
 
     @invariant()
     def nobody_waits_in_vain(self) -> None:

@@ -16,7 +16,8 @@ from hypothesis import strategies as st
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.state import EngineState
-from paramserver.wire.job import Job
+from paramserver.wire.job.methods import BUILT_IN
+from paramserver.wire.job.schema import Job
 
 SHARDS, STEPS, WORKERS = 3, 5, ("a", "b")
 
@@ -106,14 +107,14 @@ def restore(world: World, saved: Saved | None) -> World:
     # Every start gives epochs above all that were given before.
     term, now = world.engine.term + 1000, world.now + 100.0
     if saved is None:
-        return World(world.job, Engine(world.job, term), now)
-    engine = Engine.restored(world.job, EngineState.model_validate_json(saved.text), term, now)
+        return World(world.job, Engine(world.job, BUILT_IN, term), now)
+    engine = Engine.restored(world.job, BUILT_IN, EngineState.model_validate_json(saved.text), term, now)
     return World(world.job, engine, now, saved.theta, counted=list(saved.counted), progress=dict(saved.progress))
 
 
 def run(job: Job, choose: Callable[[int], int]) -> World:
     """Run to the end; `choose(n)` decides what happens next: 0 save, 1 crash, otherwise which worker acts."""
-    world, saved, crashes = World(job, Engine(job)), None, 0
+    world, saved, crashes = World(job, Engine(job, BUILT_IN)), None, 0
     world.join()
     while not world.engine.ended:
         choice = choose(12)
@@ -180,7 +181,7 @@ def test_with_a_backup_worker_every_round_is_applied_once(seed: int) -> None:
 
 def test_what_was_promised_to_a_dead_server_is_refused_by_the_next() -> None:
     job = make_job("sync")
-    world = World(job, Engine(job))
+    world = World(job, Engine(job, BUILT_IN))
     world.join()
     while save(world) is None:
         assert world.act("a") or world.act("b")
@@ -194,7 +195,7 @@ def test_what_was_promised_to_a_dead_server_is_refused_by_the_next() -> None:
 
 def test_time_goes_on_where_it_stopped_and_pinned_shards_wait_for_their_worker() -> None:
     job = make_job("async", max_seconds=1000)
-    world = World(job, Engine(job))
+    world = World(job, Engine(job, BUILT_IN))
     world.feed(ev.Joined("a", None, frozenset({1})))
     world.feed(ev.Pulled("a"))
     while save(world) is None:
@@ -214,7 +215,7 @@ def test_time_goes_on_where_it_stopped_and_pinned_shards_wait_for_their_worker()
 
 def test_before_the_first_theta_and_after_a_failure_there_is_nothing_to_restore() -> None:
     job = make_job("sync")
-    world = World(job, Engine(job))
+    world = World(job, Engine(job, BUILT_IN))
     assert world.engine.state(0.0) is None
     world.join()
     for worker in WORKERS:

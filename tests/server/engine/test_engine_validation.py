@@ -11,7 +11,8 @@ from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, Code, GradientHeader, Kind
 from paramserver.server.engine.validation import Validation
-from paramserver.wire.job import Job
+from paramserver.wire.job.methods import BUILT_IN
+from paramserver.wire.job.schema import Job
 
 ROWS = 8
 START = 100.0
@@ -28,7 +29,7 @@ class Training:
     """An engine and workers that carry out what they are assigned; the n-th validation finds the n-th loss."""
 
     def __init__(self, job: Job, *losses: float, engine: Engine | None = None) -> None:
-        self.engine = engine or Engine(job)
+        self.engine = engine or Engine(job, BUILT_IN)
         self.losses = list(losses)
         self.now = START
         self.work: dict[str, tuple[int, list[Assignment]]] = {}
@@ -155,7 +156,7 @@ def test_a_score_that_the_validation_lacks_ends_the_job_with_a_list() -> None:
     with_score(training, "rmse", 1.0)
     training.join("a")
     training.act(training.until(Kind.VALIDATION))
-    assert (training.engine.phase, training.engine.failure) == ("failed", "JobError")
+    assert (training.engine.phase, training.engine.failure) == ("failed", "job")
     assert training.engine.reason == ("stop.watch = 'auc', but the validation has no such score. Allowed: loss, rmse")
 
 
@@ -319,7 +320,7 @@ def test_a_restored_engine_goes_on_where_the_validations_were(is_last: bool) -> 
     state = training.engine.state(training.now)
     assert state is not None
     state = type(state).model_validate_json(state.model_dump_json())
-    again = Training(job, 0.6, 0.7, engine=Engine.restored(job, state, training.engine.term, training.now))
+    again = Training(job, 0.6, 0.7, engine=Engine.restored(job, BUILT_IN, state, training.engine.term, training.now))
     again.join("b")
     again.finish()
     if is_last:

@@ -17,21 +17,24 @@ from typing import Any
 import grpc
 import pytest
 
+from paramserver.models.loading.access import Access
+from paramserver.server.controller import checkpointer as checkpoints
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine import events as ev
-from paramserver.server.job import checkpointer as checkpoints
-from paramserver.server.job.job_manager import JobManager
-from paramserver.server.job.run import Run
 from paramserver.server.rpc.control_service import ControlService
 from paramserver.server.storage import wal_writer
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import StateError
-from paramserver.wire.job import Job
+from paramserver.wire.job.methods import load_nothing
+from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import to_word
 from paramserver.worker.identity import Identity
 from paramserver.worker.session import WorkerSession
-from server.severalservers import LocalStream
-from server.storage.test_wal import SHARDS, job, logs
-from training import DEADLINE_S
+from tests.server.severalservers import LocalStream
+from tests.server.storage.test_wal import SHARDS, job, logs
+from tests.single_process import DEADLINE_S
 
 
 class Refused(Exception):
@@ -93,7 +96,9 @@ async def serving(folder: Path) -> AsyncIterator[JobManager]:
     """Serve with one worker."""
     directory = StateDirectory(folder)
     jobs = JobManager(directory)
-    working = asyncio.create_task(WorkerSession(Identity("w")).follow(LocalStream(jobs, "in process", False)))
+    working = asyncio.create_task(
+        WorkerSession(Identity("w"), access=Access.unrestricted()).follow(LocalStream(jobs, "in process", False))
+    )
     try:
         yield jobs
     finally:
@@ -159,7 +164,7 @@ def test_the_result_of_a_job_is_told_even_if_the_disk_is_full(tmp_path: Path, di
             await started(jobs, endless(train__steps=40), version=1)
             disk.is_full = True
             last = [reply async for reply in ControlService(jobs).Watch(pb.WatchRequest(), Context())][-1]  # type: ignore[arg-type]
-            assert last.status.state == "done"
+            assert last.status.state == pb.JOB_STATE_DONE
             assert "No space left on device" in last.status.durability
 
     run(scenario())
@@ -187,7 +192,7 @@ def test_a_client_hears_from_the_server_while_the_last_snapshot_is_written(tmp_p
             await jobs.stop("enough")
             heard = []
             async for reply in ControlService(jobs).Watch(pb.WatchRequest(), Context()):  # type: ignore[arg-type]
-                heard.append(reply.status.state)
+                heard.append(to_word(pb.JobState, reply.status.state))
                 if len(heard) == 3:
                     assert heard == ["train"] * 3
                     disk.may_write.set()
@@ -219,7 +224,6 @@ def test_a_job_that_was_refused_leaves_the_last_one_as_it_was(
             saved = await jobs.save()
             assert saved.version == steps * SHARDS
             assert jobs.durability.startswith(f"snapshot of version {saved.version}")
-            assert (await jobs.origin(saved.version))[0].version == saved.version
             await jobs.submit("two", endless())
             assert "are not kept" not in caplog.text
 
@@ -233,19 +237,18 @@ def test_a_client_hears_of_every_step_though_another_run_continues_its_job(tmp_p
         async with serving(tmp_path / "state") as jobs:
             await started(jobs, endless(train__steps=40), version=5)
             assert jobs.run is not None
-            before = Run("one", jobs.run.job, {}, time.monotonic, 0)
-            before.restore(jobs.run.snapshot())
+            before = Controller(jobs.run.snapshot(), {}, time.monotonic, 0, load=load_nothing)
             await until(lambda: jobs.run is not None and jobs.run.engine.ended)
             after, jobs.run = jobs.run, before
             watching = ControlService(jobs).Watch(pb.WatchRequest(job_id="one"), Context())  # type: ignore[arg-type]
             first = await anext(watching)
-            assert first.status.state == "train"
+            assert first.status.state == pb.JOB_STATE_TRAIN
             jobs.run = after
             jobs.changed.set()
             points = [*first.points]
             async for reply in watching:
                 points += reply.points
-                if reply.status.state == "done":
+                if reply.status.state == pb.JOB_STATE_DONE:
                     # A client stops here.
                     break
             assert [point.step for point in points] == [*range(1, 41)]

@@ -8,7 +8,7 @@ from typing import Any
 import grpc
 import pytest
 
-from paramserver.server.job.job_manager import JobManager
+from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.rpc import training_service
 from paramserver.server.rpc.training_service import TrainingService
 
@@ -17,6 +17,9 @@ class Silent:
     """A stream on which nothing arrives."""
 
     code: grpc.StatusCode | None = None
+
+    def peer(self) -> str:
+        return "unix:"
 
     async def read(self) -> Any:
         await asyncio.Event().wait()

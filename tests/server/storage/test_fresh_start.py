@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from paramserver.client.local.in_process import at_once
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.wire.errors import StateError
-from server.storage.test_state_directory import JOB, listing, opened, snapshot
-from server.storage.test_wal import Crashing, Logged, copy_at_once, job, logs, recovered, state_of
+from paramserver.worker.compute import Gradient
+from tests.in_process import at_once
+from tests.server.storage.test_state_directory import JOB, listing, opened, snapshot
+from tests.server.storage.test_wal import Crashing, Logged, copy_at_once, job, logs, recovered, state_of
+
+
+@pytest.fixture(autouse=True)
+def _in_step_with_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a slow disk, a job would otherwise end before any of its gradients is durable."""
+    monkeypatch.setattr("paramserver.server.storage.wal.AHEAD_VERSIONS", 0)
 
 
 def flip(file: Path) -> None:
@@ -66,8 +74,8 @@ def test_a_damaged_first_snapshot_is_not_taken_for_an_absent_one(tmp_path: Path)
 class Changing(Logged):
     """Changes its mode at version 6, and takes snapshots at later versions."""
 
-    def __init__(self, folder: Path, before: str, after: str, steps: int = 24) -> None:
-        super().__init__(folder, job(train__mode=before, train__steps=steps))
+    def __init__(self, folder: Path, before: str, after: str) -> None:
+        super().__init__(folder, job(train__mode=before, train__steps=24))
         self.after = after
         self.due = [6, 12, 16]
 
@@ -83,7 +91,14 @@ class Changing(Logged):
 
 def test_after_a_switch_to_sync_the_snapshot_before_a_damaged_one_is_enough(tmp_path: Path) -> None:
     """Rounds are not logged, because they are computed again. So the log need not lead to the damaged snapshot."""
-    training = Changing(tmp_path / "state", "async", "sync").finish(at_once)
+    training = Changing(tmp_path / "state", "async", "sync")
+
+    async def after_the_snapshot(*arguments: Any) -> Gradient:
+        # A slow disk would otherwise merge the snapshots that are due meanwhile.
+        await training.checkpointer.until_idle()
+        return await at_once(*arguments)
+
+    training.finish(after_the_snapshot)
     assert logs(training.folder)
     flip(max(training.folder.glob("*.safetensors")))
     found = recovered(training.folder)
@@ -103,8 +118,7 @@ def test_after_a_switch_from_sync_the_snapshot_before_a_damaged_one_is_refused(t
                 self.copy = self.folder.with_name("crash")
                 copy_at_once(self.folder, self.copy)
 
-    # Long enough for a slow disk.
-    training = Killed(tmp_path / "state", "sync", "async", steps=1000)
+    training = Killed(tmp_path / "state", "sync", "async")
     training.due = [6]
     training.finish(at_once)
     assert training.copy is not None

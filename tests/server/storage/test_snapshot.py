@@ -8,18 +8,21 @@ from typing import Any
 
 import numpy as np
 
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.history import History
 from paramserver.server.engine.engine import Engine
-from paramserver.server.job.history import History
-from paramserver.server.job.run import Run
-from paramserver.server.parameters.embeddings.rows import Contents
-from paramserver.server.parameters.embeddings.tablestore import TableStore
-from paramserver.server.parameters.store import Store
+from paramserver.server.partition.embeddings.rows import Contents
+from paramserver.server.partition.embeddings.tablestore import TableStore
+from paramserver.server.partition.store import Store
 from paramserver.server.storage.snapshot import Parameters, Snapshot, parse
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.embeddings import Table
-from paramserver.wire.layout import Layout
-from paramserver.wire.moments import Moments
-from server.storage.test_wal import job
+from paramserver.wire.job.methods import BUILT_IN, load_nothing
+from paramserver.wire.statistics.moments import Moments
+from paramserver.wire.tensors.embeddings import Table
+from paramserver.wire.tensors.layout import Layout
+from tests.in_process import Training, at_once
+from tests.jobs import make_job
+from tests.server.storage.test_wal import job
 
 
 def test_a_restored_job_does_not_keep_the_bytes_of_the_snapshot_in_memory() -> None:
@@ -28,9 +31,9 @@ def test_a_restored_job_does_not_keep_the_bytes_of_the_snapshot_in_memory() -> N
     table, rows = Table(2), np.ones((3, 2), np.float32)
     tables = TableStore(submitted, {"t": table}, 100)
     tables.restore({"t": Contents(table, np.arange(3), rows, {"velocity": rows}, None)})
-    store = Store(submitted, Layout([("w", (5,))], "float32"), [np.ones(5, np.float32)], 100, tables)
+    store = Store(submitted, BUILT_IN, Layout([("w", (5,))], "float32"), [np.ones(5, np.float32)], 100, tables)
     store.keep_best(1)
-    engine = Engine(submitted)
+    engine = Engine(submitted, BUILT_IN)
     engine.phase, engine.train_started = "train", 0.0
     saved = Snapshot(
         "j",
@@ -42,8 +45,7 @@ def test_a_restored_job_does_not_keep_the_bytes_of_the_snapshot_in_memory() -> N
         History().columns(),
     )
     data = bytearray(b"".join(saved.pieces("")))
-    run = Run("j", submitted, {}, time.monotonic, 0)
-    run.restore(parse(memoryview(data)))
+    run = Controller(parse(memoryview(data)), {}, time.monotonic, 0, load=load_nothing)
     gc.collect()
     # Python refuses to resize bytes that an array still refers to.
     data.clear()
@@ -53,3 +55,18 @@ def test_a_restored_job_does_not_keep_the_bytes_of_the_snapshot_in_memory() -> N
     assert restored.best.tables["t"].rows.tolist() == rows.tolist()
     assert run.moments is not None
     assert run.moments.mean.tolist() == [1.0, 1.0]
+
+
+def test_a_snapshot_copies_theta_only_if_an_update_can_follow() -> None:
+    training = Training(make_job(train={"steps": 3}, optimizer={"name": "adam"}))
+    shared: dict[bool, set[bool]] = {False: set(), True: set()}
+
+    def compare(_training: object) -> None:
+        run = training.run
+        if run.store is not None and (saved := run.snapshot().parameters) is not None:
+            live = [run.store.theta, *run.store.optimizer_state.values()]
+            shared[run.engine.ended].update(map(np.shares_memory, live, [saved.theta, *saved.optimizer_state.values()]))
+
+    training.on_message = compare
+    training.finish(at_once)
+    assert shared == {False: {False}, True: {True}}

@@ -24,10 +24,9 @@ from paramserver.server.storage.snapshot import Parameters, Snapshot
 from paramserver.server.storage.state_directory import KEPT_JOBS, TERMS_PER_START, StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import StateError
-from paramserver.wire.fingerprint import theta_sha256
-from paramserver.wire.job import Job, TrainSection
-from paramserver.wire.layout import Array, Layout
-from paramserver.wire.moments import Moments
+from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.statistics.moments import Moments
+from paramserver.wire.tensors.layout import Array, Layout, theta_sha256
 
 JOB = Job.from_dict({"task": {"use": "t"}, "data": {"source": "d", "shards": 2}})
 

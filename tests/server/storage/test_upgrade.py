@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import json
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from paramserver.server.job.job_manager import JobManager
-from paramserver.server.storage.provenance import Origins
+from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
-from paramserver.wire.job import Job
-from server.storage.test_provenance import written
-from server.storage.test_state_directory import JOB, refused_untouched, snapshot
-from server.storage.test_wal import job, kept, logs, opened
+from paramserver.wire.job.schema import Job
+from tests.server.storage.test_state_directory import JOB, refused_untouched, snapshot
+from tests.server.storage.test_wal import kept, logs, opened
 
 to_json = Job.to_json
 
@@ -31,11 +27,6 @@ def with_a_new_key(of: Job) -> str:
 
 def test_acknowledged_gradients_outlive_an_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder, _, safe = kept(tmp_path)
-    # The first version tagged files with a hash of the job's text.
-    tag = hashlib.sha256(json.dumps(["job", job(optimizer__name="sgd").to_json()]).encode()).hexdigest()[:8]
-    for file in folder.glob("0*-*-*"):
-        serial, _, rest = file.name.split("-", 2)
-        file.rename(folder / f"{serial}-{tag}-{rest}")
     before = {file.name for file in logs(folder)}
     monkeypatch.setattr(Job, "to_json", with_a_new_key)
 
@@ -50,17 +41,6 @@ def test_acknowledged_gradients_outlive_an_upgrade(tmp_path: Path, monkeypatch: 
         return version
 
     assert asyncio.run(start()) >= safe > 0
-
-
-def test_where_versions_come_from_is_known_after_an_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    written(tmp_path, 1, 2, 3)
-    monkeypatch.setattr(Job, "to_json", with_a_new_key)
-    written(tmp_path, 4, at=3)
-    monkeypatch.undo()
-    monkeypatch.setattr(Job, "from_json", lambda text: text)
-    with closing(Origins(tmp_path)) as origins:
-        assert [update.version for update in origins.updates(0, 9)] == [1, 2, 3, 4]
-        assert "a_new_key" in str(origins.job)
 
 
 def test_a_job_of_a_later_version_is_refused_and_left_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

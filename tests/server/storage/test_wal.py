@@ -9,6 +9,7 @@ import threading
 import tracemalloc
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from io import BytesIO
 from pathlib import Path
@@ -18,23 +19,24 @@ import numpy as np
 import pytest
 
 import paramserver.server.storage.wal as log_module
-from paramserver.client.local.in_process import Training, at_once
+from paramserver.models.loading.access import Access
+from paramserver.server.controller.checkpointer import Checkpointer
+from paramserver.server.controller.recovery import replayed
 from paramserver.server.engine.events import Apply, GradientHeader
-from paramserver.server.job.checkpointer import Checkpointer
-from paramserver.server.job.recovery import replayed
-from paramserver.server.job.worker_session import Session
-from paramserver.server.parameters.store import Store
-from paramserver.server.storage.provenance import Provenance
+from paramserver.server.partition.store import Store
+from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.server.storage.wal_format import Record, SegmentName, encode, frames, read_record
 from paramserver.wire.errors import StateError
-from paramserver.wire.job import Job
+from paramserver.wire.job.methods import load_nothing
+from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.framing import decode_server_message
 from paramserver.worker.compute import Gradient
 from paramserver.worker.identity import Identity
-from training import DEADLINE_S, slower
+from tests.in_process import Training, at_once
+from tests.single_process import DEADLINE_S, slower
 
 SHARDS, STEPS = 3, 8
 
@@ -86,7 +88,7 @@ class Logged(Training):
     def __init__(self, folder: Path, job: Job) -> None:
         self.states: dict[int, dict[str, Any]] = {}
         self.folder = folder
-        super().__init__(job, on_message=lambda _: self.look())
+        super().__init__(job, Access.unrestricted(Path.cwd()), on_message=lambda _: self.look())
 
     def look(self) -> None:
         self.checkpointer.save_if_due()
@@ -97,7 +99,6 @@ class Logged(Training):
         directory = StateDirectory(self.folder)
         directory.save(Snapshot("job", self.run.job))
         self.run.wal = self.log = WriteAheadLog(self.run, directory)
-        self.run.provenance = Provenance(self.folder, "job", self.run.submitted, 0, self.run.job.train)
         self.checkpointer = Checkpointer(self.run, directory)
         try:
             await super().train(*computes)
@@ -122,7 +123,7 @@ def recovered(folder: Path) -> Snapshot:
     with opened(folder) as directory:
         found = directory.take_newest()
         assert found is not None
-        return replayed(directory, found)[0]
+        return replayed(directory, found, load_nothing)
 
 
 def copy_at_once(folder: Path, copy: Path) -> None:
@@ -190,6 +191,18 @@ def test_a_crash_at_any_moment_loses_nothing_that_was_safe(tmp_path: Path, chang
             assert state_of(found) == training.states[found.version]
         replayed += found.version not in (0, 7, SHARDS * STEPS)
     assert replayed > STEPS
+
+
+def test_gradients_with_denominators_are_replayed_to_the_same_bits(tmp_path: Path) -> None:
+    async def counted(computation: Any, theta: Any, shard: int, step: int, out: Any) -> Gradient:
+        return replace(await at_once(computation, theta, shard, step, out), denominator=0.7 + shard + step / 3)
+
+    training = Crashing(tmp_path / "state", job(), snapshot_at=7)
+    training.finish(counted, counted)
+    found = [each for folder, _ in training.crashes if (each := recovered(folder)).parameters is not None]
+    assert sum(each.version not in (0, 7, SHARDS * STEPS) for each in found) > STEPS
+    for each in found:
+        assert state_of(each) == training.states[each.version]
 
 
 def test_history_and_end_come_back_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -532,10 +545,10 @@ def test_nobody_is_told_of_what_the_first_snapshot_does_not_lead_to(
     told = Told(training, monkeypatch)
     save = StateDirectory.save
 
-    def late(directory: StateDirectory, snapshot: Snapshot) -> Any:
+    def late(directory: StateDirectory, snapshot: Snapshot, common: int | None = None) -> Any:
         if snapshot.engine is not None:
             training.let.wait(DEADLINE_S)
-        return save(directory, snapshot)
+        return save(directory, snapshot, common)
 
     monkeypatch.setattr(StateDirectory, "save", late)
 
@@ -558,7 +571,7 @@ def test_nobody_is_told_of_what_the_first_snapshot_does_not_lead_to(
 def test_a_full_disk_stops_training_until_a_snapshot_can_be_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, function: str
 ) -> None:
-    monkeypatch.setattr("paramserver.server.job.checkpointer.RETRY_S", 0.01)
+    monkeypatch.setattr("paramserver.server.controller.checkpointer.RETRY_S", 0.01)
     training = Crashing(tmp_path / "state", job())
     real, failures = getattr(os, function), []
 
@@ -598,7 +611,7 @@ def test_while_the_disk_is_full_a_client_is_told_instead_of_being_kept_waiting(
         os.fsync(file)
 
     monkeypatch.setattr("os.fdatasync", sync)
-    monkeypatch.setattr("paramserver.server.job.checkpointer.RETRY_S", 0.01)
+    monkeypatch.setattr("paramserver.server.controller.checkpointer.RETRY_S", 0.01)
 
     async def scenario() -> None:
         nonlocal full

@@ -5,7 +5,7 @@ import pytest
 
 from paramserver import Client, Worker
 from paramserver.wire.errors import RequestError, Unreachable
-from paramserver.wire.transport.address import addresses_of, check_address, is_loopback, likely_cause
+from paramserver.wire.transport.address import addresses_of, check_address, is_loopback, likely_cause, reached_at
 
 
 @pytest.mark.parametrize(
@@ -31,6 +31,7 @@ def test_malformed_addresses_are_refused_by_name(address: str) -> None:
         ("host:", "the port is missing, as in 'host:50051'"),
         ("http://host:80/", "leave out 'http://', as in 'host:80'"),
         ("grpc://host:80", "leave out 'grpc://', as in 'host:80'"),
+        ("fd00::1:50051", "an IPv6 address needs brackets and a port"),
         ("host:99999", "the port must be a number from 1 to 65535"),
     ],
 )
@@ -73,11 +74,31 @@ def test_a_name_that_nobody_knows_is_said_at_once(monkeypatch: pytest.MonkeyPatc
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
     monkeypatch.setattr(socket, "getaddrinfo", unknown)
-    with pytest.raises(Unreachable, match="does not know the name 'nowhere'"):
-        Client("nowhere:1", timeout_s=100)
+    with Client("nowhere:1", timeout_s=100) as client, pytest.raises(Unreachable, match="know the name 'nowhere'"):
+        client.status()
 
 
 def test_who_reaches_a_server(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [is_loopback(address) for address in ("127.0.0.1:1", "[::1]:1", "0.0.0.0:1")] == [True, True, False]
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [(2, 1, 6, "", ("127.0.1.1", 1))])
     assert is_loopback("box:1")
+
+
+@pytest.mark.parametrize(
+    ("known", "advertised"),
+    [
+        (["10.0.0.1", "fd00::1"], "10.0.0.1:9"),
+        (["127.0.1.1", "fe80::1", "fd00::1"], "[fd00::1]:9"),
+        (["172.17.0.1", "10.0.0.1"], "box:9"),
+        (["127.0.1.1"], "box:9"),
+    ],
+)
+def test_a_server_advertises_its_only_address_or_else_its_name(
+    known: list[str], advertised: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def look_up(_name: str, _port: None, family: int) -> list[tuple[object, ...]]:
+        return [(family, 1, 6, "", (host, 0)) for host in known if (":" in host) == (family == socket.AF_INET6)]
+
+    monkeypatch.setattr(socket, "gethostname", lambda: "box")
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    assert reached_at("0.0.0.0:9") == reached_at("[::]:9") == advertised

@@ -6,27 +6,31 @@ import asyncio
 import contextlib
 import os
 import socket
-import time
+import threading
 from collections.abc import Callable
+from contextlib import suppress
 
 import numpy as np
 import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, Unreachable
+from paramserver.wire.transport.connection import Connection
 from paramserver.wire.transport.data_channel import GRACE_S, MAX_BYTES, DataChannel
+from paramserver.wire.transport.encrypted import RECORD_BYTES
 from paramserver.wire.transport.framing import Message, SplitMessage, decode_worker_message, frame
-from paramserver.wire.transport.tcp import TOKEN_BYTES, Connection, open_connection
+from paramserver.wire.transport.pings import MAX_UNANSWERED
+from paramserver.wire.transport.tcp import TOKEN_BYTES, open_connection
 
 
 class End:
     """One end of a data channel, which records its messages."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, reads_in_threads: bool = False) -> None:
         self.came: list[bytes] = []
         self.errors: list[ParamserverError] = []
         self.news = asyncio.Event()
-        self.line = DataChannel(connection, self._take, self.news.set, self._fail)
+        self.line = DataChannel(connection, self._take, self.news.set, self._fail, reads_in_threads)
 
     def _take(self, data: bytes | memoryview) -> None:
         self.came.append(bytes(data))
@@ -70,7 +74,7 @@ def by_tcp(token: bytes = bytes(TOKEN_BYTES)) -> tuple[End, End]:
     for each in (worker, server):
         each.setblocking(False)
         each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return End(open_connection(worker, token, False)), End(open_connection(server, token, True))
+    return End(open_connection(worker, token, False)), End(open_connection(server, token, True), reads_in_threads=True)
 
 
 def encrypted() -> tuple[End, End]:
@@ -81,8 +85,13 @@ ways = pytest.mark.parametrize("ends", [by_socket, by_tcp, encrypted])
 Ends = Callable[[], tuple[End, End]]
 
 
-def descriptors() -> int:
-    return len(os.listdir("/proc/self/fd"))
+def descriptors() -> set[str]:
+    """Return the open sockets and pipes. Those of earlier tests may close at any time, so a count would vary."""
+    targets = set()
+    for number in os.listdir("/proc/self/fd"):
+        with suppress(FileNotFoundError):
+            targets.add(f"{number} {os.readlink(f'/proc/self/fd/{number}')}")
+    return targets
 
 
 @ways
@@ -108,7 +117,7 @@ def test_messages_of_any_size_come_whole_and_in_order_both_ways(ends: Ends) -> N
 
     before = descriptors()
     asyncio.run(talk())
-    assert descriptors() == before
+    assert descriptors() <= before
 
 
 @ways
@@ -121,7 +130,7 @@ def test_a_tensor_apart_is_sent_as_it_was_when_its_owner_had_it_kept(ends: Ends,
         assert all(isinstance(message, SplitMessage) for message in messages)
         worker.send(*messages)
         assert not worker.line.is_drained
-        assert worker.line._thread_sends == (size > 1 << 18)
+        assert worker.line._thread_sends == (size > 1 << 18 or ends is encrypted)
         # Some are sent, one is in part; the owner changes all of them.
         for message, value in zip(messages, values, strict=True):
             assert isinstance(message, SplitMessage)
@@ -200,7 +209,7 @@ def test_a_line_that_is_closed_while_it_sends_much_lets_its_descriptors_go() -> 
             while worker.line._thread_sends:
                 await asyncio.sleep(0)
         server.line.close()
-        assert descriptors() == before
+        assert descriptors() <= before
 
     asyncio.run(talk())
 
@@ -262,51 +271,85 @@ def test_of_a_large_message_a_quarter_is_awaited_and_the_rest_at_the_end(size: i
     asyncio.run(talk())
 
 
-@ways
-def test_who_takes_messages_is_told_now_and_then_that_a_large_one_is_coming(
-    ends: Ends, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    parts, size = 4, 3 << 20
-    told: list[int] = []
+def test_the_event_loop_of_a_server_leaves_large_messages_to_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    large = os.urandom(9 << 20)
+    in_loop = {"read": 0, "write": 0}
+
+    def count(connection: Connection, name: str) -> None:
+        method = getattr(connection, name)
+
+        def counted(argument: object) -> int:
+            size: int = method(argument)
+            in_loop[name] += size * (threading.current_thread() is threading.main_thread())
+            return size
+
+        monkeypatch.setattr(connection, name, counted)
 
     async def talk() -> None:
-        worker, server = ends()
-        server.line.on_progress = lambda: told.append(len(server.came))
-        worker.send(b"small", b"z" * 40_000)
+        worker, server = encrypted()
+        for name in in_loop:
+            count(server.line._connection, name)
+        worker.send(large, b"after")
+        server.send(large)
+        await asyncio.gather(server.until(2), worker.until(1))
+        assert (server.came, worker.came) == ([large, b"after"], [large])
+        for end in (worker, server):
+            await end.drained()
+            end.line.close()
+
+    asyncio.run(talk())
+    assert in_loop["read"] < RECORD_BYTES
+    # After a full socket, the loop itself sends a rest that is not large.
+    assert in_loop["write"] < len(large) / 2
+
+
+@pytest.mark.parametrize("fault", ["changed", "closed"])
+def test_a_thread_that_reads_reports_a_broken_connection(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("paramserver.wire.transport.data_channel.GRACE_S", 0.0)
+
+    async def talk() -> None:
+        worker, server = encrypted()
+        worker.line._connection.write([(9 << 20).to_bytes(4, "little")])
+        if fault == "changed":
+            worker.line._connection.socket.send(b"\1\0\0\0" + bytes(17))
+        worker.line.close()
+        await server.until(1)
+        assert ["changed" in str(error) for error in server.errors] == [fault == "changed"]
+        server.line.close()
+        assert server.line._connection.socket.fileno() == -1
+
+    asyncio.run(talk())
+
+
+def test_messages_in_one_record_arrive_though_the_turn_ends_between_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("paramserver.wire.transport.data_channel._TURN", 1)
+
+    async def talk() -> None:
+        worker, server = encrypted()
+        worker.line._connection.write([(40_000).to_bytes(4, "little") + bytes(40_000) + b"\1\0\0\0z"])
         await server.until(2)
-        message = (parts * size).to_bytes(4, "little") + bytes(parts * size)
-        for part in range(parts):
-            left = memoryview(message)[part * size :][: size if part < parts - 1 else size + 4]
-            # What is below the mark of the kernel nobody is woken for.
-            connection = worker.line._connection
-            while left or connection.unsent:
-                with contextlib.suppress(BlockingIOError):
-                    left = left[connection.write([left]) :]
-                await asyncio.sleep(0)
-            await asyncio.sleep(0.05)
-        await server.until(3)
-        assert len(server.came[2]) == parts * size
         for end in (worker, server):
             end.line.close()
 
-    monkeypatch.setattr("paramserver.wire.transport.data_channel._PROGRESS_S", 0.02)
     asyncio.run(talk())
-    assert set(told) == {2}
-    assert parts - 1 <= len(told)
 
 
-def test_who_takes_messages_is_told_no_more_often_than_need_be() -> None:
-    told: list[float] = []
+def test_a_peer_hears_pings_while_its_first_record_is_still_on_the_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("paramserver.wire.transport.pings.PING_S", 3600.0)
 
     async def talk() -> None:
-        worker, server = by_tcp()
-        server.line.on_progress = lambda: told.append(1.0)
-        worker.send(*[bytes(15 << 20)] * 8)
-        await server.until(8)
-        await worker.drained()
+        worker, server = encrypted()
+        worker.line.expect_answers()
+        worker.line._connection.socket.send(RECORD_BYTES.to_bytes(4, "little"))
+        async with asyncio.timeout(10):
+            for _ in range(2 * MAX_UNANSWERED):
+                heard = worker.line.received
+                while worker.line.received == heard:
+                    worker.line._connection.socket.send(b"x")
+                    await asyncio.sleep(0.001)
+                    if server.line._pings is not None:
+                        server.line._pings._ping()
         for end in (worker, server):
             end.line.close()
 
-    before = time.monotonic()
     asyncio.run(talk())
-    assert 1 <= len(told) <= 1 + (time.monotonic() - before) / 0.1

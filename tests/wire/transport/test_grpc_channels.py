@@ -16,15 +16,16 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.transport.grpc_channels import add_port
 from paramserver.worker.exchange.stream import Stream
+from tests.test_architecture import ALLOWED
 
-HOUSE = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[3]
 
 
 class Silent(rpc.ControlServiceServicer, rpc.TrainingServiceServicer):
     """Answers a status with none, and ends a worker's stream."""
 
     async def Status(self, request: Any, context: Any) -> pb.StatusResponse:  # noqa: ARG002
-        return pb.StatusResponse(state="idle")
+        return pb.StatusResponse(state=pb.JOB_STATE_IDLE)
 
     async def Train(self, requests: Any, context: Any) -> None:
         """End the stream."""
@@ -58,7 +59,7 @@ def test_a_proxy_for_web_pages_is_not_asked_for_a_server(monkeypatch: pytest.Mon
 
 
 def test_one_module_opens_all_channels_and_ports() -> None:
-    for root in ("protos", "wire", "data", "server", "worker", "client", "benchmarks", "experiments"):
-        for path in (HOUSE / root).rglob("*.py"):
+    for root in ("src", "protos", *ALLOWED.keys() - {"v1"}, "benchmarks", "experiments"):
+        for path in (ROOT / root).rglob("*.py"):
             if path.name != "grpc_channels.py":
                 assert not re.search(r"secure_(channel|port)\(", path.read_text(encoding="utf-8")), path

@@ -36,3 +36,35 @@ def test_more_than_two_gigabytes_are_kept_until_they_are_given_back() -> None:
     assert full >= 2700
     assert freed == full
     assert given_back < 200
+
+
+#: Frees a block of 64 MiB below another one. Says how many MiB leave the process in each of two calls.
+GAPS = """
+import ctypes
+from paramserver.wire.transport.malloc import keep_freed_memory, release_gaps
+
+def resident():
+    with open("/proc/self/status") as status:
+        return next(int(line.split()[1]) for line in status if line.startswith("RssAnon")) >> 10
+
+libc = ctypes.CDLL(None)
+libc.malloc.restype, libc.free.argtypes = ctypes.c_void_p, [ctypes.c_void_p]
+keep_freed_memory()
+size = 64 << 20
+gap, above = libc.malloc(size), libc.malloc(size)
+for _ in range(2):
+    ctypes.memset(gap, 1, size)
+    libc.free(gap)
+    before = resident()
+    release_gaps()
+    print(before - resident())
+    gap = libc.malloc(size)
+"""
+
+
+@pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "malloc_trim"), reason="not the C library that is tuned")
+def test_gaps_are_given_back_only_after_the_heap_has_grown() -> None:
+    said = subprocess.run([sys.executable, "-c", GAPS], capture_output=True, text=True, check=True).stdout
+    after_growth, in_steady_state = map(int, said.split())
+    assert after_growth > 48
+    assert in_steady_state < 16

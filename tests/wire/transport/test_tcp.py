@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+from typing import Any
 
 import pytest
 
 from paramserver.server.rpc.data_port import MAX_UNAUTHENTICATED, DataPort
+from paramserver.wire.transport.address import join_address
 from paramserver.wire.transport.tcp import connect, disable_pacing, identity_of
 
 paced = pytest.mark.skipif(not hasattr(socket, "TCP_CONGESTION"), reason="not on this system")
@@ -39,7 +41,7 @@ def test_both_ends_within_a_machine_are_not_paced(host: str) -> None:
     async def meet() -> list[str]:
         data_port = DataPort(host, 0)
         token = data_port.issue()
-        outgoing = await connect(host, data_port.port, token)
+        outgoing = await connect(join_address(host, 1), data_port.port, token)
         incoming = await data_port.admit(token)
         assert incoming is not None
         with outgoing, incoming:
@@ -89,7 +91,7 @@ def test_idle_connections_keep_no_worker_from_the_data_port() -> None:
                 idle.enter_context(socket.create_connection(("127.0.0.1", data_port.port)))
                 await asyncio.sleep(0)
             token = data_port.issue()
-            with await connect("127.0.0.1", data_port.port, token):
+            with await connect("127.0.0.1:1", data_port.port, token):
                 incoming = await data_port.admit(token)
                 assert incoming is not None
                 incoming.close()
@@ -97,3 +99,43 @@ def test_idle_connections_keep_no_worker_from_the_data_port() -> None:
             await asyncio.sleep(0)
 
     asyncio.run(meet())
+
+
+@pytest.mark.parametrize("listens_on", ["0.0.0.0", "::", "both.test"])
+def test_the_data_port_is_open_wherever_the_grpc_port_is(listens_on: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not has_ipv6():
+        pytest.skip("no IPv6")
+    hosts, real = ("127.0.0.1", "::1"), socket.getaddrinfo
+
+    def look_up(name: str, *others: Any, **options: Any) -> list[Any]:
+        return [
+            entry for host in (hosts if name == "both.test" else [name]) for entry in real(host, *others, **options)
+        ]
+
+    async def meet() -> None:
+        data_port = DataPort(listens_on, 0)
+        for host in hosts:
+            token = data_port.issue()
+            with await connect(join_address(host, 1), data_port.port, token):
+                incoming = await data_port.admit(token)
+                assert incoming is not None
+                incoming.close()
+        data_port.close()
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    asyncio.run(meet())
+
+
+def test_the_data_channel_uses_the_interface_that_grpc_has_reached(monkeypatch: pytest.MonkeyPatch) -> None:
+    def look_up(_name: str, port: int, *_others: Any, **_options: Any) -> list[Any]:
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (host, port)) for host in ("127.0.0.2", "127.0.0.1")]
+
+    async def reached(port: int) -> str:
+        with await connect(f"server.test:{port}", port, bytes(16)) as connection:
+            return str(connection.socket.getpeername()[0])
+
+    with socket.create_server(("0.0.0.0", 0)) as listener:
+        port = listener.getsockname()[1]
+        with socket.create_connection(("127.0.0.1", port)):
+            monkeypatch.setattr(socket, "getaddrinfo", look_up)
+            assert asyncio.run(reached(port)) == "127.0.0.1"

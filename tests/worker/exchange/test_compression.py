@@ -10,19 +10,30 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from compressors import SIGN, TOP_K
-from paramserver.server.parameters.decoder import Decoder
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.model_names import method_loader
+from paramserver.server.partition.decoder import Decoder
 from paramserver.wire.errors import ModelError, TensorError
-from paramserver.wire.job import Job
-from paramserver.wire.layout import Layout
+from paramserver.wire.job.methods import resolve
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.layout import Layout
 from paramserver.worker.exchange.chunks import Chunk, send_chunks
 from paramserver.worker.exchange.compression import Encoder
+from tests.compressors import SIGN, TOP_K
 
 Array = np.ndarray[Any, Any]
 
 #: More than one chunk and more than one block.
 CHUNK = 1 << 16
 LAYOUT = Layout([("w", (300, 250)), ("b", (500,))], "float32")
+
+
+def encoder_of(asked: Job, layout: Layout, sizes: list[int]) -> Encoder:
+    return Encoder(asked, resolve(asked, method_loader(Access.unrestricted())), layout, sizes)
+
+
+def decoder_of(asked: Job, layout: Layout) -> Decoder:
+    return Decoder(asked, resolve(asked, method_loader(Access.unrestricted())), layout)
 
 
 def job(**wire: Any) -> Job:
@@ -36,7 +47,7 @@ def gradients(count: int, layout: Layout = LAYOUT) -> list[Array]:
 
 def received(asked: Job, chunks: list[Chunk], step: int, layout: Layout = LAYOUT, size: int = CHUNK) -> Array:
     """Return the values that a server decodes from the chunks."""
-    decoder, decoded, next_offset = Decoder(asked, layout), [], 0
+    decoder, decoded, next_offset = decoder_of(asked, layout), [], 0
     assert sum(chunk.nbytes for _, chunk in chunks) == decoder.nbytes(step)
     for offset, chunk in chunks:
         assert offset == next_offset
@@ -60,21 +71,21 @@ ALL = [
 @pytest.mark.parametrize("wire", ALL, ids=str)
 def test_the_server_reads_what_is_laid_down_in_shared_memory(wire: dict[str, Any]) -> None:
     asked = job(**wire)
-    sender, sharer = Encoder(asked, LAYOUT, [CHUNK]), Encoder(asked, LAYOUT, [CHUNK])
+    sender, sharer = encoder_of(asked, LAYOUT, [CHUNK]), encoder_of(asked, LAYOUT, [CHUNK])
     for step, gradient in enumerate(gradients(7)):
         slot = gradient.copy()
-        sharer.encode(slot, 3, step, in_place=True)
-        found = received(asked, sender.encode(gradient.copy(), 3, step)[0], step)
+        sharer.encode(slot, (3, 1), step, in_place=True)
+        found = received(asked, sender.encode(gradient.copy(), (3, 1), step)[0], step)
         np.testing.assert_array_equal(found, slot)
         assert not np.array_equal(found, gradient)
 
 
 @pytest.mark.parametrize("wire", ALL, ids=str)
 def test_chunks_made_when_they_are_asked_for_are_the_same(wire: dict[str, Any]) -> None:
-    at_once, one_by_one = Encoder(job(**wire), LAYOUT, [CHUNK]), Encoder(job(**wire), LAYOUT, [CHUNK])
+    at_once, one_by_one = encoder_of(job(**wire), LAYOUT, [CHUNK]), encoder_of(job(**wire), LAYOUT, [CHUNK])
     for step, gradient in enumerate(gradients(5)):
-        [expected] = at_once.encode(gradient.copy(), 3, step)
-        [coming] = one_by_one.encode_lazily(gradient.copy(), 3, step)
+        [expected] = at_once.encode(gradient.copy(), (3, 1), step)
+        [coming] = one_by_one.encode_lazily(gradient.copy(), (3, 1), step)
         assert len(coming) == len(expected)
         for (start, chunk), (offset, same) in zip(coming, expected, strict=True):
             assert start == offset
@@ -95,7 +106,7 @@ def test_the_last_chunk_is_sent_as_the_last(wire: dict[str, Any]) -> None:
         told.append((start, is_last))
         return chunk.tobytes()
 
-    [chunks] = Encoder(job(**wire), LAYOUT, [CHUNK]).encode_lazily(gradients(1)[0], 0, 0)
+    [chunks] = encoder_of(job(**wire), LAYOUT, [CHUNK]).encode_lazily(gradients(1)[0], (0, 1), 0)
     line: Any = DataChannel()
     asyncio.run(send_chunks(line, chunks, framed))
     assert told == [(0, False), (CHUNK, True)]
@@ -104,7 +115,7 @@ def test_the_last_chunk_is_sent_as_the_last(wire: dict[str, Any]) -> None:
 
 
 def test_chunks_of_one_server_without_memory_lie_in_one_place() -> None:
-    [coming] = Encoder(job(push="bf16"), LAYOUT, [CHUNK]).encode_lazily(gradients(1)[0], 0, 0)
+    [coming] = encoder_of(job(push="bf16"), LAYOUT, [CHUNK]).encode_lazily(gradients(1)[0], (0, 1), 0)
     first, second = (chunk for _, chunk in coming)
     assert np.shares_memory(first, second)
 
@@ -114,19 +125,19 @@ def test_what_cannot_be_encoded_is_found_before_any_of_several_servers_has_its_p
     gradient = gradients(1)[0]
     gradient[75_003] = np.nan
     with pytest.raises(ModelError, match="holds nan"):
-        Encoder(asked, LAYOUT, [CHUNK, CHUNK]).encode_lazily(gradient, 2, 9)
+        encoder_of(asked, LAYOUT, [CHUNK, CHUNK]).encode_lazily(gradient, (2, 1), 9)
 
 
 @pytest.mark.parametrize("wire", [w for w in ALL if "exact_every" in w], ids=str)
 def test_what_arrives_over_a_window_is_the_sum_of_its_gradients(wire: dict[str, Any]) -> None:
     asked = job(**wire)
-    encoder, every = Encoder(asked, LAYOUT, [CHUNK]), wire["exact_every"]
+    encoder, every = encoder_of(asked, LAYOUT, [CHUNK]), wire["exact_every"]
     for window in range(2):
         total = np.zeros(LAYOUT.size)
         taken = gradients(every)
         for number, gradient in enumerate(taken):
             step = window * every + number
-            total += received(asked, encoder.encode(gradient.copy(), 0, step)[0], step)
+            total += received(asked, encoder.encode(gradient.copy(), (0, 1), step)[0], step)
         np.testing.assert_allclose(total, np.sum(taken, axis=0, dtype=np.float64), atol=1e-4)
         assert not encoder._residuals
 
@@ -142,10 +153,10 @@ def signs_of(values: Array) -> Array:
 @pytest.mark.parametrize(("push", "compressed"), [(TOP_K, largest_of), (SIGN, signs_of)], ids=["top-k", SIGN])
 def test_what_is_not_sent_is_added_to_the_next_gradient(push: str, compressed: Any) -> None:
     asked = job(push=push, exact_every=4)
-    encoder, error = Encoder(asked, LAYOUT, [CHUNK]), np.zeros(LAYOUT.size, np.float32)
+    encoder, error = encoder_of(asked, LAYOUT, [CHUNK]), np.zeros(LAYOUT.size, np.float32)
     for step, gradient in enumerate(gradients(11)):
         error += gradient
-        found = received(asked, encoder.encode(gradient.copy(), 0, step)[0], step)
+        found = received(asked, encoder.encode(gradient.copy(), (0, 1), step)[0], step)
         np.testing.assert_array_equal(found, error if step % 4 == 3 else compressed(error))
         error -= found
 
@@ -153,20 +164,20 @@ def test_what_is_not_sent_is_added_to_the_next_gradient(push: str, compressed: A
 def test_a_shard_that_comes_from_elsewhere_begins_with_nothing() -> None:
     asked = job(push=TOP_K, exact_every=4)
     first, *others = gradients(4)
-    encoder = Encoder(asked, LAYOUT, [CHUNK])
+    encoder = encoder_of(asked, LAYOUT, [CHUNK])
     for step in (0, 1):
-        encoder.encode(first.copy(), 0, step)
+        encoder.encode(first.copy(), (0, 1), step)
     # Step 2 was computed by somebody else, or this one is taken back to the beginning of the window.
     for step in (3, 0, 4):
-        found = received(asked, encoder.encode(others[0].copy(), 0, step)[0], step)
-        expected = received(asked, Encoder(asked, LAYOUT, [CHUNK]).encode(others[0].copy(), 0, step)[0], step)
+        found = received(asked, encoder.encode(others[0].copy(), (0, 1), step)[0], step)
+        expected = received(asked, encoder_of(asked, LAYOUT, [CHUNK]).encode(others[0].copy(), (0, 1), step)[0], step)
         np.testing.assert_array_equal(found, expected)
 
 
 def test_in_rounds_the_memory_of_shards_that_others_compute_is_freed() -> None:
-    encoder = Encoder(job(push=SIGN, exact_every=4), LAYOUT, [CHUNK])
+    encoder = encoder_of(job(push=SIGN, exact_every=4), LAYOUT, [CHUNK])
     for shard, step in ((0, 0), (1, 0), (1, 1), (1, 2), (1, 3), (1, 4)):
-        encoder.encode(gradients(1)[0], shard, step)
+        encoder.encode(gradients(1)[0], (shard, 1), step)
     assert set(encoder._residuals) == {1}
 
 
@@ -174,10 +185,10 @@ def test_in_rounds_the_memory_of_shards_that_others_compute_is_freed() -> None:
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
 def test_what_is_not_finite_is_refused_with_its_tensor(wire: dict[str, Any], value: float) -> None:
     gradient = gradients(1)[0]
-    encoder = Encoder(job(**wire), LAYOUT, [CHUNK])
+    encoder = encoder_of(job(**wire), LAYOUT, [CHUNK])
     gradient[75_003] = value
     with pytest.raises(ModelError, match=rf"shard 2, step 9: gradient 'b' holds {value}; 1 of 500 values"):
-        encoder.encode(gradient, 2, 9)
+        encoder.encode(gradient, (2, 1), 9)
 
 
 def test_what_a_codec_cannot_hold_is_refused_with_its_place() -> None:
@@ -186,16 +197,16 @@ def test_what_a_codec_cannot_hold_is_refused_with_its_place() -> None:
     with pytest.raises(
         ModelError, match=r"shard 2, step 9: the gradient's sum .* is 70000 at element 3 of 'b', which exceeds"
     ):
-        Encoder(job(push="fp16"), LAYOUT, [CHUNK]).encode(gradient, 2, 9)
+        encoder_of(job(push="fp16"), LAYOUT, [CHUNK]).encode(gradient, (2, 1), 9)
 
 
 def test_what_grows_too_large_in_what_is_kept_back_is_refused() -> None:
     gradient = np.full(LAYOUT.size, 3e38, np.float32)
-    encoder = Encoder(job(push=TOP_K), LAYOUT, [CHUNK])
+    encoder = encoder_of(job(push=TOP_K), LAYOUT, [CHUNK])
 
     def push_three() -> None:
         for step in (8, 9, 10):
-            encoder.encode(gradient.copy(), 2, step)
+            encoder.encode(gradient.copy(), (2, 1), step)
 
     with pytest.raises(ModelError, match=r"the gradient's sum .* at element \d+ of '.', which exceeds"):
         push_three()
@@ -205,7 +216,7 @@ def test_what_grows_too_large_in_what_is_kept_back_is_refused() -> None:
 @given(st.sampled_from(ALL), st.integers(0, 6), st.data())
 def test_no_bytes_make_the_decoder_fail_otherwise_than_it_says(wire: dict[str, Any], step: int, drawn: Any) -> None:
     layout = Layout([("w", (30, 20)), ("b", (9,))], "float32")
-    decoder = Decoder(job(**wire), layout)
+    decoder = decoder_of(job(**wire), layout)
     length = drawn.draw(st.sampled_from([decoder.nbytes(step), decoder.nbytes(step) - 4, 0, 1, 5000]))
     payload = np.random.default_rng(drawn.draw(st.integers(0, 99))).bytes(length)
     offset = drawn.draw(st.sampled_from([0, 1, layout.size, 2**63]))

@@ -13,9 +13,9 @@ import grpc
 import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.transport.connection import Connection
 from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.framing import decode_worker_message, encode
-from paramserver.wire.transport.tcp import Connection
 from paramserver.worker.exchange import stream as worker_stream
 from paramserver.worker.exchange.stream import Stream
 
@@ -157,7 +157,8 @@ def test_if_the_server_does_not_move_everything_stays_on_the_stream() -> None:
         server.ahead = [refusal(2)]
         await stream.send(pb.TrainRequest(heartbeat=pb.Heartbeat()))
         assert await steps(stream, 3) == [0, 1, 2]
-        assert [message.WhichOneof("kind") for message in server.on_stream] == ["move", "heartbeat"]
+        assert [message.WhichOneof("kind") for message in server.on_stream] == ["move", "heartbeat", "heartbeat"]
+        assert "--data-port" in server.on_stream[1].heartbeat.fallback
 
     conversation(talk, ahead=(refusal(0), refusal(1)), moves=False)
 

@@ -1,14 +1,14 @@
 import torch
 from project import Net, datasets
 
-from paramserver.torch import train
+from paramserver import train
 
 torch.manual_seed(0)
 train_data, test_data = datasets()
 result = train(
     Net(),
-    torch.nn.MSELoss(),
     train_data,
+    loss=torch.nn.MSELoss(),
     test=test_data,
     learning_rate=0.01,
     batch_size=512,

@@ -1,0 +1,24 @@
+"""The command line: `paramserver COMMAND …`.
+
+Results go to stdout, progress and errors to stderr. Exit status: 0 done, 1 the job failed or was stopped, 2 the request
+was wrong, 3 the server cannot be reached, 130 interrupted.
+"""
+
+import sys
+from collections.abc import Sequence
+from typing import NoReturn
+
+__all__ = ["main"]
+
+
+def main(arguments: Sequence[str] | None = None) -> NoReturn:
+    """Run one command and exit with its status."""
+    try:
+        # The import takes a second. Ctrl-C during it must not print a traceback.
+        from paramserver.client.cli import app as entry
+        from paramserver.wire.system.logs import quiet_grpc
+    except KeyboardInterrupt:
+        print("interrupted", file=sys.stderr)
+        sys.exit(130)
+    quiet_grpc()
+    entry.main(arguments)

@@ -1,0 +1,103 @@
+"""The entry point: registers the commands, and turns errors into messages and exit statuses."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from collections.abc import Sequence
+from importlib.metadata import version
+from types import FrameType
+from typing import Annotated, Any, NoReturn
+
+import typer
+from typer.core import TyperGroup
+
+from paramserver.client.cli.key_command import key
+from paramserver.client.cli.launch_command import launch
+from paramserver.client.cli.local_commands import demo, run, serve, train, work
+from paramserver.client.cli.model_commands import evaluate, predict
+from paramserver.client.cli.plan_command import plan
+from paramserver.client.cli.server_commands import checkpoint, export, set_policy, status, stop, watch
+from paramserver.models.loading.user_code import check_may_start, only_the_main_thread_starts
+from paramserver.wire.errors import ParamserverError, exit_status
+from paramserver.wire.security.keys import use_no_key
+from paramserver.wire.system.signals import ENDING, Terminated, handle
+
+
+class _Commands(TyperGroup):
+    """The group of all commands. An interrupted command prints how to continue, if that is possible."""
+
+    def invoke(self, ctx: Any) -> Any:
+        try:
+            return super().invoke(ctx)
+        except KeyboardInterrupt as error:
+            print("; ".join(["interrupted", *getattr(error, "__notes__", [])]), file=sys.stderr)
+            sys.exit(128 + (error.number if isinstance(error, Terminated) else signal.SIGINT))
+
+
+app = typer.Typer(
+    cls=_Commands,
+    help="Train numpy models on several processes or machines.",
+    no_args_is_help=True,
+    add_completion=False,
+    pretty_exceptions_enable=False,
+)
+
+
+def _print_version(asked: bool) -> None:
+    if asked:
+        print(f"paramserver {version('paramserver')}")
+        raise typer.Exit
+
+
+@app.callback()
+def _root(
+    _version: Annotated[
+        bool,
+        typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit."),
+    ] = False,
+    insecure: Annotated[
+        bool, typer.Option("--insecure", help="Connect to servers that were started with --insecure.")
+    ] = False,
+) -> None:
+    if insecure:
+        use_no_key()
+        print(
+            "warning: --insecure: connections to servers are not encrypted, and any server is trusted", file=sys.stderr
+        )
+
+
+#: `serve` and `work` parse their arguments themselves.
+_FORWARD_ARGUMENTS = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
+
+for _command in (demo, train, run, serve, work, predict, evaluate, key, status, watch, export, checkpoint, stop):
+    app.command(context_settings=_FORWARD_ARGUMENTS if _command in (serve, work) else None)(_command)
+app.command(context_settings={"allow_interspersed_args": False})(launch)
+app.command("set")(set_policy)
+app.command()(plan)
+
+
+def main(arguments: Sequence[str] | None = None) -> NoReturn:
+    """Run one command and exit with its status."""
+    check_may_start("paramserver")
+    # This includes Ctrl-C. In Python it makes `train` return, but a command exits and says how to resume.
+    for number in ENDING:
+        handle(number, _interrupt)
+    given = sys.argv[1:] if arguments is None else list(arguments)
+    if "--insecure" in given and given[0] not in ("serve", "work", "launch"):
+        # Every command that connects accepts `--insecure`, even after the command's name.
+        given = ["--insecure", *(each for each in given if each != "--insecure")]
+    try:
+        with only_the_main_thread_starts():
+            app(args=given, prog_name="paramserver")
+    except ParamserverError as error:
+        print(f"error: {error}", file=sys.stderr)
+        sys.exit(exit_status(error))
+    except MemoryError as error:
+        print(f"error: not enough memory: {error}", file=sys.stderr)
+        sys.exit(1)
+    sys.exit(0)
+
+
+def _interrupt(number: int, frame: FrameType | None) -> NoReturn:  # noqa: ARG001
+    raise KeyboardInterrupt if number == signal.SIGINT else Terminated(number)

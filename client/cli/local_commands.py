@@ -1,0 +1,196 @@
+"""Commands that start processes on this machine: demo, train, run, serve and work."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from paramserver.client.cli.output import print_json, print_result
+from paramserver.client.cli.server_commands import AsJson
+from paramserver.client.progress.terminal import progress_on_stderr
+from paramserver.training.results.result import Result
+from paramserver.wire.errors import JobFailed, RequestError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.system.signals import exit_now
+
+Transport = Annotated[
+    str,
+    typer.Option(
+        metavar="auto|shm|stream|grpc",
+        help="How workers exchange tensors with the server: shared memory (shm), TCP (stream), gRPC, or the fastest.",
+    ),
+]
+
+
+def demo(
+    mode: Annotated[
+        str | None,
+        typer.Option(metavar="MODE", help="Only train, in mode sync, async or ssp.", show_default="show all"),
+    ] = None,
+    workers: Annotated[int, typer.Option(help="Number of worker processes.")] = 4,
+    servers: Annotated[int, typer.Option(help="Number of server processes that share the parameters.")] = 1,
+    as_json: AsJson = False,
+) -> None:
+    """Show what a parameter server does, in less than a minute: a linear regression with a slow worker and a dead one.
+
+    With --mode or --json, it only trains and compares the result with the exact solution.
+    """
+    from paramserver.lab.demo.regression import print_demo, run_demo
+    from paramserver.lab.demo.stage import show_demo
+
+    if mode is None and workers > 1 and not as_json:
+        show_demo(workers, servers)
+        return
+    with progress_on_stderr() as progress:
+        found = run_demo(mode or "sync", workers, progress, servers)
+    if as_json:
+        print_json(found._asdict())
+    else:
+        print_demo(found)
+
+
+def train(
+    job_file: Annotated[
+        Path | None, typer.Argument(metavar="JOB.toml", help="The job file.", show_default=False)
+    ] = None,
+    workers: Annotated[
+        int | None,
+        typer.Option(
+            help="Number of worker processes. 0: train in this process, for debugging.",
+            show_default="one for each core if that saves time, otherwise 0; with --resume: as before",
+        ),
+    ] = None,
+    servers: Annotated[
+        int | None,
+        typer.Option(
+            help="Number of server processes that share the parameters.",
+            show_default="server.partitions of the job; with --resume: as before",
+        ),
+    ] = None,
+    server: Annotated[
+        str | None, typer.Option(metavar="ADDR", help="Train on this running server and its workers.")
+    ] = None,
+    run: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR",
+            help="Directory for snapshots and results. The same command with the same directory continues the run.",
+            show_default="an unfinished run of this job in runs/, or runs/<timestamp>-<model>",
+        ),
+    ] = None,
+    resume: Annotated[
+        Path | None,
+        typer.Option(metavar="RUN_DIR", help="Continue a run without its job file, with the job that it has saved."),
+    ] = None,
+    wait: Annotated[
+        bool, typer.Option("--wait", help="With --server: if another job is running, wait for it to end.")
+    ] = False,
+    transport: Transport = "auto",
+    as_json: AsJson = False,
+) -> None:
+    """Train a job on this machine, or on a running server. After an interruption, the same command continues."""
+    from paramserver.training.directory.files import RESULT, new_run
+    from paramserver.training.runs.resume import resume as resume_run
+    from paramserver.training.runs.same_job import unfinished_run
+    from paramserver.training.train_call import train as train_job
+
+    if (job_file is None) == (resume is None) or (resume and (server or run)):
+        raise RequestError("give either a job file, or --resume RUN_DIR without --server and --run")
+    if server and transport != "auto":
+        raise RequestError(
+            "--transport is for workers on this machine; for a running server, start its workers with: "
+            f"paramserver work --server {server} --transport {transport}"
+        )
+    if wait and not server:
+        raise RequestError("--wait needs --server: without --server, every run starts its own server")
+    job, chosen = None if job_file is None else Job.from_toml(job_file), resume or run
+    if job is not None and chosen is None:
+        chosen = unfinished_run(job)
+    with nullcontext(chosen) if chosen or job is None else new_run(job) as directory:
+        assert directory is not None
+        try:
+            # A live view would overwrite the prompt of a debugger.
+            with progress_on_stderr(server, is_live=workers != 0) as progress:
+                if job is None:
+                    result = resume_run(directory, workers, progress, transport=transport, servers=servers)
+                else:
+                    result = train_job(
+                        job,
+                        workers=workers,
+                        servers=servers,
+                        server=server,
+                        run=directory,
+                        progress=progress,
+                        transport=transport,
+                        wait=wait,
+                    )
+        except JobFailed:
+            # The file is missing if the disk is full.
+            if as_json and (written := directory / RESULT).exists():
+                print_json(json.loads(written.read_text(encoding="utf-8")))
+            raise
+    _print(result, as_json)
+
+
+def run(
+    job_file: Annotated[Path, typer.Argument(metavar="JOB.toml", help="The job file.")],
+    directory: Annotated[
+        Path,
+        typer.Argument(
+            metavar="DIR",
+            help="Directory for the results, on a disk that all ranks see; empty, new, or of the run to continue.",
+        ),
+    ],
+    server_per_machine: Annotated[
+        bool,
+        typer.Option(
+            "--server-per-machine",
+            help="Divide the parameters over a server on every machine, so that no link carries more than the others.",
+        ),
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Train a job as one of several processes (ranks), started by srun, mpirun, torchrun or Kubernetes.
+
+    Rank 0 runs the server and prints the result. The ranks of each machine share one worker, and end with the job.
+    The same command continues an interrupted run, also on fewer or more machines.
+    """
+    from paramserver.training.launcher import assist, find_launch, lead
+
+    launch = find_launch(os.environ)
+    job, base = Job.from_toml(job_file), job_file.parent.resolve()
+    if launch.rank:
+        assist(job, base, directory, launch, server_per_machine)
+        return
+    with progress_on_stderr() as progress:
+        result = lead(job, base, directory, launch, server_per_machine, progress)
+    _print(result, as_json)
+
+
+def _print(result: Result, as_json: bool) -> None:
+    """Print the result of a run. The exit status is 1 if the job was stopped."""
+    if as_json:
+        print_json(result.summary())
+    else:
+        print_result(result)
+    if result.status != "done":
+        raise typer.Exit(1)
+
+
+def serve(context: typer.Context) -> None:
+    """Start a server, which stores and updates the parameters."""
+    from paramserver.client.local.server import main
+
+    exit_now(main(context.args))
+
+
+def work(context: typer.Context) -> None:
+    """Start a worker, which computes gradients for a server."""
+    from paramserver.worker.__main__ import main
+
+    exit_now(main(context.args))

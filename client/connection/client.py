@@ -1,0 +1,594 @@
+"""The client of a running server: submits, follows and controls its job."""
+
+from __future__ import annotations
+
+import getpass
+import math
+import os
+import socket
+import time
+import uuid
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import grpc
+import numpy as np
+
+from paramserver.client.connection.pulled_embeddings import PulledTables
+from paramserver.client.connection.retry import ABSENT_S, RetryPolicy, meter_from, open_channel, replies
+from paramserver.client.connection.status import Status
+from paramserver.client.defaults import complete
+from paramserver.client.evaluate import evaluate, in_data_units, open_test
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.user_code import check_may_start
+from paramserver.server.controller.timeline import Span
+from paramserver.server.storage.repartition import repartition
+from paramserver.server.storage.run_state import newest_snapshots
+from paramserver.server.storage.snapshot_transfer import chunks
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub
+from paramserver.wire.errors import Busy, JobLost, NotReady, ProtocolError, RequestError, Unreachable
+from paramserver.wire.job.schema import Job
+from paramserver.wire.security.keys import own_certificate
+from paramserver.wire.security.printable import make_printable
+from paramserver.wire.tensors.embeddings import tables_from_proto
+from paramserver.wire.tensors.layout import Array, Layout, read_values
+from paramserver.wire.transport.address import Server, addresses_of, check_name, port_of
+from paramserver.wire.transport.progress import limit_unsent
+
+#: Pause between attempts to read the address of a server.
+_POLL_S = 0.1
+
+#: `watch` opens a new stream after this time without an update, to find out whether the server is still up.
+_SILENCE_S = 60.0
+
+#: Final states of a job.
+ENDED = frozenset({"done", "failed", "stopped"})
+
+
+class Point(NamedTuple):
+    """The state of the job when every shard had finished `step` steps.
+
+    Attributes:
+        step: number of steps that every shard has finished.
+        version: number of updates of θ.
+        seconds: time since training began.
+        loss: mean over this step's examples from all shards; NaN in private training.
+        samples: examples in all gradients applied so far.
+        epoch: passes over the data so far.
+    """
+
+    step: int
+    version: int
+    seconds: float
+    loss: float
+    samples: int
+    epoch: float = 0.0
+
+
+class Validation(NamedTuple):
+    """The scores of the parameters on the validation data, after `step` steps."""
+
+    step: int
+    #: The version of θ that was scored.
+    version: int
+    #: Time since training began.
+    seconds: float
+    #: Passes over the data so far.
+    epoch: float
+    #: Mean over the validation data; NaN if it is not finite.
+    loss: float
+    #: The model's metrics by name, such as `accuracy`.
+    metrics: dict[str, float]
+
+    @property
+    def scores(self) -> dict[str, float]:
+        """The loss and the metrics."""
+        return {"loss": self.loss, **{name: value for name, value in self.metrics.items() if name != "loss"}}
+
+    def record(self) -> dict[str, Any]:
+        """Return a dict for JSON: the scores are under `validation`, and null if they are not finite."""
+        scores = {name: value if math.isfinite(value) else None for name, value in self.scores.items()}
+        found = {"step": self.step, "version": self.version, "seconds": self.seconds, "epoch": self.epoch}
+        return {**found, "validation": scores}
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class Update:
+    """The progress of a job, which `train` passes to its `progress` callback several times a second."""
+
+    #: The complete status of the server, as returned by `Client.status`.
+    status: Status
+    #: The points of the history since the last update.
+    points: list[Point]
+    #: The validations since the last update.
+    validations: Sequence[Validation] = ()
+
+    @property
+    def state(self) -> str:
+        """`statistics` and `initialise` before training, `train`, then `done`, `stopped` or `failed`."""
+        return self.status.state
+
+    @property
+    def step(self) -> int:
+        """Number of steps that all shards have finished."""
+        return min(self.status.clock, default=0)
+
+    @property
+    def total_steps(self) -> int:
+        """Number of steps of the job; 0 until it is known."""
+        return self.status.total_steps
+
+    @property
+    def epoch(self) -> float:
+        """Number of passes over the data."""
+        return self.step / self.status.steps_per_epoch if self.status.steps_per_epoch else 0.0
+
+    @property
+    def loss(self) -> float | None:
+        """The training loss of the last finished step; None before the first."""
+        return self.status.loss if self.status.HasField("loss") else None
+
+    @property
+    def seconds(self) -> float:
+        """Duration of training so far."""
+        return self.status.seconds
+
+    def __repr__(self) -> str:
+        loss = "" if self.loss is None else f", loss {self.loss:.6g}"
+        return f"Update({self.state}, step {self.step} of {self.total_steps or '?'}{loss})"
+
+
+class Checkpoint(NamedTuple):
+    """A snapshot on the server's disk: the version and hash of θ, and the file.
+
+    With several servers, the file is the coordinator's and the hash is empty, because no server has the whole of θ.
+    """
+
+    version: int
+    theta_sha256: str
+    file: str
+
+
+class Client(AbstractContextManager["Client"]):
+    """A connection to the server at `address`, which is `host:port` or `unix:PATH`.
+
+    If the server may move, `address` is `@FILE`, a file that contains the address, or a function that returns it. Both
+    are read again whenever the server does not answer. If several servers share θ, the first address is used.
+
+    Use it as a context manager, or close it. If the server does not answer, every call retries its request for up to
+    `timeout_s` seconds, so you do not notice if the server restarts within that time. `check` is called before each
+    retry and may raise to stop waiting. A call may take longer if the server writes a snapshot before it answers.
+    If the server is frozen, the call fails after about 30 s.
+
+    Once the server has answered, or after `follow`, the calls `watch`, `pull` and `timeline` wait up to `absent_s`
+    seconds, so that the server's machine can reboot. They log why they are waiting.
+
+    Calls refer to the job that this client submitted, even if the server has another one by now. If this client has not
+    submitted a job, they refer to the server's current job. `status` always describes the current job.
+
+    Raises:
+        RequestError: if the address is malformed.
+        Unreachable: if there is no address within `timeout_s`. Every call also raises this if no server answers in
+            time, and the first call if the host name is unknown.
+    """
+
+    #: Seconds to wait for a server that is known to exist; 10 minutes unless you set it.
+    absent_s = ABSENT_S
+
+    def __init__(self, address: Server, timeout_s: float = 10.0, check: Callable[[], None] | None = None) -> None:
+        check_may_start("Client()")
+        if not timeout_s >= 0:
+            raise RequestError(f"timeout is {timeout_s:g} s, allowed are 0 and more")
+        self._check = check
+        self._server = address
+        #: The address of the last connection.
+        self.address = _wait_for_address(address, timeout_s, check)
+        self._timeout_s = timeout_s
+        #: Whether the address is known to be right: the server has answered, or a job was submitted to it earlier.
+        self._is_known = False
+        #: The last status that `watch` received.
+        self._watched = Status()
+        #: The job that this client submitted; empty if none.
+        self._job_id = ""
+        #: The last job that this client has sent, by its id. A server can claim any text for this id.
+        self._sent: dict[str, Job] = {}
+        self._connect()
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the connection. Running calls end."""
+        self._channel.close()
+
+    def _connect(self) -> None:
+        self._certificate = own_certificate(self.address)
+        self._channel = open_channel(self.address)
+        self._control: Any = ControlServiceStub(self._channel)  # type: ignore[no-untyped-call]
+
+    def _locate(self) -> str:
+        """Return the server's address. If the server has moved or the user has a new key, connect again."""
+        with suppress(Unreachable):
+            address = addresses_of(self._server)[0]
+            if address != self.address or own_certificate(address) != self._certificate:
+                self.address = address
+                self._reconnect()
+        return self.address
+
+    def _reconnect(self) -> None:
+        # Other threads must always find an open channel.
+        old = self._channel
+        self._connect()
+        old.close()
+
+    def submit(self, job: Job, job_id: str | None = None) -> str:
+        """Start a job and return its id. Submitting the same id again does not start a second job.
+
+        Keys that you have not set get the same defaults as in `train`.
+
+        Raises:
+            RequestError: if the server rejects the job.
+            Busy: if the server runs another job.
+        """
+        job_id = job_id or new_job_id()
+        job = complete(job, Access.unrestricted(job.folder))
+        request = pb.SubmitRequest(job_id=job_id, job_json=job.to_json(), user=user_and_host())
+        # Set before the call: after an interrupted call, `stop` must not end another client's job.
+        before, self._job_id = self._job_id, request.job_id
+        self._sent = {job_id: job}
+        try:
+            self._call("Submit", request)
+        except (RequestError, Busy):
+            self._job_id = before
+            raise
+        return self._job_id
+
+    def resume(self, job: Job, job_id: str, state: Path | None = None) -> bool:
+        """Make the server continue a job that was submitted earlier. All further calls refer to that job.
+
+        A job that is running or done stays as it is, unless `job` is longer. A stopped or failed job trains again.
+        If the server has lost the job or has only an earlier state of it, the client uploads the newest snapshot in
+        `state`. You can repeat the call safely.
+
+        Args:
+            job: the job as it was submitted. It may be longer, have another `server.partitions`, and its files may
+                have other names and versions.
+            state: the folder `state` of a run directory, with the snapshots of a local run or a `SnapshotCopier`.
+
+        Returns:
+            False if neither the server nor `state` has the job. In that case, submit it.
+
+        Raises:
+            RequestError: if the job is shorter or otherwise different, or the server rejects it or the snapshot.
+            Busy: if the server runs another job.
+        """
+        job = complete(job, Access.unrestricted(job.folder))
+        snapshots = [] if state is None else newest_snapshots(state)
+        snapshots = repartition(snapshots, job.server.partitions) if snapshots else []
+        first = pb.ResumeRequest(
+            job=pb.SubmitRequest(job_id=job_id, job_json=job.to_json(), user=user_and_host()),
+            finished_steps=snapshots[0].finished_steps if snapshots else None,
+        )
+
+        def upload() -> Iterator[pb.ResumeRequest]:
+            limit_unsent(port_of(self.address))
+            yield first
+            for partition, snapshot in enumerate(snapshots):
+                yield from (pb.ResumeRequest(chunk=chunk) for chunk in chunks(snapshot, partition))
+
+        def attempt(_left_s: float) -> bool:
+            if self._control.Resume(iter([first])).resumed:
+                return True
+            return bool(snapshots and self._control.Resume(upload()).resumed)
+
+        # As in `submit`.
+        before, self._job_id = self._job_id, job_id
+        self._sent = {job_id: job}
+        try:
+            return self._retry(self.absent_s).call(attempt)
+        except (RequestError, Busy):
+            self._job_id = before
+            raise
+
+    def read_snapshot(self, job_id: str) -> Any:
+        """Return a gRPC call that streams a snapshot of a job, for `SnapshotCopier`. It is not retried."""
+        return self._control.ReadSnapshot(pb.ReadSnapshotRequest(job_id=job_id))
+
+    def status(self) -> Status:
+        """Return the state of the server and its job. Before the first job, `job_id` is empty."""
+        return self._status("", self._retry())
+
+    def _status(self, job_id: str, retry: RetryPolicy) -> Status:
+        request = pb.StatusRequest(job_id=job_id)
+
+        def attempt(left_s: float) -> Any:
+            meter = meter_from(self.address)
+            try:
+                return self._control.Status(request, timeout=left_s)
+            except grpc.RpcError as failure:
+                if failure.code() is not grpc.StatusCode.DEADLINE_EXCEEDED or meter.idle_s() > left_s / 2:
+                    raise
+            # The answer was still arriving: the statistics of many features take a long time on a slow link.
+            return self._control.Status(request)
+
+        reply: pb.StatusResponse = retry.call(attempt)
+        make_printable(reply)
+        return Status(reply)
+
+    def follow(self, job_id: str) -> None:
+        """Make all further calls refer to a job that was submitted earlier, perhaps by another process."""
+        self._job_id = job_id
+        self._is_known = True
+
+    def watch(self, check: Callable[[], None] | None = None) -> Iterator[Update]:
+        """Yield the progress of the job until its end. The last update has the final state.
+
+        Every point of the history is yielded once and in order, even if the server restarts.
+
+        Args:
+            check: called after every update and whenever the server does not answer; may raise to stop watching.
+
+        Raises:
+            NotReady: if no job was submitted.
+            JobLost: if the server no longer has the job.
+        """
+        check = check or self._check
+        retry = self._retry(self.absent_s, check)
+        job_id, step, validated = "", 0, 0
+        # The server sends the dataset statistics only once.
+        data = pb.StatusResponse()
+        while True:
+            heard = ended = False
+            try:
+                request = pb.WatchRequest(after_step=step, after_validation=validated, job_id=job_id or self._job_id)
+                call = self._control.Watch(request)
+                for reply in replies(call, min(retry.timeout_s if job_id else retry.left_s, _SILENCE_S), self.address):
+                    retry.answered(self.absent_s)
+                    heard = True
+                    make_printable(reply)
+                    job_id = job_id or reply.status.job_id
+                    if reply.status.job_id != job_id:
+                        raise JobLost(f"the server at {self.address} came back without job {job_id}")
+                    if reply.status.HasField("stats"):
+                        data = pb.StatusResponse(stats=reply.status.stats, moments=reply.status.moments)
+                    else:
+                        reply.status.MergeFrom(data)
+                    self._watched = Status(reply.status)
+                    update = as_update(self._watched, reply.points, reply.validations, step, validated)
+                    step = update.points[-1].step if update.points else step
+                    validated = update.validations[-1].version if update.validations else validated
+                    ended = update.state in ENDED
+                    yield update
+                    if check is not None and not ended:
+                        check()
+                if ended:
+                    return
+                retry.pause()
+            except grpc.RpcError as failure:
+                if heard:
+                    # The deadline may have passed during a silent stream. Only a new stream shows whether the server is
+                    # still up.
+                    retry.reset()
+                try:
+                    retry.pause_after(failure)
+                except NotReady:
+                    if not job_id:
+                        raise
+                    raise JobLost(f"the server at {self.address} came back without job {job_id}") from None
+                except RequestError as error:
+                    if not job_id:
+                        raise
+                    # The server no longer accepts the key of this client. The job continues.
+                    raise Unreachable(str(error)) from None
+
+    def pull(self, best: bool = False) -> tuple[dict[str, Array], int]:
+        """Return the parameters by name, and their version.
+
+        With `best`, return those with the best validation score. Before the first validation, return the current
+        ones. An embedding table `t` has two entries: `t.keys`, int64 in ascending order, shape (n,), and `t.rows`,
+        shape (n, dim). The parameters of a built-in linear model apply to the data as it is, without scaling.
+
+        Raises:
+            NotReady: if the parameters are not initialised yet.
+            JobLost: if the server no longer has the job.
+            ProtocolError: if the answer is incomplete or malformed.
+        """
+        theta, version, status = self._pull(self._job_id, best)
+        return in_data_units(status, theta), version
+
+    def _pull(self, job_id: str, best: bool) -> tuple[dict[str, Array], int, Status]:
+        """Return the parameters as the server holds them, their version, and a status of their job."""
+        retry = self._retry(self.absent_s)
+        request = pb.PullRequest(job_id=job_id, best=best)
+        theta, version, job_id = retry.call(lambda _: self._pull_once(request, retry))
+        # A server without a state directory may already have forgotten the job for the next one.
+        is_known = self._watched.job_id == job_id and self._watched.HasField("stats")
+        return theta, version, self._watched if is_known else self._status(job_id, retry)
+
+    def evaluate(self, base: str | Path | None = None) -> dict[str, float]:
+        """Return the metrics of the parameters on the job's test data. Their names start with `test_`.
+
+        The parameters are those with the best validation score, or the current ones if there was no validation yet.
+
+        Args:
+            base: directory that relative paths in the job start from; by default the working directory. If this client
+                did not submit the job, code is loaded only if you pass `base`, and only from there.
+
+        Raises:
+            RequestError: if the job has no test data, or the data or the model are not found on this machine.
+            NotReady: if the parameters are not initialised yet.
+        """
+        status = self._status(self._job_id, self._retry(self.absent_s))
+        if not status.job_id:
+            raise NotReady(f"the server at {self.address} has no job")
+        sent = self._sent.get(status.job_id)
+        job = sent or Job.from_json(status.job_json)
+        if not job.data.test:
+            raise RequestError("the job has no test data: set data.test")
+        theta, _, status = self._pull(status.job_id, best=True)
+        access = Access.if_named(base) if sent is None else Access.unrestricted(Path(base or ".").resolve())
+        return evaluate(job, theta, open_test(job, status, access), access)
+
+    def set_policy(
+        self,
+        mode: str | None = None,
+        *,
+        backup_workers: int | None = None,
+        staleness: int | None = None,
+        max_delay: int | None = None,
+    ) -> Job:
+        """Change the policy of the running job and return the changed job.
+
+        Arguments that are left out keep their value. θ does not change. Workers repeat the steps in progress.
+
+        Raises:
+            RequestError: if a value is out of range. Nothing is changed then.
+            NotReady: if no job is running.
+            NotSaved: if the policy has changed, but the server could not write that to disk.
+        """
+        for name, value in (("backup_workers", backup_workers), ("staleness", staleness), ("max_delay", max_delay)):
+            if value is not None and not 0 <= value < 2**63:
+                raise RequestError(f"{name} = {value}: allowed are 0 to {2**63 - 1}")
+        request = pb.SetPolicyRequest(
+            mode=mode,
+            backup_workers=backup_workers,
+            staleness=staleness,
+            max_delay=max_delay,
+            job_id=self._job_id,
+            user=user_and_host(),
+        )
+        return Job.from_json(self._call("SetPolicy", request).job_json)
+
+    def checkpoint(self) -> Checkpoint:
+        """Make the server write a snapshot of the job now, and return when it is on disk.
+
+        Raises:
+            NotReady: if the parameters are not initialised yet.
+            RequestError: if the job has no snapshots, or the server cannot write the snapshot.
+        """
+        reply = self._call("Snapshot", pb.SnapshotRequest(job_id=self._job_id))
+        return Checkpoint(reply.version, reply.theta_sha256, reply.file)
+
+    def timeline(self) -> list[Span]:
+        """Return which worker computed which step, and when: the latest 20,000 steps, ordered by end time.
+
+        Raises:
+            NotReady: if no job was submitted.
+        """
+        request = pb.TimelineRequest(job_id=self._job_id)
+        reply = self._retry(self.absent_s).call(lambda _: self._control.Timeline(request))
+        names = reply.workers
+        return [
+            Span(names[each.worker], each.shard, each.step, each.start, each.end, each.lost) for each in reply.spans
+        ]
+
+    def stop(self, reason: str = "", *, interrupt: bool = False) -> int:
+        """Stop the running job and return the version of its parameters. They can still be pulled.
+
+        Others see the reason in the status of the job. By default, it names the user who has stopped the job.
+        `interrupt` says that the user has pressed Ctrl-C, see `Result.cause`.
+
+        Raises:
+            NotReady: if no job is running.
+            NotSaved: if the job is stopped, but the server could not write that to disk.
+        """
+        request = pb.StopRequest(reason=reason, job_id=self._job_id, user=user_and_host(), interrupt=interrupt)
+        return int(self._call("Stop", request).version)
+
+    def _call(self, method: str, request: Any) -> Any:
+        """Call a method without a deadline, because it may wait minutes for the server's disk if the model is large."""
+        return self._retry().call(lambda _: getattr(self._control, method)(request))
+
+    def _retry(self, absent_s: float | None = None, check: Callable[[], None] | None = None) -> RetryPolicy:
+        """Return the policy of one call. `absent_s` replaces `timeout_s` if the server is known to exist."""
+        if not self._is_known:
+            # The name of a known server may be missing while its container or machine is down.
+            check_name(self.address)
+        timeout_s = absent_s if self._is_known and absent_s is not None else self._timeout_s
+        return RetryPolicy(self._locate, timeout_s, check or self._check, self._reconnect, self._note_answer)
+
+    def _note_answer(self) -> None:
+        self._is_known = True
+
+    def _pull_once(self, request: pb.PullRequest, retry: RetryPolicy) -> tuple[dict[str, Array], int, str]:
+        job_id, layout, version, flat, filled = "", None, 0, np.empty(0), 0
+        for reply in replies(self._control.Pull(request), retry.left_s, self.address):
+            retry.answered()
+            if layout is None:
+                if reply.dtype not in ("float32", "float64"):
+                    raise ProtocolError(f"parameters have dtype {reply.dtype!r}, allowed are float32 and float64")
+                layout, version = Layout.from_proto(reply.layout.tensors, reply.dtype), reply.version
+                job_id, flat = reply.job_id, np.empty(layout.size, layout.dtype)
+                described = tables_from_proto(reply.layout.tables, (tensor.name for tensor in layout.tensors))
+                tables = PulledTables(described, layout.dtype)
+            if reply.HasField("rows"):
+                tables.take(reply.rows, memoryview(reply.payload))
+                continue
+            if reply.offset != filled:
+                raise ProtocolError(f"a chunk of the parameters starts at {reply.offset}, expected {filled}")
+            values = read_values(memoryview(reply.payload), layout.dtype, filled, layout.size)
+            flat[filled : filled + values.size] = values
+            filled += values.size
+        if layout is None or filled != layout.size:
+            raise ProtocolError(f"the parameters end after {filled} of {layout.size if layout else 'unknown'} values")
+        return layout.views(flat) | tables.tensors(), version, job_id
+
+
+def new_job_id() -> str:
+    """Return a random id for a job."""
+    return uuid.uuid4().hex[:12]
+
+
+def user_and_host() -> str:
+    """Return the user's name and this machine, as in "alice@laptop", so that others see whose job a server runs."""
+    try:
+        name = getpass.getuser()
+    except (KeyError, OSError):
+        # Containers may run as a user without a name.
+        name = str(os.getuid())
+    return f"{name}@{socket.gethostname()}"
+
+
+def _wait_for_address(server: Server, timeout_s: float, check: Callable[[], None] | None) -> str:
+    """Return the address of a server that may still be starting."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        try:
+            return addresses_of(server)[0]
+        except Unreachable:
+            if time.monotonic() >= deadline:
+                raise
+        if check is not None:
+            check()
+        time.sleep(_POLL_S)
+
+
+def as_update(
+    status: Status,
+    points: Iterable[pb.Point],
+    validations: Iterable[pb.Validation],
+    after_step: int = 0,
+    after_validation: int = 0,
+) -> Update:
+    """Build an update from messages. Keep points after `after_step` and validations after `after_validation`."""
+    # The length of an epoch is unknown until the workers have read the data.
+    per_epoch = status.steps_per_epoch or math.inf
+    return Update(
+        status,
+        [
+            Point(point.step, point.version, point.seconds, point.loss, point.samples, point.step / per_epoch)
+            for point in points
+            if point.step > after_step
+        ],
+        [as_validation(each) for each in validations if each.version > after_validation],
+    )
+
+
+def as_validation(found: pb.Validation) -> Validation:
+    """Convert a protobuf message to a `Validation`."""
+    metrics = {metric.name: metric.value for metric in found.metrics}
+    return Validation(found.step, found.version, found.seconds, found.epoch, found.loss, metrics)

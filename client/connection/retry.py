@@ -1,0 +1,222 @@
+"""Retries calls while a server restarts, up to a deadline."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
+
+import grpc
+
+from paramserver.wire.errors import Unreachable, from_rpc_error
+from paramserver.wire.system.logs import duration
+from paramserver.wire.transport.address import likely_cause, port_of
+from paramserver.wire.transport.grpc_channels import PINGS
+from paramserver.wire.transport.grpc_channels import open_channel as new_channel
+from paramserver.wire.transport.handshake import check_key
+from paramserver.wire.transport.progress import Meter, sockets
+
+T = TypeVar("T")
+
+log = logging.getLogger(__name__)
+
+#: How long a client waits for a server that has its job: long enough for the server's machine to reboot.
+ABSENT_S = 600.0
+
+#: A call logs nothing about waiting if its timeout is no longer than this.
+SHORT_S = 30.0
+#: A shorter outage is not logged.
+QUIET_S = 3.0
+#: Time between reminders that the client is still waiting.
+REMIND_S = 120.0
+#: Time between reconnects during an outage. An open channel looks up an unknown name only every two minutes.
+_RECONNECT_S = 5.0
+
+#: By default gRPC waits up to two minutes between attempts to connect. A server restarts much faster.
+_OPTIONS = (
+    ("grpc.initial_reconnect_backoff_ms", 50),
+    # Despite its name, this limits the time of one attempt. A handshake on a busy, slow link takes seconds.
+    ("grpc.min_reconnect_backoff_ms", 5000),
+    ("grpc.max_reconnect_backoff_ms", 250),
+    # Pings detect a dead or frozen server even during calls that have no deadline, see `Client._call`.
+    *PINGS,
+    # Otherwise the first call after a pause could find a dead connection, and wait for its ping.
+    ("grpc.keepalive_permit_without_calls", 1),
+    # The status of a job with tens of thousands of shards is long.
+    ("grpc.max_receive_message_length", -1),
+)
+
+#: Sets the milliseconds between connection attempts while no call is waiting; the default is 5 s. gRPC before 1.80
+#: needs this variable, reads it when the process opens its first channel, and has no channel option for it.
+_POLL_VARIABLE = "GRPC_CLIENT_CHANNEL_BACKUP_POLL_INTERVAL_MS"
+
+_FIRST_PAUSE_S = 0.05
+_LONGEST_PAUSE_S = 0.5
+
+
+def open_channel(address: str) -> grpc.Channel:
+    """Return a channel to a server. The environment of the process does not change."""
+    before = os.environ.get(_POLL_VARIABLE)
+    os.environ.setdefault(_POLL_VARIABLE, "200")
+    try:
+        return new_channel(address, _OPTIONS)
+    finally:
+        if before is None:
+            os.environ.pop(_POLL_VARIABLE, None)
+
+
+class RetryPolicy:
+    """The deadline of a call, and the pauses between attempts.
+
+    Args:
+        locate: returns the server's address. Called after each failed attempt, because the server may have moved.
+        timeout_s: seconds without an answer after which the server counts as unreachable.
+        check: called before each pause; may raise to stop waiting.
+        reconnect: replaces the channel. Called now and then during a long outage.
+        on_answer: called when the server has answered.
+    """
+
+    def __init__(
+        self,
+        locate: Callable[[], str],
+        timeout_s: float,
+        check: Callable[[], None] | None = None,
+        reconnect: Callable[[], None] = lambda: None,
+        on_answer: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._locate = locate
+        self.timeout_s = timeout_s
+        self._check = check
+        self._reconnect = reconnect
+        self._on_answer = on_answer
+        #: When the current outage was last logged; None if it was not.
+        self._logged_at: float | None = None
+        self.reset()
+
+    def reset(self, timeout_s: float | None = None) -> None:
+        """Restart the deadline, with a new `timeout_s` if given."""
+        self.timeout_s = self.timeout_s if timeout_s is None else timeout_s
+        self._since = self._connected_at = time.monotonic()
+        self._deadline = self._since + self.timeout_s
+        self._pause_s = _FIRST_PAUSE_S
+
+    def answered(self, timeout_s: float | None = None) -> None:
+        """Record that the server has answered, and call `reset`."""
+        if self._logged_at is not None:
+            self._logged_at = None
+            log.warning("the server is back after %s", duration(time.monotonic() - self._since))
+        self._on_answer()
+        self.reset(timeout_s)
+
+    @property
+    def left_s(self) -> float:
+        """Seconds until the deadline. Never 0, which would make gRPC fail at once."""
+        return max(self._deadline - time.monotonic(), 0.001)
+
+    def call(self, attempt: Callable[[float], T]) -> T:
+        """Retry an idempotent call until the server answers. `attempt` gets the remaining seconds.
+
+        Raises:
+            Unreachable: if the server does not answer in time.
+            ParamserverError: if the server answers with an error.
+        """
+        while True:
+            try:
+                reply = attempt(self.left_s)
+            except grpc.RpcError as failure:
+                self.pause_after(failure)
+            else:
+                self.answered()
+                return reply
+
+    def pause_after(self, failure: grpc.RpcError) -> None:
+        """Pause after a failed attempt, if another one can succeed.
+
+        Raises:
+            ParamserverError: if the server answered with an error or has another key, or the deadline has passed.
+        """
+        before = time.monotonic()
+        address = self._locate()
+        # Looking up the address may block while the server moves. That time does not count.
+        self._deadline += time.monotonic() - before
+        error = from_rpc_error(failure, address)
+        # `replies` cancels a call if the server is silent.
+        is_timeout = failure.code() in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
+        if not is_timeout and not isinstance(error, Unreachable):
+            raise error from None
+        # Checked every time, because the server may have been restarted with another key.
+        check_key(address)
+        if self._check is not None:
+            self._check()
+        if time.monotonic() >= self._deadline:
+            reason = likely_cause(address) or ("" if is_timeout else failure.details() or failure.code().name)
+            waited = f"no server answers at {address} within {self.timeout_s:g} s"
+            raise Unreachable(f"{waited}: {reason}" if reason else waited) from None
+        self._log_outage(address)
+        if time.monotonic() - self._connected_at > _RECONNECT_S:
+            self._connected_at = time.monotonic()
+            self._reconnect()
+        self.pause()
+
+    def _log_outage(self, address: str) -> None:
+        """Log why the client is waiting, unless the timeout is short."""
+        now = time.monotonic()
+        if self.timeout_s <= SHORT_S or now - self._since < QUIET_S:
+            return
+        if self._logged_at is None:
+            waiting = f"no server answers at {address}; waiting up to {duration(self.timeout_s)} for it"
+            cause = likely_cause(address)
+            log.warning("%s", f"{waiting} ({cause})" if cause else waiting)
+            self._logged_at = now
+        elif now - self._logged_at >= REMIND_S:
+            log.warning("still waiting for the server at %s, for another %s", address, duration(self.left_s))
+            self._logged_at = now
+
+    def pause(self) -> None:
+        """Pause before the next attempt, longer each time, with jitter so that clients do not all retry at once."""
+        time.sleep(min(self._pause_s * random.uniform(0.5, 1.0), self.left_s))
+        self._pause_s = min(2 * self._pause_s, _LONGEST_PAUSE_S)
+
+
+def meter_from(address: str) -> Meter:
+    """Return a meter for the bytes that arrive from a server from now on."""
+    meter = Meter(lambda: [end.descriptor for end in sockets((port_of(address),))])
+    meter.idle_s()
+    return meter
+
+
+def replies(call: Any, silence_s: float, address: str) -> Iterator[Any]:
+    """Yield the replies of a streaming call. Cancel it after `silence_s` seconds in which nothing arrives.
+
+    gRPC itself only has a deadline for the whole stream.
+
+    Raises:
+        grpc.RpcError: if the call fails; with code CANCELLED after a timeout.
+    """
+    #: Monotonic time; infinity while the caller handles a reply.
+    deadline = time.monotonic() + silence_s
+    ended, meter = threading.Event(), meter_from(address)
+
+    def guard() -> None:
+        wait_s = silence_s
+        while not ended.wait(wait_s):
+            wait_s = min(deadline - time.monotonic(), silence_s)
+            # A large reply may still be arriving.
+            if wait_s <= 0 and (wait_s := silence_s - meter.idle_s()) <= 0:
+                call.cancel()
+                return
+
+    threading.Thread(target=guard, name="silence", daemon=True).start()
+    try:
+        for reply in call:
+            deadline = math.inf
+            yield reply
+            deadline = time.monotonic() + silence_s
+    finally:
+        ended.set()
+        call.cancel()

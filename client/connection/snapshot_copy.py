@@ -1,0 +1,197 @@
+"""The client's copy of a recent snapshot. A job continues from this copy if the server's disk is lost."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from contextlib import AbstractContextManager, ExitStack
+from pathlib import Path
+from typing import Any
+
+import grpc
+
+from paramserver.client.connection.client import ENDED, Client
+from paramserver.client.connection.retry import replies
+from paramserver.client.connection.status import Status
+from paramserver.server.storage.run_state import newest_snapshots, replace_state, stored_partitions
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
+from paramserver.server.storage.state_directory import StateDirectory, folders_of
+from paramserver.server.storage.wal_reader import remove_segments
+from paramserver.wire.errors import Busy, JobLost, NotReady, Unreachable, from_rpc_error
+from paramserver.wire.job.schema import Job
+
+log = logging.getLogger(__name__)
+
+#: How long a client that ends waits for a copy that it has cancelled.
+CANCEL_WAIT_S = 10.0
+
+#: Copies take at most this share of the tensor bytes that the server exchanges with its workers.
+SHARE = 0.02
+
+#: Extra bytes allowed for copies, initially and per second. Watching the job costs about as much. Without them, a tiny
+#: model would never be copied, because its snapshot is mostly history and metadata.
+FREE_BYTES, FREE_BYTES_PER_S = 32_000, 4_000
+
+#: A copy fails if the server sends nothing for this long.
+SILENCE_S = 60.0
+
+
+class CopyBudget:
+    """Decides from the statuses of a job when a copy is due. Times are monotonic seconds."""
+
+    def __init__(self, every_s: float, now: float) -> None:
+        self._every_s = every_s
+        self._began = now
+        self._copied_at = -math.inf
+        self._last_count = self._traffic = self._spent = 0
+        #: The estimated size of the last copy, and by how much the estimate was too low.
+        self._estimate = self._error = 0
+
+    def observe(self, status: Status) -> None:
+        """Count the traffic since the last status."""
+        count = status.bytes_shared + sum(
+            each.bytes_received + each.bytes_sent for each in status.partitions or [status]
+        )
+        # The server counts only connected workers, so the number falls when one leaves.
+        self._traffic += max(0, count - self._last_count)
+        self._last_count = count
+
+    def is_due(self, status: Status, now: float) -> bool:
+        """Return whether a copy may begin now. The final copy does not wait for the interval."""
+        allowed = SHARE * self._traffic + FREE_BYTES + FREE_BYTES_PER_S * (now - self._began)
+        is_time = status.state in ENDED or now >= self._copied_at + self._every_s
+        return is_time and self._spent + status.snapshot_bytes + self._error <= allowed
+
+    def begin(self, status: Status, now: float) -> None:
+        """Record the start of a copy."""
+        self._copied_at, self._estimate = now, status.snapshot_bytes
+
+    def spend(self, nbytes: int) -> None:
+        """Count the bytes of the latest copy, even if it failed."""
+        self._spent += nbytes
+        self._error = max(0, nbytes - self._estimate)
+
+
+class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
+    """Keeps a recent snapshot of a job in the state directory `state`, in the layout of a local run.
+
+    Use it as a context manager, and call `update` with every status of `Client.watch`. A thread fetches the copies.
+    If the block ends normally, the copier finishes the copy in progress and takes a final one, if the budget allows.
+
+    Private jobs and jobs with `server.durability = "none"` are not copied. A failure is logged once.
+    """
+
+    def __init__(self, client: Client, job: Job, state: Path) -> None:
+        self._client = client
+        self._job = job
+        self._state = state
+        self._budget = CopyBudget(job.server.snapshot_every_s, time.monotonic())
+        self._is_wanted = job.privacy is None and job.server.durability != "none"
+        self._status = Status()
+        #: Version and state of the job at the last copy.
+        self._copied = (0, "")
+        self._has_warned = False
+        self._thread: threading.Thread | None = None
+        #: The call in progress, or the most recent one.
+        self._call: Any = None
+        self._is_cancelled = False
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        try:
+            if kind is None:
+                self._wait()
+                if self._status.state in ENDED:
+                    self._copy_if_due()
+                    self._wait()
+        finally:
+            self._is_cancelled = True
+            if self._call is not None:
+                self._call.cancel()
+            # A signal can interrupt gRPC while it holds a lock that the copy needs. The client must still end.
+            self._wait(CANCEL_WAIT_S)
+
+    def update(self, status: Status) -> None:
+        """Begin a copy if one is due; never waits.
+
+        Raises:
+            JobLost: if one of several servers has lost its state, and `Client.resume` can replace it from the copy.
+        """
+        if self._job.privacy is not None:
+            self._warn(
+                "no copy of the snapshots of a private job is kept here, because they hold the secret of its noise: to "
+                "survive the loss of the server's disk, back up its state directory"
+            )
+        if not self._is_wanted:
+            return
+        if status.lacks_state and not self._status.lacks_state and newest_snapshots(self._state):
+            raise JobLost(status.reason)
+        self._status = status
+        self._budget.observe(status)
+        if self._thread is None or not self._thread.is_alive():
+            self._copy_if_due()
+
+    def _wait(self, timeout_s: float | None = None) -> None:
+        if self._thread is not None:
+            self._thread.join(timeout_s)
+
+    def _copy_if_due(self) -> None:
+        status, now = self._status, time.monotonic()
+        is_new = status.version and status.state != "failed" and (status.version, status.state) != self._copied
+        if is_new and self._budget.is_due(status, now):
+            self._budget.begin(status, now)
+            self._copied = status.version, status.state
+            self._thread = threading.Thread(target=self._copy, args=(status.job_id,), name="copy", daemon=True)
+            self._thread.start()
+
+    def _copy(self, job_id: str) -> None:
+        receiver = SnapshotReceiver(self._job.server.partitions)
+        try:
+            self._call = self._client.read_snapshot(job_id)
+            if self._is_cancelled:
+                self._call.cancel()
+            for reply in replies(self._call, SILENCE_S, self._client.address):
+                receiver.take(reply.chunk)
+            _save(self._state, receiver.snapshots())
+        except Exception as failure:
+            error = from_rpc_error(failure, self._client.address) if isinstance(failure, grpc.RpcError) else failure
+            self._copied = (0, "")
+            # These errors are temporary, or `watch` reports them.
+            if not self._is_cancelled and not isinstance(error, Busy | JobLost | NotReady | Unreachable):
+                self._warn(
+                    f"no recent copy of the server's snapshot is kept in {self._state}: {error}; training continues"
+                )
+        finally:
+            self._budget.spend(receiver.nbytes)
+
+    def _warn(self, message: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("%s", message)
+
+
+def _save(state: Path, snapshots: list[Snapshot]) -> None:
+    """Write the snapshots of all servers, unless the directory has a later state of the job."""
+    partitions = stored_partitions(state) if state.exists() else len(snapshots)
+    with ExitStack() as stack:
+        directories = []
+        for folder in folders_of(state, partitions):
+            directories.append(StateDirectory(folder))
+            stack.callback(directories[-1].close)
+        kept, new = directories[0].take_newest(), snapshots[0]
+        if kept is not None and kept.job_id == new.job_id and kept.finished_steps > new.finished_steps:
+            return
+        if partitions != len(snapshots):
+            replace_state(state, snapshots)
+            return
+        common = None if kept is None or len(snapshots) == 1 else kept.version
+        # Write the coordinator's snapshot last, so that the other parts exist whenever it does.
+        for directory, snapshot in reversed(list(zip(directories, snapshots, strict=True))):
+            # The log of an earlier local run does not continue this snapshot.
+            remove_segments(directory.path)
+            if common is not None:
+                # Called to load the versions that the files hold.
+                directory.reaches()
+            directory.save(snapshot, common)

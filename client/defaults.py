@@ -1,0 +1,172 @@
+"""The settings that the client fills in where the user has set none, so that models learn well without tuning.
+
+This module chooses shards, batches and the optimizer. What only built-in models need is in `tabular.solvers`.
+
+They apply to every way to start a training: `train`, a job file, the command line, the estimators, and the
+modules for PyTorch and JAX. Servers and workers know only the defaults of the format, which never change.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from typing import Any
+
+from pydantic import ValidationError
+
+from paramserver.models.built_in import BUILT_IN
+from paramserver.models.framework_model import reads_examples
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.model_names import load_model
+from paramserver.tabular import solvers
+from paramserver.tabular.recipes import Sections
+from paramserver.tabular.solvers import positive, rows_in
+from paramserver.wire.errors import JobError
+from paramserver.wire.job.optimizer_section import OPTIMIZER_OPTIONS, OptimizerSection
+from paramserver.wire.job.schema import DataSection, Job
+from paramserver.wire.job.section import is_own
+
+#: The learning rate of each optimizer for the user's own model.
+RATES = {"sgd": 0.1, "adam": 0.001, "adamw": 0.001, "adagrad": 0.01, "rmsprop": 0.001, "ftrl": 0.1}
+
+#: The weight decay of AdamW, as in PyTorch.
+ADAMW_DECAY = 0.01
+
+#: The options that only some optimizers have.
+ALL_OPTIONS = frozenset(option for options in OPTIMIZER_OPTIONS.values() for option in options)
+
+#: Rows per step, summed over all shards.
+BATCH_SIZE = 256
+#: A PyTorch module is hardly faster on a batch with fewer rows.
+_MIN_MODULE_ROWS = 32
+
+
+def complete(job: Job, access: Access) -> Job:
+    """Return the job with the client's defaults for the keys that the user has not set.
+
+    A job that was read from JSON, such as that of an earlier run, stays as it is: all of its keys count as set.
+
+    Args:
+        job: the job.
+        access: the code and the data that the job may use.
+
+    Raises:
+        JobError: if the user has set an option that the optimizer of the model does not have.
+    """
+    if job.data.model_fields_set == {*DataSection.model_fields}:
+        return job
+    sections = job.model_dump(exclude_unset=True)
+    fill_in(sections, job.task.use, rows_in(access.base / job.data.source), access)
+    return Job.from_dict(sections).with_all_set()
+
+
+def fill_in(
+    sections: Sections, model: Any, rows: int, access: Access, *, is_sparse: bool = False, earlier: Job | None = None
+) -> None:
+    """Fill in the keys that the user has not set.
+
+    Args:
+        sections: the settings of the user.
+        model: a name as in `task.use`, a class, or an object.
+        rows: number of rows of the data; 0 if it is not known.
+        access: the code and the data that the job may use.
+        is_sparse: whether the data is a sparse matrix.
+        earlier: the job of the model that training starts from, if this model is in memory.
+    """
+    use = model if isinstance(model, str) and model in BUILT_IN else "own"
+    data, optimizer = sections["data"], sections.setdefault("optimizer", {})
+    data.setdefault("batch_of", "step")
+    use = solvers.choose_problem(sections, use, access.base, is_sparse, earlier)
+    if optimizer.get("name") == "lbfgs":
+        # Every round uses all rows, and training ends at the minimum of the loss.
+        data.setdefault("batch_size", 0)
+        sections.setdefault("train", {}).setdefault("dtype", "float64")
+    own = _own_model(model, sections["task"].get("options", {}), access) if use == "own" else None
+    _choose_shards(data, rows, _MIN_MODULE_ROWS if reads_examples(own) else 1)
+    # Every shard needs a row.
+    of_step = max(BATCH_SIZE, positive(data["shards"]))
+    data.setdefault("batch_size", of_step if data["batch_of"] == "step" else DataSection.default_of("batch_size"))
+    solvers.choose_steps(sections, use, rows, access.base)
+    _choose_optimizer(sections, use, own)
+    _add_averages(optimizer, getattr(own, "averaged", ()))
+
+
+def shards_of_module(batch_size: int, rows: int) -> int:
+    """Return the default number of shards for a PyTorch module."""
+    data: dict[str, Any] = {"batch_size": batch_size, "batch_of": "step"}
+    _choose_shards(data, rows, _MIN_MODULE_ROWS)
+    return int(data["shards"])
+
+
+def _choose_shards(data: dict[str, Any], rows: int, min_rows: int) -> None:
+    """Choose the usual number of shards, or fewer if the data or a step has fewer rows.
+
+    If a step is small, there are one or two shards, so that a worker computes the gradient of at least `min_rows` rows
+    at once. Batch normalisation learns nothing from just a few rows.
+    """
+    in_step = positive(data.get("batch_size")) if data["batch_of"] == "step" else 0
+    of_small_step = 2 if in_step >= min_rows / 2 else 1
+    limits = DataSection.default_of("shards"), rows, in_step, in_step and max(of_small_step, in_step // min_rows)
+    data.setdefault("shards", min(filter(None, limits)))
+
+
+def _choose_optimizer(sections: Sections, use: str, own: Any) -> None:
+    """Choose an optimizer and its learning rate.
+
+    Args:
+        sections: the settings of the user.
+        use: the name of a built-in model, or "own".
+        own: the user's own model; None if there is none.
+    """
+    optimizer = sections.setdefault("optimizer", {})
+    if "name" not in optimizer:
+        of_own = "adam" if reads_examples(own) else "sgd"
+        optimizer["name"] = solvers.default_optimizer(sections, use) if use in BUILT_IN else of_own
+        _check_options(use, optimizer)
+    elif is_own(str(optimizer["name"])) and optimizer.keys() < OptimizerSection.model_fields.keys():
+        # The job itself cannot tell an option that is set to its default from one that is left out.
+        for option in sorted({*optimizer} & ALL_OPTIONS):
+            raise JobError(f"{option} = {optimizer[option]} has no meaning for your own optimizer: set it in the class")
+    name = optimizer["name"]
+    if use in BUILT_IN:
+        solvers.choose_rate(sections, use)
+    elif name in RATES:
+        optimizer.setdefault("learning_rate", RATES[name])
+    if name == "adamw":
+        # Without weight decay, AdamW would be Adam.
+        optimizer.setdefault("weight_decay", ADAMW_DECAY)
+
+
+def _add_averages(optimizer: dict[str, Any], names: Collection[str]) -> None:
+    """Make the server average the named parameters, such as the running statistics of batch normalisation."""
+    if not names:
+        return
+    # An invalid section is reported when the job is created.
+    with suppress(ValidationError):
+        averaged = OptimizerSection.model_validate(optimizer).averaged(names)
+        if left := [name for name in names if name not in averaged]:
+            # This group goes first, because the first match wins and a user's group may match a whole layer.
+            optimizer["groups"] = [{"tensors": left, "average": True}, *optimizer.get("groups", ())]
+
+
+def _own_model(model: Any, options: Mapping[str, Any], access: Access) -> Any:
+    """Return the user's own model as an object; None if it cannot be created. Workers report that error."""
+    with suppress(Exception):
+        if isinstance(model, str):
+            return load_model(model, dict(options), access)
+        return model(**options) if inspect.isclass(model) or not hasattr(model, "init") else model
+    return None
+
+
+def _check_options(use: str, optimizer: Mapping[str, Any]) -> None:
+    """Refuse an option that the default optimizer of a model does not have."""
+    name = optimizer["name"]
+    for option in sorted({*optimizer} & ALL_OPTIONS):
+        has_meaning = option in OPTIMIZER_OPTIONS[name] or optimizer[option] == OptimizerSection.default_of(option)
+        if not has_meaning:
+            takers = ", ".join(each for each, options in OPTIMIZER_OPTIONS.items() if option in options)
+            raise JobError(
+                f"{option} = {optimizer[option]} has no meaning for {name}, the default optimizer of {use}: name one "
+                f"that has it ({takers})"
+            )

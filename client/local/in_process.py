@@ -1,0 +1,395 @@
+"""Trains a job inside this process: the real controller and worker sessions, without processes or sockets.
+
+The model and the data function run in the calling thread, so `print` and a debugger work. With one worker, or in mode
+sync, a job is reproducible bit for bit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack, closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from paramserver.client.connection.client import Update, as_update
+from paramserver.client.connection.status import Status
+from paramserver.client.evaluate import in_data_units
+from paramserver.client.local.direct_steps import DirectSteps
+from paramserver.client.local.in_process_state import InProcessState
+from paramserver.client.local.speed import Speed
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.model_names import method_loader
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.timeline import Span
+from paramserver.server.engine import events as ev
+from paramserver.server.partition.update import CHUNK_BYTES
+from paramserver.server.partition.worker_session import Session
+from paramserver.server.rpc.status import describe_job
+from paramserver.server.storage.snapshot import Snapshot, named
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import NotReady
+from paramserver.wire.job.schema import Job
+from paramserver.wire.system.signals import SignalGuard
+from paramserver.wire.tensors.layout import Array
+from paramserver.wire.transport.features import PROTOCOL
+from paramserver.wire.transport.framing import (
+    Message,
+    decode_server_message,
+    decode_worker_message,
+    encode,
+    frame,
+    whole,
+)
+from paramserver.worker.blas_threads import single_threaded_blas
+from paramserver.worker.identity import Identity
+from paramserver.worker.runner import Compute, Runner
+from paramserver.worker.session import WorkerSession
+
+#: Time between the updates of a job in this process.
+UPDATE_EVERY_S = 0.1
+
+#: How long `forecast` trains. L-BFGS gets the longer time, within which many of its searches finish.
+TRIAL_S, SEARCH_TRIAL_S = 0.5, 1.0
+
+#: L-BFGS usually takes one step for each parameter, within these limits.
+USUAL_STEPS = 15, 150
+
+
+class Training:
+    """A job with workers w0, w1, … in this process.
+
+    Args:
+        start: the state to begin from.
+        access: the code and the data that the job may use.
+        clock: returns the time in seconds, for the history and the status.
+    """
+
+    def __init__(self, start: Snapshot, access: Access, clock: Callable[[], float] = time.monotonic) -> None:
+        #: Called with the training after every message that the server has handled.
+        self.on_message: Callable[[Training], object] = lambda _: None
+        #: Whether another task waits for its turn.
+        self.is_awaited: Callable[[], bool] = lambda: False
+        self.sessions: dict[str, Session] = {}
+        self.run = Controller(start, self.sessions, clock, 0, method_loader(access))
+        self.run.logs_failures = False
+        self.run.confirm_end()
+        #: Takes the steps of the only worker without messages; None if all steps use messages.
+        self.direct: DirectSteps | None = None
+        #: Delays signals while the controller handles an event, so that an interrupted job can be saved.
+        self.guard = SignalGuard()
+        self._access = access
+        self._executor: Executor = _CallingThread()
+        self._stopped = asyncio.Event()
+
+    async def train(self, *computes: Compute | None) -> None:
+        """Train to the end with one worker per argument: its gradient function, or None for the worker's default."""
+        await self.wait([self.start_worker(f"w{number}", compute) for number, compute in enumerate(computes)])
+
+    async def wait(self, workers: Sequence[asyncio.Task[None]]) -> None:
+        """Wait until the job ends, `stop` is called or a worker raises. Then cancel the workers."""
+        ended = asyncio.create_task(self._stopped.wait())
+        try:
+            await asyncio.wait([ended, *workers], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            failed = [worker for worker in workers if worker.done()]
+            for task in (ended, *workers):
+                task.cancel()
+            await asyncio.gather(ended, *workers, return_exceptions=True)
+        for worker in failed:
+            worker.result()
+
+    def start_worker(
+        self, name: str, compute: Compute | None, stream: LocalStream | None = None, processes: int = 1
+    ) -> asyncio.Task[None]:
+        """Start a worker on its own stream. Cancelling the task ends the worker without telling the server.
+
+        The worker awaits up to `processes` calls of `compute` at the same time.
+        """
+        own: Any = stream or LocalStream(self)
+        session = WorkerSession(Identity(name), self._access, compute, runner=Runner(self._executor))
+        session.runner.clock, session.runner.processes = self.run.clock, processes
+        session.logs_failures = False
+        return asyncio.create_task(session.follow(own))
+
+    def join(self, join: pb.Join) -> Session:
+        """Return the server's side of a new stream."""
+        session = self.sessions[join.worker] = Session(join)
+        session.takes_directly = None if self.direct is None else self.direct.take
+        session.send(encode(pb.TrainResponse(welcome=pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES))))
+        with self.guard:
+            self.run.welcome(session)
+        return session
+
+    def leave(self, name: str) -> None:
+        """Tell the server that a worker has died."""
+        del self.sessions[name]
+        self.feed(ev.Left(name, "the worker died", died=True))
+
+    def feed(self, event: ev.Event) -> None:
+        """Let the controller handle an event without interruption."""
+        with self.guard:
+            self.run.feed(event)
+
+    def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
+        """Handle a message of a worker."""
+        with self.guard:
+            self.run.take(session, message, payload)
+        self._after_message()
+
+    async def work(self, session: Session) -> None:
+        """Take the next steps that need no messages."""
+        while self.direct is not None and self.direct.has_work(session):
+            self.direct.work(session, self.guard)
+            self._after_message()
+            while self.is_awaited():
+                await asyncio.sleep(0)
+
+    def _after_message(self) -> None:
+        self.on_message(self)
+        if self.run.engine.ended:
+            self.stop()
+
+    def stop(self) -> None:
+        """Make `train` return, whether or not the job has ended."""
+        self._stopped.set()
+
+
+def likely_steps(job: Job, total: int, parameters: int) -> int:
+    """Return how many steps a job will probably take, at most `total`."""
+    least, most = USUAL_STEPS
+    return min(total, max(least, min(most, parameters))) if job.optimizer.searches else total
+
+
+class InProcessClient(AbstractContextManager["InProcessClient"]):
+    """Has the methods of `Client` that a training needs, and trains its job in the calling thread.
+
+    Use it as a context manager. The job trains while you iterate over `watch`.
+
+    Args:
+        job: the job.
+        access: the code and the data that the job may use.
+        state: a state directory to continue from. Snapshots are saved there, including one after an interruption.
+        job_id: the id in snapshots and in the status.
+    """
+
+    _state: InProcessState | None = None
+
+    def __init__(self, job: Job, access: Access, state: Path | None = None, job_id: str = "job") -> None:
+        start = Snapshot.first(job_id, job)
+        with ExitStack() as on_error:
+            if state is not None:
+                self._state = on_error.enter_context(closing(InProcessState(state)))
+                start = replace(self._state.restore(method_loader(access)) or start, job_id=job_id, job=job)
+            training = Training(start, access)
+            on_error.pop_all()
+        training.direct = DirectSteps(training.run)
+        training.run.engine.names_workers = False
+        if training.run.engine.ended:
+            training.stop()
+        self._begin(training, training.train(training.direct.compute), asyncio.new_event_loop())
+
+    def _begin(self, training: Training, work: Coroutine[Any, Any, None], loop: asyncio.AbstractEventLoop) -> None:
+        """Prepare the event loop, and schedule the training coroutine `work` in it."""
+        self._training = training
+        self._has_news = asyncio.Event()
+        training.on_message, training.is_awaited = self._on_message, self._has_news.is_set
+        self._next_update, self._is_trial = 0.0, False
+        self._created = time.monotonic()
+        #: The number of steps finished before this process started, and the time at which it began to train.
+        self._begun = min(training.run.engine.clocks), math.inf
+        #: Number and time of the first step that all shards have finished in this process.
+        self._first_step = 0, 0.0
+        self._loop = loop
+        self._task = loop.create_task(work)
+
+    def __exit__(self, *_: object) -> None:
+        if self._state is not None:
+            with closing(self._state):
+                # In a notebook, the thread that trains may still be running.
+                if not self._loop.is_running():
+                    self._state.save(self._training.run)
+        # After Ctrl-C in the user's code, several tasks end with KeyboardInterrupt, and the loop may stop once more.
+        self._loop.set_exception_handler(lambda _loop, _context: None)
+        while pending := asyncio.all_tasks(self._loop):
+            for task in pending:
+                task.cancel()
+            with suppress(KeyboardInterrupt, RuntimeError):
+                _run(self._loop, asyncio.wait(pending), self._training.guard)
+        self._loop.close()
+        if self._training.direct is not None:
+            # The controller is in reference cycles, so its memory would wait for the garbage collector.
+            self._training.run.partition.store = None
+            for session in self._training.sessions.values():
+                session.slots.clear()
+
+    def submit(self, _job: Job, _job_id: str) -> None:
+        """Do nothing: the job is there from the start."""
+
+    def forecast(self, workers: int) -> float:
+        """Train briefly, and return the seconds that worker processes would save; negative if they would be slower.
+
+        `watch` continues from there.
+        """
+        self._is_trial = True
+        self._train_until_news()
+        self._is_trial = False
+        run, now = self._training.run, time.monotonic()
+        engine, store, steps = run.engine, run.store, min(run.engine.clocks, default=0)
+        if self._task.done() or not self._first_step[0] or store is None:
+            return -math.inf
+        last = likely_steps(run.job, engine.total_steps, store.layout.size)
+        # The first step may have compiled something.
+        first_step, since = self._first_step if self._first_step[0] < steps else self._begun
+        step_s, left = (now - since) / (steps - first_step), max(0, last - steps)
+        # Worker processes would have to read the data again.
+        begun_s = self._begun[1] - self._created
+        speed = Speed(step_s, run.job.data.shards, cores=workers)
+        return left * (step_s - speed.step_s(workers)) - speed.starts_s(workers) - begun_s
+
+    def watch(self, **_: object) -> Iterator[Update]:
+        """Train, and yield an update every `UPDATE_EVERY_S` seconds."""
+        step, validated, is_over = 0, 0, False
+        history = self._training.run.history
+        while not is_over:
+            # The job may be over before the first update, see `forecast`.
+            self._train_until_news()
+            is_over = self._task.done()
+            while True:
+                points, validations = history.after(step), history.validations_after(validated)
+                if not points and not validations:
+                    break
+                update = as_update(self._status(), points, validations)
+                step = points[-1].step if points else step
+                validated = validations[-1].version if validations else validated
+                yield update
+        self._task.result()
+        yield Update(self._status(), [])
+
+    def stop(self, reason: str, *, interrupt: bool = False) -> None:
+        """Stop the job."""
+        with self._training.guard.installed():
+            self._training.feed(ev.StopRequested(reason, "interrupt" if interrupt else "request"))
+        self._training.stop()
+
+    def pull(self, best: bool = False) -> tuple[dict[str, Array], int]:
+        """Return the parameters by name, and their version; for `best` see `Client.pull`."""
+        theta, version = self._pull(best)
+        return in_data_units(self._status(), theta), version
+
+    def _pull(self, best: bool = False) -> tuple[dict[str, Array], int]:
+        """Return the parameters as the server holds them, and their version."""
+        store = self._training.run.store
+        if store is None:
+            raise NotReady("the parameters are not initialised yet")
+        if best and store.best is not None:
+            return named(store.layout, store.best.theta, store.best.tables), store.best.version
+        tables = {} if store.tables is None else store.tables.contents()
+        return named(store.layout, store.theta, tables), store.version
+
+    def timeline(self) -> list[Span]:
+        """Return nothing: the only worker never waits."""
+        return []
+
+    def _train_until_news(self) -> None:
+        _run(self._loop, self._news(), self._training.guard)
+        if self._state is not None:
+            self._state.save_if_due(self._training.run)
+
+    async def _news(self) -> None:
+        """Train until the next update is due, or to the end."""
+        news = asyncio.create_task(self._has_news.wait())
+        await asyncio.wait([news, self._task], return_when=asyncio.FIRST_COMPLETED)
+        news.cancel()
+        self._has_news.clear()
+
+    def _on_message(self, training: Training) -> None:
+        engine, limit_s, now = training.run.engine, training.run.job.stop.max_seconds, time.monotonic()
+        if engine.phase == "train" and now < self._begun[1]:
+            self._begun = self._begun[0], now
+        if not self._first_step[0] and (steps := min(engine.clocks)) > self._begun[0]:
+            self._first_step = steps, now
+        # Other deadlines do not apply: a debugger may stop the only worker for hours.
+        if limit_s and training.run.clock() >= engine.train_started + limit_s:
+            training.feed(ev.Tick())
+        trial_s = SEARCH_TRIAL_S if training.run.job.optimizer.searches else TRIAL_S
+        # The trial of a continued job must not end while the worker reads its data.
+        if self._is_trial and self._begun[0] and not self._first_step[0]:
+            return
+        if now >= (self._begun[1] + trial_s if self._is_trial else self._next_update):
+            self._next_update = now + UPDATE_EVERY_S
+            self._has_news.set()
+
+    def _status(self) -> Status:
+        status = describe_job(self._training.run)
+        if self._training.direct is not None:
+            # The only worker is the user's own thread, so its status and its traffic mean nothing to the user.
+            for name in ("workers", "bytes_received", "bytes_sent"):
+                status.ClearField(name)
+        return Status(status)
+
+
+def _run(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, object], guard: SignalGuard) -> None:
+    """Run the loop until `work` is done. Use another thread if this one has a running loop, as in a notebook."""
+    # One BLAS thread, as in worker processes, so that the results are bit-identical.
+    with single_threaded_blas():
+        if asyncio._get_running_loop() is None:
+            with guard.installed():
+                loop.run_until_complete(work)
+            return
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(loop.run_until_complete, work).result()
+
+
+class LocalStream:
+    """The worker's end of a stream to a run in the same event loop."""
+
+    address = "in process"
+    uses_data_channel = False
+
+    def __init__(self, training: Training) -> None:
+        self._training = training
+        self._received: list[tuple[pb.TrainResponse, memoryview]] = []
+        self._session: Session | None = None
+        self.last_sent = 0.0
+
+    async def send(self, message: pb.TrainRequest, payload: Array | None = None) -> None:
+        """Send a message, followed by its payload."""
+        await self.send_all([frame(message, payload)])
+
+    async def send_all(self, messages: Sequence[Message]) -> None:
+        """Send messages one by one; other workers run in between."""
+        for data in messages:
+            message, payload = decode_worker_message(whole(data))
+            if message.WhichOneof("kind") == "join":
+                self._session = self._training.join(message.join)
+            else:
+                assert self._session is not None
+                self._training.take(self._session, message, payload)
+            await asyncio.sleep(0)
+
+    async def receive(self) -> tuple[pb.TrainResponse, memoryview] | None:
+        """Return the next message of the server and its payload."""
+        assert self._session is not None
+        while not self._received:
+            await self._training.work(self._session)
+            messages = await self._session.next_answer()
+            assert messages is not None
+            self._received = [decode_server_message(whole(data)) for data in messages]
+        return self._received.pop(0)
+
+
+class _CallingThread(Executor):
+    """Runs each function immediately, in the thread that submits it."""
+
+    def submit(self, function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Future[Any]:
+        future: Future[Any] = Future()
+        try:
+            future.set_result(function(*arguments, **named))
+        except Exception as error:
+            future.set_exception(error)
+        return future

@@ -1,0 +1,76 @@
+"""The snapshots of a job that trains in this process, in the same state directory as a server's."""
+
+from __future__ import annotations
+
+import logging
+import time
+from pathlib import Path
+
+from paramserver.server.controller.checkpointer import why_no_snapshot
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.recovery import replayed
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.server.storage.wal_reader import remove_segments, segments
+from paramserver.wire.errors import StateError
+from paramserver.wire.job.methods import Loader
+
+log = logging.getLogger(__name__)
+
+
+class InProcessState:
+    """Holds a state directory until `close`, and saves a job there.
+
+    A server's `Checkpointer` writes in a thread, so that workers need not wait. Here training pauses instead, because
+    Ctrl-C can leave the event loop unable to receive a thread's result.
+
+    Raises:
+        StateError: if the directory is in use, damaged or not writable.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._directory = StateDirectory(path)
+        #: Version and phase of the newest snapshot.
+        self._saved = -1, ""
+        self._due_at = 0.0
+        self._error = ""
+
+    def restore(self, load: Loader) -> Snapshot | None:
+        """Return the state to continue from; None if there is none.
+
+        Raises:
+            StateError: if the write-ahead log of a server cannot be read.
+        """
+        directory = self._directory
+        if (snapshot := directory.take_newest()) is None:
+            return None
+        self._saved = snapshot.version, "" if snapshot.engine is None else snapshot.engine.phase
+        snapshot = replayed(directory, snapshot, load)
+        if segments(directory.path, directory.tag):
+            # This process writes no log, so a server's log would have a gap after it.
+            directory.save(snapshot)
+            remove_segments(directory.path)
+        return snapshot
+
+    def save_if_due(self, run: Controller) -> None:
+        """Take a snapshot at the start, every `snapshot_every_s` seconds, and at the end. Call this between events."""
+        if run.engine.ended or time.monotonic() >= self._due_at:
+            self.save(run)
+
+    def save(self, run: Controller) -> None:
+        """Take a snapshot unless nothing has changed. A failure is logged, and training continues."""
+        engine = run.engine
+        if engine.phase not in ("train", "done", "stopped") or self._saved == (engine.version, engine.phase):
+            return
+        try:
+            self._directory.save(run.snapshot(is_brief=True))
+            self._saved, self._error = (engine.version, engine.phase), ""
+        except (StateError, MemoryError) as error:
+            if (reason := why_no_snapshot(error)) != self._error:
+                log.warning("%s; an interruption would lose the steps since the last snapshot", reason)
+            self._error = reason
+        self._due_at = time.monotonic() + run.job.server.snapshot_every_s
+
+    def close(self) -> None:
+        """Release the directory."""
+        self._directory.close()

@@ -1,0 +1,41 @@
+"""`python -m paramserver.client.local.server`: the server process, which can also load user-defined methods.
+
+`paramserver.server` alone has only built-in methods: user code is loaded by the package `models`, which the server
+package must not import.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from paramserver.server.__main__ import main as run_server
+from paramserver.wire.job.methods import Loader
+from paramserver.wire.job.schema import Job
+from paramserver.wire.system.signals import exit_now
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run a server until a signal stops it; return the exit status."""
+    return run_server(argv, _loader)
+
+
+def _loader(base: Path, is_unrestricted: bool) -> Loader:
+    """Return the function with which the server loads the methods of a job from a folder."""
+
+    def load(job: Job, name: str) -> Any:
+        # Imported late, because most jobs need none of this.
+        from paramserver.models.loading.access import Access, Trust
+        from paramserver.models.loading.error_text import withheld
+        from paramserver.models.loading.model_names import method_loader
+
+        access = Access(base, Trust.ALL if is_unrestricted else Trust.BASE, process="server")
+        with withheld(access.is_restricted):
+            return method_loader(access)(job, name)
+
+    return load
+
+
+if __name__ == "__main__":
+    exit_now(main())

@@ -1,1 +1,0 @@
-"""Training on clusters: with launchers such as Slurm, and on Ray."""

@@ -1,1 +1,0 @@
-"""The connection to a running server: `Client`, and how it retries calls."""

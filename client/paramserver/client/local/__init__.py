@@ -1,1 +1,0 @@
-"""Server and worker processes on this machine."""

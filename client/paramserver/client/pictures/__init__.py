@@ -1,1 +1,0 @@
-"""Pictures of a training: the losses, and which worker computed when."""

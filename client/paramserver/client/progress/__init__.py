@@ -1,1 +1,0 @@
-"""Shows the progress of a job: on a terminal, in a notebook, or in TensorBoard and MLflow."""

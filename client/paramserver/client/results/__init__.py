@@ -1,1 +1,0 @@
-"""What a training produces: the result, the trained model and the run directory."""

@@ -1,1 +1,0 @@
-"""Turns the arguments of `train` into a job, and fills in the defaults."""

@@ -1,1 +1,0 @@
-"""`train` and `resume`: one training from the call to its result."""

@@ -1,0 +1,109 @@
+"""Carries the reports of ranks to the roster of rank 0, over gRPC with the key of the run.
+
+All ranks of a run run the same program, so the messages are JSON and not part of the protocol.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
+
+import grpc
+
+from paramserver.client.ranks.rank import Answer, key_text
+from paramserver.client.ranks.roles import Member, Role
+from paramserver.client.ranks.roster import Roster
+from paramserver.wire.errors import RequestError
+from paramserver.wire.security.keys import use_key_for
+from paramserver.wire.transport.address import join_address, split_address
+from paramserver.wire.transport.grpc_channels import add_port, open_channel
+from paramserver.wire.transport.interfaces import any_host, host_towards
+
+_SERVICE, _METHOD = "paramserver.Rendezvous", "Report"
+
+#: How long a rank waits for the answer to a report.
+_ANSWER_S = 5.0
+
+
+@contextmanager
+def serve(roster: Roster, port: int, key: str) -> Iterator[int]:
+    """Answer reports on all interfaces until the block ends. Yield the port; 0 selects a free one.
+
+    Raises:
+        RequestError: if the port is in use.
+    """
+
+    def report(request: bytes, _context: object) -> bytes:
+        return roster.report(Member.model_validate_json(request)).model_dump_json().encode()
+
+    listen = join_address(any_host(), port)
+    handler = grpc.method_handlers_generic_handler(_SERVICE, {_METHOD: grpc.unary_unary_rpc_method_handler(report)})
+    with ThreadPoolExecutor(1, "rendezvous") as thread, ExitStack() as stack:
+        server = grpc.server(thread, [handler], options=[("grpc.so_reuseport", 0)])
+        use_key_for(listen, key)
+        stack.callback(use_key_for, listen, "")
+        try:
+            bound = add_port(server, listen, key_of=listen)
+        except RuntimeError:
+            raise RequestError(
+                f"rank 0 cannot listen for the other ranks on port {port}, which is in use: choose another MASTER_PORT"
+            ) from None
+        server.start()
+        stack.callback(lambda: server.stop(_ANSWER_S).wait())
+        yield bound
+
+
+class Reporter:
+    """Sends the reports of one rank. It tries all addresses of rank 0, and keeps the first one that works.
+
+    Args:
+        locate: returns the addresses at which rank 0 may be, the best first.
+        key: the key of the run, or `@FILE`. It also distinguishes rank 0 from other programs at an address.
+    """
+
+    def __init__(self, locate: Callable[[], Sequence[str]], key: str) -> None:
+        self._locate, self._key = locate, key
+        #: The address that answered the last report, and the channel to it.
+        self._found: tuple[str, grpc.Channel] | None = None
+
+    def __call__(self, member: Member) -> Answer | None:
+        """Report, and return the answer; None if there is none."""
+        channels: dict[str, Any] = dict([self._found]) if self._found else self._open_all()
+        self._found, request = None, member.model_dump_json().encode()
+        method = f"/{_SERVICE}/{_METHOD}"
+        calls: dict[str, Any] = {
+            address: channel.unary_unary(method).future(request, _ANSWER_S) for address, channel in channels.items()
+        }
+        try:
+            for address, call in calls.items():
+                with suppress(grpc.RpcError, OSError):
+                    role, (host, port) = Role.model_validate_json(call.result()), split_address(address)
+                    answer = Answer(role, host, host_towards(host, port))
+                    self._found = address, channels.pop(address)
+                    return answer
+            return None
+        finally:
+            for channel in channels.values():
+                channel.close()
+
+    def _open_all(self) -> dict[str, grpc.Channel]:
+        key = key_text(self._key)
+        if self._key and not key:
+            return {}
+        channels = {}
+        for address in dict.fromkeys(each for name in self._locate() for each in _resolved(name)):
+            use_key_for(address, key)
+            # Otherwise a new channel could inherit the backoff of an earlier one.
+            channels[address] = open_channel(address, [("grpc.use_local_subchannel_pool", 1)])
+        return channels
+
+
+def _resolved(address: str) -> list[str]:
+    """Return an address with each of the IP addresses of its host; none if the name is unknown."""
+    host, port = split_address(address)
+    with suppress(OSError, UnicodeError):
+        return [join_address(str(each[4][0]), port) for each in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)]
+    return []

@@ -1,0 +1,102 @@
+"""Decides which ranks run a worker or a server. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from itertools import cycle, islice
+
+from pydantic import BaseModel
+
+
+class Member(BaseModel, frozen=True):
+    """What a rank reports about itself."""
+
+    rank: int
+    machine: str
+    #: Equal for ranks of a machine that can use each other's cores and GPUs.
+    container: str = ""
+    cores: tuple[int, ...] = ()
+    #: The entries of CUDA_VISIBLE_DEVICES; empty if it is not set.
+    gpus: tuple[str, ...] = ()
+    #: The number of computing processes that it wants if it is the only rank of its machine.
+    capacity: int = 1
+    #: Equal for ranks that see the same run directory.
+    disk: str = ""
+    #: The last `Role.attempt` that it has acted on.
+    attempt: str = ""
+    #: The addresses of its servers, by partition.
+    followers: dict[int, str] = {}
+
+
+class WorkerPlan(BaseModel, frozen=True):
+    """A worker that computes for several ranks, on the cores and GPUs of all of them."""
+
+    processes: int
+    cores: tuple[int, ...]
+    gpus: tuple[str, ...]
+
+
+class Role(BaseModel, frozen=True):
+    """What a rank has to run."""
+
+    #: Changes whenever the servers start again.
+    attempt: str
+    partitions: int = 1
+    #: The state directories of the servers that it runs, by partition, relative to the run directory.
+    followers: dict[int, str] = {}
+    #: The port of the coordinator. Until it is known, a rank leaves its worker as it is.
+    port: int = 0
+    #: The addresses of all followers.
+    peers: tuple[str, ...] = ()
+    worker: WorkerPlan | None = None
+    is_over: bool = False
+    #: Why the run is over, if it has failed.
+    failure: str = ""
+
+
+def plan_workers(members: Iterable[Member], shards: int | None) -> dict[int, WorkerPlan]:
+    """Return one worker for each container, keyed by the rank that runs it.
+
+    A worker has a computing process for each of its ranks, or the capacity of a rank that is alone on its machine. All
+    workers together have no more processes than there are shards, but each has at least one, so that it can take over.
+    """
+    groups: dict[tuple[str, str], list[Member]] = {}
+    ranks = Counter[str]()
+    for member in sorted(members, key=lambda each: each.rank):
+        groups.setdefault((member.machine, member.container), []).append(member)
+        ranks[member.machine] += 1
+    wanted = [group[0].capacity if ranks[machine] == 1 else len(group) for (machine, _), group in groups.items()]
+    return {
+        # The last rank, so that the worker and the data that it has read can outlive rank 0.
+        group[-1].rank: WorkerPlan(
+            processes=processes,
+            cores=tuple(sorted({core for member in group for core in member.cores})),
+            gpus=tuple(dict.fromkeys(gpu for member in group for gpu in member.gpus)),
+        )
+        for group, processes in zip(groups.values(), _limited(wanted, shards or sum(wanted)), strict=True)
+    }
+
+
+def _limited(wanted: Sequence[int], total: int) -> list[int]:
+    """Deal out up to `total` evenly, at least one to each and no more than it wants."""
+    given, left = [1] * len(wanted), total - len(wanted)
+    while left > 0 and (short := [index for index, most in enumerate(wanted) if given[index] < most][:left]):
+        for index in short:
+            given[index] += 1
+        left -= len(short)
+    return given
+
+
+def plan_followers(members: Iterable[Member], coordinator: str, count: int | None = None) -> list[Member]:
+    """Return the rank that runs each follower: one on every machine but that of the coordinator.
+
+    With `count`, there are exactly that many followers, even if some machines then have several.
+    """
+    first: dict[str, Member] = {}
+    for member in sorted(members, key=lambda each: each.rank):
+        first.setdefault(member.machine, member)
+    others = [member for machine, member in first.items() if machine != coordinator]
+    if count is None:
+        return others
+    return list(islice(cycle([*others, first[coordinator]] if coordinator in first else others), count))

@@ -1,0 +1,150 @@
+"""The list of the ranks that are alive, and of their roles."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable, Container, Sequence
+
+from paramserver.client.ranks.roles import Member, Role, WorkerPlan, plan_workers
+
+#: A rank that has not reported for this long counts as lost.
+SILENT_S = 15.0
+
+_POLL_S = 0.02
+
+
+class ServerLost(Exception):
+    """A rank that ran a follower was lost, so the servers have to restart."""
+
+
+class Roster:
+    """Answers the reports of ranks. Any thread may call `report`; one thread calls everything else.
+
+    An attempt to run the servers goes through `begin`, `start_followers` and `open`, and then calls `check` often.
+    """
+
+    def __init__(self) -> None:
+        #: Guards all fields. Nothing blocks while holding it.
+        self._lock = threading.Lock()
+        #: The last report of each rank that is alive, and its time.
+        self._reports: dict[int, tuple[Member, float]] = {}
+        #: The part of the roles that is the same for all.
+        self._common = Role(attempt=os.urandom(8).hex())
+        #: The rank and the state directory of each follower, by partition.
+        self._followers: dict[int, tuple[int, str]] = {}
+        self._shards: int | None = None
+        #: None if it has to be computed again.
+        self._workers: dict[int, WorkerPlan] | None = None
+        #: Ranks that were told that the run is over.
+        self._told: set[int] = set()
+
+    def report(self, member: Member) -> Role:
+        """Note that a rank is alive, and return its role."""
+        with self._lock:
+            before, _ = self._reports.get(member.rank, (None, 0.0))
+            self._reports[member.rank] = member, time.monotonic()
+            if member != before:
+                self._workers = None
+            if self._common.is_over:
+                self._told.add(member.rank)
+            followers = {number: state for number, (rank, state) in self._followers.items() if rank == member.rank}
+            worker = self._planned().get(member.rank) if self._common.port else None
+            return self._common.model_copy(update={"followers": followers, "worker": worker})
+
+    def members(self) -> dict[int, Member]:
+        """Forget the ranks that are silent, and return the others, keyed by rank number."""
+        with self._lock:
+            since = time.monotonic() - SILENT_S
+            for rank in [rank for rank, (_, at) in self._reports.items() if at < since]:
+                del self._reports[rank]
+                self._workers = None
+            return {rank: member for rank, (member, _) in self._reports.items()}
+
+    def forget(self, machines: Container[str]) -> None:
+        """Forget the ranks of machines that are known to be lost."""
+        with self._lock:
+            for rank in [rank for rank, (member, _) in self._reports.items() if member.machine in machines]:
+                del self._reports[rank]
+                self._workers = None
+
+    def workers(self) -> list[int]:
+        """Return the ranks that run a worker."""
+        with self._lock:
+            return list(self._planned())
+
+    def _planned(self) -> dict[int, WorkerPlan]:
+        if self._workers is None:
+            self._workers = plan_workers((member for member, _ in self._reports.values()), self._shards)
+        return self._workers
+
+    def begin(self, check: Callable[[], None]) -> None:
+        """Begin an attempt, and wait until the ranks have stopped their followers; `check` as for `wait_until`."""
+        with self._lock:
+            self._common, self._followers = Role(attempt=os.urandom(8).hex()), {}
+        wait_until(lambda: all(each.attempt == self._common.attempt for each in self.members().values()), check)
+
+    def start_followers(self, ranks: Sequence[Member], states: Sequence[str], check: Callable[[], None]) -> list[str]:
+        """Tell each of `ranks` to start a follower with its entry of `states`; return the addresses.
+
+        Raises:
+            ServerLost: if one of the ranks falls silent.
+        """
+        with self._lock:
+            self._followers = dict(enumerate(zip((each.rank for each in ranks), states, strict=True), start=1))
+            self._update(partitions=len(ranks) + 1)
+        wait_until(lambda: all(self._addresses()), check)
+        peers = self._addresses()
+        with self._lock:
+            self._update(peers=tuple(peers))
+        return peers
+
+    def open(self, port: int, shards: int | None = None) -> None:
+        """Tell the ranks to start workers for the coordinator at `port`; for `shards` see `plan_workers`."""
+        with self._lock:
+            self._shards, self._workers = shards, None
+            self._update(port=port)
+
+    def check(self) -> None:
+        """Check that the followers are still where the coordinator expects them.
+
+        Raises:
+            ServerLost: if one is not.
+        """
+        for (rank, _), now, before in zip(self._followers.values(), self._addresses(), self._common.peers, strict=True):
+            if now != before:
+                raise ServerLost(f"rank {rank}, which ran one of the servers, was restarted or cut off")
+
+    def _addresses(self) -> list[str]:
+        members = self.members()
+        for rank, _ in self._followers.values():
+            if rank not in members:
+                raise ServerLost(f"rank {rank}, which ran one of the servers, no longer reports")
+        return [members[rank].followers.get(partition, "") for partition, (rank, _) in self._followers.items()]
+
+    def end(self, failure: str = "") -> None:
+        """Answer all further reports by saying that the run is over."""
+        with self._lock:
+            self._update(is_over=True, failure=failure)
+
+    def has_told(self, ranks: Sequence[int]) -> bool:
+        """Return whether these ranks know that the run is over."""
+        with self._lock:
+            return self._told.issuperset(ranks)
+
+    def _update(self, **fields: object) -> None:
+        self._common = self._common.model_copy(update=fields)
+
+
+def wait_until(
+    is_done: Callable[[], bool], check: Callable[[], None] = lambda: None, timeout_s: float = float("inf")
+) -> bool:
+    """Wait until `is_done` returns True, and return whether it did in time. `check` may raise to stop waiting."""
+    deadline = time.monotonic() + timeout_s
+    while not is_done():
+        if time.monotonic() > deadline:
+            return False
+        check()
+        time.sleep(_POLL_S)
+    return True

@@ -1,1 +1,0 @@
-"""File formats other than tables, and compressed, remote and cached files."""

@@ -1,1 +1,0 @@
-"""Tables of text and numbers: csv, Parquet, and their conversion from Arrow."""

@@ -1,0 +1,37 @@
+"""Denominators that a loss states itself."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from paramserver.wire.errors import ModelError
+
+
+def split_loss(found: Any) -> tuple[Any, Any]:
+    """Return the loss and its denominator from the result of a loss function; None if it states no denominator.
+
+    A pair is not accepted, because its second element is often a score, which would silently weight the shards.
+    """
+    if isinstance(found, Mapping) and "loss" in found and "denominator" in found:
+        return found["loss"], found["denominator"]
+    return found, None
+
+
+def checked_denominator(stated: Any) -> float:
+    """Return a stated denominator as a float.
+
+    Raises:
+        ModelError: unless it is a single finite number of 0 or more.
+    """
+    if shape := tuple(np.shape(stated)):
+        raise ModelError(
+            f"the denominator of the loss has shape {shape}; a single number such as mask.sum() is expected"
+        )
+    value = float(stated.item() if hasattr(stated, "item") else stated)
+    if not 0 <= value < math.inf:
+        raise ModelError(f"the denominator of the loss is {value}; a finite number of 0 or more is expected")
+    return value

@@ -1,0 +1,254 @@
+"""Reads batches of examples as a PyTorch `DataLoader` does, from tensors or from a `Dataset`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
+from typing import Any, Self
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch.utils.data import (
+    ConcatDataset,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    Subset,
+    SubsetRandomSampler,
+    TensorDataset,
+    default_collate,
+)
+
+from paramserver.frameworks.array_examples import as_array, inputs_and_targets
+from paramserver.frameworks.pytorch.random_numbers import seeded
+from paramserver.models.examples import Examples, rows_in, tree_leaves, tree_map
+from paramserver.wire.errors import DataError
+
+#: The names that Hugging Face datasets give to targets.
+TARGETS = ("labels", "label")
+
+Tree = Any
+
+
+class TorchExamples(Examples):
+    """Examples that are passed to a module unconverted.
+
+    Args:
+        source: tensors with one row for each example, or pairs and dicts of them; or a `Dataset`.
+        rows: the numbers of the examples to use; None: all.
+        collate: makes a batch of a list of examples. None for tensors.
+        names: see `Examples.names`.
+        needs_targets: whether the last part of each example must be its target.
+    """
+
+    def __init__(
+        self,
+        source: Tree,
+        rows: NDArray[np.int64] | None = None,
+        collate: Callable[[list[Any]], Any] | None = None,
+        names: Sequence[str] = (),
+        needs_targets: bool = True,
+    ) -> None:
+        self._source, self._rows, self._collate, self.names = source, rows, collate, names
+        #: False if the module returns its own loss.
+        self.needs_targets = needs_targets
+        self._label_type = ""
+
+    @property
+    def are_in_memory(self) -> bool:
+        """Whether the examples are tensors, rather than a `Dataset`."""
+        return self._collate is None
+
+    @cached_property
+    def has_repeats(self) -> bool:
+        """Whether an example occurs twice in any combination of `Subset`, `ConcatDataset` and slices of tensors."""
+        origins = _origins(self._source)[slice(None) if self._rows is None else self._rows]
+        return len(np.unique(origins, axis=0)) < len(origins)
+
+    def __len__(self) -> int:
+        if self._rows is not None:
+            return len(self._rows)
+        return rows_in(self._source) if self._collate is None else len(self._source)
+
+    def take(self, rows: NDArray[np.int64]) -> Any:
+        """Return a batch as a `DataLoader` yields it."""
+        chosen = rows if self._rows is None else self._rows[rows]
+        if self._collate is None:
+            index = torch.from_numpy(np.ascontiguousarray(chosen))
+            return tree_map(
+                lambda all_: all_[index] if isinstance(all_, torch.Tensor) else torch.from_numpy(all_[chosen]),
+                self._source,
+            )
+        numbers = chosen.tolist()
+        if hasattr(self._source, "__getitems__"):
+            items = self._source.__getitems__(numbers)
+        else:
+            items = [self._source[number] for number in numbers]
+        return self._collate(items)
+
+    def take_seeded(self, rows: NDArray[np.int64]) -> Any:
+        """Return these examples, with the same random transforms in every process."""
+        with seeded(0):
+            return self.take(rows)
+
+    def only(self, rows: NDArray[np.int64]) -> Self:
+        """Return some of the examples, without reading them."""
+        chosen = rows if self._rows is None else self._rows[rows]
+        return type(self)(self._source, chosen, self._collate, self.names, self.needs_targets)
+
+    @property
+    def label_type(self) -> str:
+        """The type of the targets, "whole" or "float", judged by the first example."""
+        if not self._label_type:
+            # Two rows, because a `collate_fn` may mix them.
+            first = self.take(np.zeros(2, np.int64))
+            target = None if not self.needs_targets and not has_target(first) else split(first)[1]
+            is_float = not isinstance(target, torch.Tensor) or target.is_floating_point()
+            self._label_type = "float" if is_float else "whole"
+        return self._label_type
+
+
+def _origins(data: Any) -> NDArray[np.int64]:
+    """Return where each example is stored, shape (n, 2). Each row is (0, address) or (id of the dataset, index)."""
+    if isinstance(data, Subset):
+        return _origins(data.dataset)[np.asarray(data.indices, np.int64)]
+    if isinstance(data, ConcatDataset):
+        return np.concatenate([_origins(each) for each in data.datasets])
+    if isinstance(data, list):
+        return np.array([(0, id(each)) for each in data], np.int64).reshape(-1, 2)
+    inner: Any = getattr(data, "dataset", None)
+    if is_dataset(inner) and len(inner) == len(data):
+        # Such a wrapper usually applies a transform.
+        return _origins(inner)
+    tensors = data.tensors if isinstance(data, TensorDataset) else data if isinstance(data, tuple) else ()
+    numbers = np.arange(rows_in(data) if isinstance(data, tuple) else len(data), dtype=np.int64)
+    for each in tree_leaves(tensors):
+        # Addresses also reveal overlapping slices of one tensor.
+        if isinstance(each, torch.Tensor) and each.layout == torch.strided and each.stride(0):
+            return np.column_stack([0 * numbers, each.data_ptr() + numbers * each.stride(0) * each.element_size()])
+    return np.column_stack([np.full_like(numbers, id(data)), numbers])
+
+
+def examples_of(data: Any, has_targets: bool = True, names: Sequence[str] = ()) -> TorchExamples:
+    """Return tensors or arrays (X, y), a `Dataset` or a `DataLoader` as examples.
+
+    X can be a pair or a dict of tensors. Text labels are numbered by `names`, or else in alphabetical order.
+
+    Raises:
+        DataError: if the data are something else, or do not support random access.
+    """
+    if isinstance(data, TorchExamples):
+        return data
+    if isinstance(data, DataLoader):
+        return _of_loader(data, has_targets)
+    if isinstance(data, IterableDataset) or (hasattr(data, "__iter__") and not hasattr(data, "__getitem__")):
+        raise DataError(
+            f"{type(data).__name__} can be read only from start to end, but workers read examples in any order: give a "
+            "Dataset with __len__ and __getitem__"
+        )
+    rows, inner = None, data
+    # Do not unwrap subclasses, which may change the examples.
+    while type(inner) is Subset:
+        if np.asarray(inner.indices).dtype == bool:
+            raise DataError("the indices of the Subset are truth values: give the numbers of the examples")
+        indices = np.asarray(inner.indices, np.int64)
+        rows, inner = indices if rows is None else indices[rows], inner.dataset
+    if type(inner) is TensorDataset:
+        return TorchExamples(inner.tensors, rows)
+    if is_dataset(data):
+        return TorchExamples(data, None, default_collate)
+    return _of_arrays(data, has_targets, names)
+
+
+def is_dataset(data: Any) -> bool:
+    """Return whether data is a map-style dataset. Tensors, arrays and tuples of them are not."""
+    if isinstance(data, tuple | Mapping | np.ndarray | torch.Tensor) or hasattr(data, "iloc"):
+        return False
+    if isinstance(data, list):
+        # A list of tuples or dicts is a dataset. A list with a tensor or array for each row is just an input.
+        return len(data) > 0 and isinstance(data[0], tuple | Mapping)
+    return hasattr(data, "__getitem__") and hasattr(data, "__len__")
+
+
+def has_target(batch: Any) -> bool:
+    """Return whether a batch has inputs and a target."""
+    if isinstance(batch, Mapping):
+        return any(name in batch for name in TARGETS)
+    return isinstance(batch, tuple | list) and len(batch) > 1
+
+
+def split(batch: Any) -> tuple[Any, Any]:
+    """Return the inputs and the target of a batch: the last of several parts, or `labels` of a dict.
+
+    Raises:
+        DataError: if there is no target.
+    """
+    if isinstance(batch, tuple | list) and len(batch) > 1:
+        *inputs, target = batch
+        return inputs[0] if len(inputs) == 1 else tuple(inputs), target
+    if isinstance(batch, Mapping) and (name := next((name for name in TARGETS if name in batch), None)):
+        return {key: value for key, value in batch.items() if key != name}, batch[name]
+    found = f"a dict with {', '.join(map(str, batch))}" if isinstance(batch, Mapping) else f"a {type(batch).__name__}"
+    raise DataError(
+        f"each example is {found}, without a target: give pairs (x, y), such as (x, x) for an autoencoder, a dict with "
+        "'labels', or loss=None if the module returns its own loss"
+    )
+
+
+def inputs_of(batch: Any) -> Any:
+    """Return the inputs of a batch, with or without targets."""
+    if isinstance(batch, tuple | list):
+        return batch[0] if len(batch) == 1 else split(batch)[0]
+    if isinstance(batch, Mapping):
+        return {name: value for name, value in batch.items() if name not in TARGETS}
+    return batch
+
+
+def _of_loader(loader: DataLoader[Any], has_targets: bool) -> TorchExamples:
+    """Return the examples of a `DataLoader`. Its order is ignored."""
+    found = examples_of(loader.dataset, has_targets)
+    if loader.collate_fn is not default_collate:
+        found = TorchExamples(loader.dataset, None, loader.collate_fn)
+    if (rows := rows_of_loader(loader)) is None:
+        what = "a batch_sampler" if loader.batch_size is None else f"a {type(loader.sampler).__name__}"
+        raise DataError(
+            f"the DataLoader has {what}, but with the optimizer on the server, an epoch has every example once: leave "
+            "it out and set epochs or steps, or use paramserver.torch.train, which follows any sampler"
+        )
+    return found if len(rows) == len(found) and type(loader.sampler) is not SubsetRandomSampler else found.only(rows)
+
+
+def rows_of_loader(loader: DataLoader[Any]) -> NDArray[np.int64] | None:
+    """Return the rows of the dataset that every epoch of a loader has; None if they depend on its sampler."""
+    sampler: Any = loader.sampler
+    if loader.batch_size is None:
+        return None
+    if type(sampler) is SubsetRandomSampler:
+        return np.asarray(sampler.indices, np.int64)
+    is_shuffled = (
+        type(sampler) is RandomSampler and not sampler.replacement and len(sampler) == len(sampler.data_source)
+    )
+    if is_shuffled or type(sampler) is SequentialSampler:
+        return np.arange(len(sampler))
+    return np.arange(len(sampler.dataset)) if type(sampler) is DistributedSampler else None
+
+
+def _of_arrays(data: Any, has_targets: bool, names: Sequence[str]) -> TorchExamples:
+    if has_targets and (not isinstance(data, tuple | list) or len(data) != 2):
+        raise DataError(
+            f"the data are of type {type(data).__name__}; a pair (X, y), a Dataset or a DataLoader is expected"
+        )
+    if has_targets and data[1] is None:
+        raise DataError("y is None; a pair (X, y) with targets is expected")
+    x, y, names = inputs_and_targets(data, has_targets, names, _as_leaf)
+    return TorchExamples((x, y) if has_targets else (x,), names=names)
+
+
+def _as_leaf(data: Any) -> Any:
+    """Return data as one tensor on the CPU or as one array, keeping its dtype."""
+    if isinstance(data, list) and data and isinstance(data[0], torch.Tensor):
+        data = torch.stack(data)
+    return data.detach().cpu() if isinstance(data, torch.Tensor) else as_array(data)

@@ -1,0 +1,100 @@
+"""Calls a PyTorch module with the inputs of a batch, as the user's own loop would."""
+
+from __future__ import annotations
+
+import inspect
+import warnings
+from collections.abc import Mapping, Set
+from typing import Any
+
+import torch
+
+from paramserver.frameworks.pytorch.layers import without_compiler
+from paramserver.models.examples import tree_map
+from paramserver.wire.errors import ModelError
+
+#: Maximum error from casting float64 values to the module's precision, relative to their standard deviation.
+_MOST_LOST = 0.001
+#: The relative error of sums in float64.
+_ROUNDING = 1e-12
+
+
+class Forward:
+    """Calls a module, and unpacks the inputs to match the signature of its `forward`.
+
+    A pair goes to two parameters of `forward`, and a dict to the parameters with these names. If `forward` has no such
+    parameters, it gets the whole pair or dict as one input.
+    """
+
+    def __init__(self, module: torch.nn.Module) -> None:
+        self._module, plain = module, without_compiler(module)
+        #: The same without `torch.compile`, whose graph hides the terms of a loss.
+        self.uncompiled: Forward = self if plain is module else Forward(plain)
+        self.device_type = next(plain.parameters(), torch.empty(0)).device.type
+        try:
+            parameters = [*inspect.signature(plain.forward).parameters.values()]
+        except ValueError:
+            # A `torch.jit` module has no signature.
+            parameters = [inspect.Parameter("inputs", inspect.Parameter.VAR_POSITIONAL)]
+        by_place = [each for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
+        takes_all = any(each.kind is each.VAR_POSITIONAL for each in parameters)
+        self._places = float("inf") if takes_all else len(by_place)
+        self._names = {each.name for each in parameters if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)}
+        self._takes_all_names = any(each.kind is each.VAR_KEYWORD for each in parameters)
+        self._has_warned = False
+
+    def __call__(self, inputs: Any) -> Any:
+        """Return the output of the module."""
+        if isinstance(inputs, Mapping):
+            named = inputs if self._takes_all_names else {name: inputs[name] for name in inputs if name in self._names}
+            if named:
+                self._name_others(inputs.keys() - named.keys())
+                return self._module(**named)
+        elif isinstance(inputs, tuple | list) and len(inputs) <= self._places:
+            return self._module(*inputs)
+        return self._module(inputs)
+
+    def _name_others(self, names: Set[str]) -> None:
+        """Warn once about columns that the module does not take. Hugging Face datasets often have some."""
+        if names and not self._has_warned:
+            self._has_warned = True
+            warnings.warn(
+                f"forward() has no parameter {' or '.join(map(repr, sorted(names)))}, so the module does not get this "
+                "part of the examples",
+                stacklevel=2,
+            )
+
+
+class Mover:
+    """Moves batches to the device of a parameter, and gives float64 values its precision."""
+
+    def __init__(self, like: torch.Tensor) -> None:
+        self._like = like
+        #: Whether the first examples have shown that the precision of the module is enough.
+        self._is_precise = False
+
+    def __call__(self, tree: Any) -> Any:
+        """Return the tensors of a tree on the device.
+
+        Raises:
+            ModelError: if the conversion would erase the differences between values, such as Unix timestamps.
+        """
+
+        def move(each: torch.Tensor) -> torch.Tensor:
+            if each.dtype != torch.float64 and self._like.dtype != torch.float64:
+                return each.to(self._like.device)
+            found = each.to(self._like if each.is_floating_point() else self._like.device)
+            if not self._is_precise and each.is_floating_point() and each.numel() > 1:
+                lost, deviation = (found.to(each) - each).abs().max(), each.std()
+                # The second condition ignores values that differ only by float64 rounding.
+                if lost > _MOST_LOST * deviation and deviation > _ROUNDING * each.abs().max():
+                    raise ModelError(
+                        f"the data have float64 values such as {each.flatten()[0]:.10g}, which differ by less than the "
+                        f"{str(found.dtype).removeprefix('torch.')} of the module can hold: subtract their mean first, "
+                        "or use module.double()"
+                    )
+            return found
+
+        found = tree_map(move, tree)
+        self._is_precise = True
+        return found

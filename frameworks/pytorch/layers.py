@@ -1,0 +1,58 @@
+"""The parts of a module: their modes, their batch normalisations, and their device."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+
+def without_compiler(module: torch.nn.Module) -> torch.nn.Module:
+    """Return the module that `torch.compile` was given, whose parameters have their usual names."""
+    return getattr(module, "_orig_mod", module)
+
+
+def parts_in_evaluation(module: torch.nn.Module) -> list[str]:
+    """Return the parts in evaluation mode, if the module as a whole is in training mode."""
+    return [name for name, part in module.named_modules() if not part.training] if module.training else []
+
+
+def evaluation_note(module: torch.nn.Module, parts: Sequence[str]) -> str:
+    """Return a note if dropout is off in these parts, as in a pretrained model inside a new module; else nothing."""
+    named = dict(module.named_modules())
+    off = [name for name in parts if isinstance(named[name], torch.nn.modules.dropout._DropoutNd) and named[name].p]
+    if not off:
+        return ""
+    return (
+        f"the dropout of {off[0]}{' and others' * (len(off) > 1)} is off, because these parts are in evaluation mode, "
+        "as from_pretrained leaves them. To train with dropout, call module.train() first"
+    )
+
+
+def allow_single_rows(module: torch.nn.Module) -> list[Any]:
+    """Let the batch normalisations of a module take a batch of one row. Return the handles of their hooks."""
+    return [part.register_forward_pre_hook(_normalise_single) for part in batch_norms(module)]
+
+
+def batch_norms(module: torch.nn.Module) -> list[torch.nn.Module]:
+    """Return the batch normalisations that have running statistics."""
+    kind = torch.nn.modules.batchnorm._BatchNorm
+    return [part for part in module.modules() if isinstance(part, kind) and part.track_running_stats]
+
+
+def _normalise_single(part: torch.nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
+    """Let a batch normalisation use its running statistics if each channel has a single value, which has no variance.
+
+    The last batch of an epoch can have one row. PyTorch would raise an error, so its users usually drop that row.
+    """
+    if part.training and any(values.numel() == values.shape[1] for values in inputs[:1]):
+        # The next step restores the training mode.
+        part.eval()
+
+
+def default_device() -> str:
+    """Return a GPU for this process, or else the CPU. A machine's GPUs go to its workers round-robin."""
+    count = torch.cuda.device_count()
+    return f"cuda:{int(os.environ.get('LOCAL_RANK', 0)) % count}" if count else "cpu"

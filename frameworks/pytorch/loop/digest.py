@@ -1,0 +1,42 @@
+"""A hash of nested values. The bytes of `torch.save` would differ between equal states."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+
+
+def digest(value: object) -> bytes:
+    """Return the SHA-256 of tensors, arrays, numbers and text, in any mappings and sequences.
+
+    Other objects count by their type and their attributes.
+    """
+    found = hashlib.sha256()
+    _update(found, value, depth=0)
+    return found.digest()
+
+
+def _update(found: Any, value: object, depth: int) -> None:
+    if isinstance(value, torch.Tensor):
+        dense = value.detach() if value.layout == torch.strided else value.detach().to_dense()
+        found.update(f"{value.dtype}{list(value.shape)}".encode())
+        found.update(dense.cpu().reshape(-1).contiguous().view(torch.uint8).numpy())
+    elif isinstance(value, np.ndarray) and value.dtype != object:
+        found.update(f"{value.dtype}{value.shape}".encode() + value.tobytes())
+    elif isinstance(value, str | bytes | int | float | np.generic | None):
+        found.update(f"{value!r},".encode())
+    elif isinstance(value, Mapping):
+        _update(found, sorted(value.items(), key=lambda item: repr(item[0])), depth)
+    elif isinstance(value, list | tuple | np.ndarray):
+        found.update(f"[{len(value)}".encode())
+        for each in value:
+            _update(found, each, depth)
+    else:
+        found.update(type(value).__name__.encode())
+        # Objects may refer to each other.
+        if depth < 2:
+            _update(found, getattr(value, "__dict__", None), depth + 1)

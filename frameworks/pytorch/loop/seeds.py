@@ -1,0 +1,25 @@
+"""Random numbers that follow from the position in the run, not from what a process has computed before."""
+
+from __future__ import annotations
+
+import hashlib
+import random
+
+import numpy as np
+import torch
+
+
+def seed_of(*position: object) -> int:
+    """Return a 32-bit seed for a position, such as (seed of the run, "part", round, shard)."""
+    return int.from_bytes(hashlib.blake2s(repr(position).encode(), digest_size=4).digest(), "little")
+
+
+def seed_all(seed: int) -> None:
+    """Seed the global generators of Python, numpy and PyTorch."""
+    random.seed(seed)
+    np.random.seed(seed)
+    # `torch.manual_seed` takes ten times as long, because it prepares every kind of device.
+    if torch.cuda.is_initialized() or torch.backends.mps.is_available():
+        torch.manual_seed(seed)
+    else:
+        torch.default_generator.manual_seed(seed)

@@ -1,0 +1,525 @@
+"""A PyTorch module as a model: the parameters have the names of its `state_dict`."""
+
+from __future__ import annotations
+
+import copy
+import math
+import random
+import warnings
+from collections.abc import Callable, Collection, Container, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
+from typing import Any, NamedTuple, TypeGuard
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from paramserver.frameworks.pytorch.embeddings import (
+    SparseEmbeddings,
+    sparse_weights,
+    with_whole_weights,
+)
+from paramserver.frameworks.pytorch.examples import TorchExamples, examples_of, inputs_of
+from paramserver.frameworks.pytorch.forward import Forward, Mover
+from paramserver.frameworks.pytorch.layers import (
+    allow_single_rows,
+    default_device,
+    evaluation_note,
+    parts_in_evaluation,
+    without_compiler,
+)
+from paramserver.frameworks.pytorch.objective import Objective, as_numpy, scores_in
+from paramserver.frameworks.pytorch.random_numbers import seeded
+from paramserver.frameworks.pytorch.vmap import stacked_gradients
+from paramserver.models.batches import Batch
+from paramserver.models.examples import tree_map
+from paramserver.models.framework_model import FrameworkModel, blocks_of
+from paramserver.models.loading.session_objects import on_disk
+from paramserver.models.model import Params
+from paramserver.wire.errors import ModelError
+from paramserver.wire.tensors.embeddings import Keys, Table
+
+#: A buffer of batch normalisation that only counts the steps.
+COUNTER = "num_batches_tracked"
+#: The types of θ.
+_DTYPES = {torch.float32: np.float32, torch.float64: np.float64}
+
+
+class TorchModule(FrameworkModel):
+    """A module and its loss as a model.
+
+    The tensors of θ are the parameters that require a gradient, and the running statistics of batch normalisations.
+    Other parameters and buffers stay on the worker.
+
+    Args:
+        module: the module, whose current parameters are the initial ones.
+        loss: a function of output and target, such as `torch.nn.CrossEntropyLoss()`; None if the module returns its
+            own loss.
+        device: such as "cuda:1"; by default a GPU, if there is one.
+        amp: compute in bfloat16 where PyTorch considers it safe.
+        metrics: named functions that score validation and test data, given all outputs and all targets.
+    """
+
+    #: Whether the module is the caller's own object, rather than one that was loaded or built for this model.
+    _is_borrowed = True
+
+    def __init__(
+        self,
+        module: torch.nn.Module,
+        loss: Callable[[Any, Any], Any] | None,
+        device: str = "",
+        amp: bool = False,
+        metrics: Mapping[str, Callable[[Any, Any], Any]] | None = None,
+    ) -> None:
+        self._module, self._objective, self._device = module, Objective(loss, amp, metrics), device
+        #: Parts that stay in evaluation mode while the module trains, such as frozen batch normalisations.
+        self._frozen_parts = parts_in_evaluation(without_compiler(module))
+        #: The module on its device, with its tensors of θ; None until it is first used in this process.
+        self._placed: _OnDevice | None = None
+        #: The step that `keys` was called for; None once that step is over.
+        self._step: _Step | None = None
+        #: Whether the first step has been checked for changes that would be lost, see `_OnDevice.checking`.
+        self._is_checked = False
+        #: See `last_denominator`.
+        self._denominator: tuple[float | None, str] = None, ""
+
+    def __getstate__(self) -> dict[str, Any]:
+        # Every process begins with the initial parameters, and chooses its own device.
+        self.release()
+        for name, parameter in self._module.named_parameters():
+            if parameter._backward_hooks or parameter._post_accumulate_grad_hooks:
+                raise ModelError(
+                    f"the parameter {name} has a hook, which worker processes would not have: do the same in "
+                    "forward(), or train in this process with workers=0"
+                )
+        return self.__dict__ | {
+            "_step": None,
+            "_denominator": (None, ""),
+            "_is_borrowed": False,
+            "_default_dtype": torch.get_default_dtype(),
+        }
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        torch.set_default_dtype(state.pop("_default_dtype"))
+        self.__dict__ |= state
+
+    def release(self) -> None:
+        """Restore the module to its state before training."""
+        if self._placed is not None:
+            self._placed.release()
+            self._placed = None
+
+    def keep_copy(self) -> None:
+        """Switch to a copy of the module, so that its owner is free to change the original."""
+        self.release()
+        # Some modules cannot be copied, for example if a method has set an attribute to a tensor with a gradient.
+        with suppress(Exception):
+            self._module, self._objective.loss = copy.deepcopy((self._module, self._objective.loss))
+
+    @property
+    def averaged(self) -> list[str]:
+        """The names of the running statistics."""
+        return [*running_statistics(without_compiler(self._module), self._frozen_parts)]
+
+    def examples(self, data: Any, has_targets: bool = True) -> TorchExamples:
+        """Return tensors, arrays, a `Dataset` or a `DataLoader` as examples."""
+        found = examples_of(data, has_targets)
+        found.needs_targets = has_targets and self._objective.loss is not None
+        return found
+
+    def init(self, rng: np.random.Generator, batch: Batch) -> Params:  # noqa: ARG002
+        """Return copies of the current parameters of the module, and its running statistics."""
+        tensors = theta_tensors(without_compiler(self._module), self._frozen_parts)
+        initial = {} if self._placed is None else self._placed.initial
+        return {name: as_numpy(initial.get(name, tensor)).copy() for name, tensor in tensors.items()}
+
+    def tables(self) -> dict[str, Table]:
+        """Return an embedding table for each weight of an embedding with `sparse=True`. The keys are row numbers."""
+        return {name: Table(each.shape[1]) for name, each in sparse_weights(without_compiler(self._module)).items()}
+
+    def keys(self, batch: Batch) -> dict[str, Keys]:
+        """Return the numbers of the rows that the batch looks up in the tables."""
+        placed = self._on_device()
+        # The examples are read once, although the module gets them twice.
+        with seeded(batch.seed ^ 1):
+            inputs, target = self._inputs(placed, batch)
+        # Some modules change their inputs.
+        again = tree_map(torch.clone, inputs)
+        placed.train()
+        with seeded(batch.seed), self._objective.autocast(placed.forward):
+            keys = placed.embeddings.keys(lambda: placed.forward.uncompiled(again))
+        self._step = _Step(batch, inputs, target, keys)
+        return keys
+
+    def all_keys(self) -> dict[str, Keys]:
+        """Return the numbers of all rows, by table."""
+        return {name: np.arange(len(weight)) for name, weight in sparse_weights(without_compiler(self._module)).items()}
+
+    def whole_tables(self, theta: Mapping[str, NDArray[Any]]) -> Params:
+        """Return parameters in which each table is a whole weight, as in the `state_dict`."""
+        return with_whole_weights(theta, without_compiler(self._module))
+
+    def loss_and_grad(self, params: Params, batch: Batch, out: Params | None = None) -> tuple[float, Params]:
+        """Return the loss of a batch in training mode, and its gradient.
+
+        The gradient of a running statistic is its old value minus its new one, see `TensorGroup.average`.
+
+        Raises:
+            ModelError: if the module changes another buffer, which would be lost.
+        """
+        placed, keys = self._on_device(), dict[str, Keys]()
+        if placed.embeddings.weights:
+            if self._step is None or self._step.batch is not batch:
+                self.keys(batch)
+            assert self._step is not None
+            keys = self._step.keys
+        placed.copy(params, without=keys)
+        with placed.embeddings.with_rows(keys, params):
+            loss = self._backward(placed, batch)
+            if keys and not math.isfinite(loss):
+                placed.embeddings.check(lambda: self._backward(placed, batch))
+        self._step = None
+        grad, out = Params(), out or {}
+        for name, like in params.items():
+            tensor = placed.tensors.get(name)
+            if tensor is not None and name not in keys and _is_like(tensor.grad, like):
+                # The caller reads the gradient where PyTorch has put it.
+                grad[name] = as_numpy(tensor.grad)
+                continue
+            values = grad[name] = out[name] if name in out else np.empty_like(like)
+            if name in keys:
+                values[...] = as_numpy(placed.embeddings.gradient(name, keys[name]))
+            elif tensor is None or (tensor.requires_grad and tensor.grad is None):
+                values[...] = 0
+            elif tensor.requires_grad:
+                values[...] = as_numpy(tensor.grad)
+            else:
+                np.subtract(params[name], as_numpy(tensor).astype(params[name].dtype, copy=False), out=values)
+        for tensor in placed.tensors.values():
+            tensor.grad = None
+        return loss, grad
+
+    def example_gradients(self, params: Params, singles: list[Batch], /) -> Params | None:
+        """Return the stacked gradients of batches of one example; None if `torch.func` cannot compute them.
+
+        Raises:
+            ModelError: if the loss has class weights, which cancel out in the mean over one example.
+        """
+        if self._objective.has_class_weights:
+            raise ModelError(
+                "with privacy, each example has its own loss, in which class weights cancel out: use a function such "
+                "as lambda output, y: cross_entropy(output, y, weight, reduction='none').mean()"
+            )
+        if not self._is_checked:
+            self.loss_and_grad(params, singles[0])
+        placed, examples = self._with_parameters(params), []
+        placed.train()
+        # One by one: padding to the longest example of a batch would let one example affect the others.
+        for single in singles:
+            with seeded(single.seed):
+                examples.append(self._inputs(placed, single))
+
+        def loss(inputs: Any, target: Any) -> Any:
+            return self._objective.compute(placed.forward.uncompiled, inputs, target).loss
+
+        with seeded(0):
+            untouched = random.random(), np.random.random()
+        with seeded(0):
+            found = stacked_gradients(placed.plain, placed.tensors, loss, examples)
+            if (random.random(), np.random.random()) != untouched:
+                # The examples have shared random numbers, so their gradients would depend on the rest of the block.
+                return None
+        return found and {name: as_numpy(values) for name, values in found.items()}
+
+    def last_denominator(self) -> tuple[float | None, str]:
+        """Return the denominator of the last loss from `loss_and_grad`, and any reason to doubt it."""
+        return self._denominator
+
+    def loss_without_gradient(self, params: Params, batch: Batch, /) -> tuple[float, float] | None:
+        """Return the loss of a batch in evaluation mode, and its denominator; None if they need no check.
+
+        PyTorch's own losses need none. With tables, a worker has only the rows of one batch, so it cannot check.
+        """
+        if self._objective.is_built_in or self._on_device().embeddings.weights:
+            return None
+        placed = self._with_parameters(params)
+        placed.module.eval()
+        with seeded(batch.seed):
+            return self._objective.loss_and_denominator(placed.forward, *self._inputs(placed, batch), batch.n)
+
+    def _backward(self, placed: _OnDevice, batch: Batch) -> float:
+        """Compute the gradients of a batch in training mode, and return its loss; 0 if no target counts."""
+        placed.train()
+        placed.module.zero_grad(set_to_none=True)
+        check = nullcontext() if self._is_checked else placed.checking()
+        with seeded(batch.seed), check:
+            inputs, target = self._inputs(placed, batch)
+            loss, self._denominator = self._objective.for_step(placed.forward, inputs, target, batch.n)
+            if not self._denominator[0]:
+                return 0.0
+            torch.autograd.backward(loss)
+        for name, tensor in placed.tensors.items():
+            if tensor.grad is not None and tensor.grad.is_sparse and name not in placed.embeddings.weights:
+                # For example, the gradient of `functional.embedding` with `sparse=True`.
+                tensor.grad = tensor.grad.to_dense()
+        if not self._is_checked:
+            self._is_checked = True
+            if note := evaluation_note(placed.plain, self._frozen_parts):
+                warnings.warn(note, stacklevel=1)
+            if unused := [name for name, each in placed.tensors.items() if each.requires_grad and each.grad is None]:
+                warnings.warn(
+                    f"the loss does not depend on {unused[0]}{' and others' * (len(unused) > 1)}, which weight decay "
+                    "would still change: freeze such parameters with requires_grad_(False)",
+                    stacklevel=1,
+                )
+        return float(loss.detach())
+
+    def evaluate(self, params: Params, batch: Batch) -> tuple[float, dict[str, float]]:
+        """Return the loss and the scores of a batch in evaluation mode, block by block.
+
+        Outputs are scored if there is one for each target, or one for each class.
+        """
+        threads = torch.get_num_threads()
+        try:
+            placed = self._with_parameters(params)
+            placed.module.eval()
+            blocks = [(part.n, partial(self._inputs, placed, part)) for part in blocks_of(batch)]
+            with seeded(batch.seed):
+                return self._objective.evaluate(placed.forward, blocks)
+        finally:
+            torch.set_num_threads(threads)
+
+    def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
+        """Return the index of the largest output if the targets are classes, else the output, in evaluation mode."""
+        output = self._outputs(params, batch)
+        if output.ndim == 2 and output.shape[1] == 1:
+            output = output[:, 0]
+        elif batch.kind == "classes" and output.ndim == 2:
+            output = output.argmax(dim=1)
+        if (threshold := self._objective.threshold()) is not None:
+            output = (output > threshold).long()
+        return as_numpy(output)
+
+    def predict_proba(self, params: Params, batch: Batch) -> NDArray[Any]:
+        """Return the softmax of the output, shape (n, classes)."""
+        return as_numpy(self._outputs(params, batch).float().softmax(dim=1))
+
+    def _outputs(self, params: Params, batch: Batch) -> torch.Tensor:
+        """Return the outputs for the inputs of a batch, in evaluation mode."""
+        placed = self._with_parameters(params)
+        placed.module.eval()
+        found = []
+        with torch.no_grad(), seeded(batch.seed):
+            for part in blocks_of(batch):
+                if part.examples is None:
+                    inputs, _ = self._inputs(placed, part)
+                else:
+                    inputs = inputs_of(placed.moved(part.examples.take(part.x)))
+                output = scores_in(placed.forward(inputs))
+                if output is None:
+                    raise ModelError(
+                        "the module returns several outputs, so there is no single prediction: call the module itself, "
+                        "which paramserver.torch.load returns"
+                    )
+                found.append(output)
+        return torch.cat(found)
+
+    def whole_theta(self, theta: Params, steps: int) -> Params:
+        """Return the `state_dict` of the module after these steps, as arrays."""
+        self.release()
+        module, theta = without_compiler(self._module), self.whole_tables(theta)
+        first = {id(parameter): name for name, parameter in module.named_parameters()}
+        # Tied weights have several names, and θ uses the first.
+        names = {name: first[id(each)] for name, each in module.named_parameters(remove_duplicate=False)}
+        found = {}
+        for name, tensor in module.state_dict().items():
+            value = theta.get(names.get(name, name))
+            if value is None:
+                counts = name.endswith(COUNTER) and name.replace(COUNTER, "running_mean") in theta
+                value = as_numpy(tensor) + (steps if counts else 0)
+            found[name] = np.asarray(value, as_numpy(tensor[:0] if tensor.ndim else tensor).dtype)
+        return found
+
+    def trained(self, theta: Mapping[str, NDArray[Any]], steps: int = 0) -> torch.nn.Module:
+        """Return a copy of the module with trained parameters."""
+        whole = self.whole_theta(dict(theta), steps)
+        module = copy.deepcopy(without_compiler(self._module))
+        set_state(module, whole)
+        return module.eval()
+
+    def _with_parameters(self, params: Mapping[str, Any]) -> _OnDevice:
+        placed = self._on_device()
+        placed.embeddings.prepare_for_all_rows()
+        placed.copy(params)
+        return placed
+
+    def _on_device(self) -> _OnDevice:
+        # More threads would change the last bits of sums. Workers use the other cores.
+        if torch.get_num_threads() != 1:
+            torch.set_num_threads(1)
+        if self._placed is None:
+            # Not a copy: the loss may use the module too, for example for a penalty.
+            device = self._device or default_device()
+            self._placed = _OnDevice(self._module, self._frozen_parts, device, self._is_borrowed)
+        return self._placed
+
+    def _inputs(self, placed: _OnDevice, batch: Batch) -> tuple[Any, Any]:
+        if self._step is not None and self._step.batch is batch:
+            return self._step.inputs, self._step.target
+        if batch.examples is not None:
+            return self._objective.split(placed.moved(batch.examples.take(batch.x)))
+        x = torch.from_numpy(np.array(batch.x))
+        y = torch.from_numpy(np.array(batch.whole_labels if self.classifies(batch) else batch.y))
+        return placed.moved(x), placed.moved(y)
+
+
+class _Step(NamedTuple):
+    """A batch, its examples on the device, and the rows of tables that it looks up."""
+
+    batch: Batch
+    inputs: Any
+    target: Any
+    keys: dict[str, Keys]
+
+
+class _OnDevice:
+    """The module on the device where it trains, until `release`."""
+
+    def __init__(self, module: torch.nn.Module, frozen_parts: Collection[str], device: str, is_borrowed: bool) -> None:
+        self.plain = without_compiler(module)
+        parts = dict(self.plain.named_modules())
+        self._frozen_parts = [parts[name] for name in frozen_parts]
+        self._modes = [(part, part.training) for part in parts.values()]
+        self._device = next(self.plain.parameters()).device
+        # Training never writes to frozen parameters and tables. The caller's tables are saved in case `forward` does.
+        frozen = {name for name, parameter in self.plain.named_parameters() if not parameter.requires_grad}
+        constant = frozen if is_borrowed else frozen | sparse_weights(self.plain).keys()
+        #: The initial parameters and buffers.
+        self.initial = {
+            name: tensor.detach() if name in constant else _copy_of(tensor.detach())
+            for name, tensor in _all_tensors(self.plain).items()
+        }
+        self.module = module.to(device)
+        self._hooks = allow_single_rows(self.plain)
+        #: The tensors of θ by name.
+        self.tensors = theta_tensors(self.plain, frozen_parts)
+        self.like = next(iter(self.tensors.values()))
+        self.forward, self.moved = Forward(module), Mover(self.like)
+        self.embeddings = SparseEmbeddings(self.plain)
+
+    def release(self) -> None:
+        """Undo everything."""
+        for hook in self._hooks:
+            hook.remove()
+        self.embeddings.release()
+        self.module.zero_grad(set_to_none=True)
+        self.module.to(self._device)
+        for name, tensor in _all_tensors(self.plain).items():
+            _assign(tensor, self.initial[name])
+        for part, mode in self._modes:
+            part.training = mode
+
+    def train(self) -> None:
+        """Set the training mode."""
+        self.module.train()
+        for part in self._frozen_parts:
+            part.training = False
+
+    @contextmanager
+    def checking(self) -> Iterator[None]:
+        """Check that a step modifies no parameters, and only those buffers that workers exchange.
+
+        Raises:
+            ModelError: if the module changes something else, which would be lost.
+        """
+        buffers = {name: each.clone() for name, each in self.plain.named_buffers() if name not in self.tensors}
+        versions = {name: each._version for name, each in self.plain.named_parameters()}
+        yield
+        for name, parameter in self.plain.named_parameters():
+            if parameter._version != versions[name]:
+                raise ModelError(
+                    f"forward() changes the parameter {name!r}, which would be lost: only the optimizer may change "
+                    "parameters here. Leave out options such as max_norm, and compute what the step needs from the "
+                    "parameter instead"
+                )
+        for name, buffer in self.plain.named_buffers():
+            if name in buffers and not name.endswith(COUNTER) and not torch.equal(buffer, buffers[name]):
+                raise ModelError(
+                    f"the module changes its buffer {name!r} while it trains, which would be lost: only the running "
+                    "mean and variance of batch normalisations travel between workers. Make it a parameter, or compute "
+                    "it in every step"
+                )
+
+    def copy(self, params: Mapping[str, Any], without: Container[str] = ()) -> None:
+        """Give the module these parameters, except those in tables."""
+        with torch.no_grad():
+            for name, tensor in self.tensors.items():
+                if name in without:
+                    continue
+                # A copy: some modules change their parameters, and θ must not change.
+                if tensor.device.type == "cpu":
+                    np.copyto(tensor.numpy(), params[name])
+                else:
+                    _assign(tensor, np.asarray(params[name]))
+
+
+def _all_tensors(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    return {**dict(module.named_parameters()), **dict(module.named_buffers())}
+
+
+def set_state(module: torch.nn.Module, state: Mapping[str, NDArray[Any]]) -> None:
+    """Give a module the values of a `state_dict`."""
+    for name, tensor in without_compiler(module).state_dict().items():
+        _assign(tensor, np.asarray(state[name]))
+
+
+def _copy_of(tensor: torch.Tensor) -> torch.Tensor | NDArray[Any]:
+    """Return a copy of a tensor. It takes no memory if the tensor was loaded from a file."""
+    is_trainable = tensor.is_cpu and tensor.layout == torch.strided and tensor.dtype in _DTYPES
+    found = on_disk(tensor.numpy()) if is_trainable and type(tensor) is torch.Tensor else None
+    return tensor.clone() if found is None else found
+
+
+def _assign(tensor: torch.Tensor, values: torch.Tensor | NDArray[Any]) -> None:
+    """Write values to a tensor, without a temporary copy if possible."""
+    if isinstance(values, np.ndarray):
+        # PyTorch warns of read-only arrays.
+        values = torch.from_numpy(np.require(values, requirements=["C", "W"]))
+    with torch.no_grad():
+        tensor.copy_(values)
+
+
+def _is_like(tensor: torch.Tensor | None, array: NDArray[Any]) -> TypeGuard[torch.Tensor]:
+    """Return whether a tensor can replace an array without a conversion."""
+    return tensor is not None and tensor.is_cpu and array.dtype == _DTYPES.get(tensor.dtype, np.void)
+
+
+def theta_tensors(module: torch.nn.Module, frozen_parts: Collection[str]) -> dict[str, torch.Tensor]:
+    """Return the tensors of θ by name: trainable parameters, then running statistics."""
+    found = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
+    if not found:
+        raise ModelError("the module has no parameters to train: none has requires_grad")
+    return found | running_statistics(module, frozen_parts)
+
+
+def running_statistics(module: torch.nn.Module, frozen_parts: Collection[str]) -> dict[str, torch.Tensor]:
+    """Return the running means and variances of the batch normalisations that learn them.
+
+    Some modules keep their batch normalisations in evaluation mode during training. Those are left out.
+    """
+    modes = [(part, part.training) for part in module.modules()]
+    module.train()
+    found: dict[str, torch.Tensor] = {}
+    for path, part in module.named_modules():
+        learns = part.training and path not in frozen_parts
+        if isinstance(part, torch.nn.modules.batchnorm._NormBase) and part.track_running_stats and learns:
+            if part.momentum is None:
+                raise ModelError(
+                    f"{path}: momentum=None averages over all steps, which workers cannot do apart: set a momentum, "
+                    "such as 0.1"
+                )
+            found |= {f"{path}.{name}".lstrip("."): getattr(part, name) for name in ("running_mean", "running_var")}
+    for part, mode in modes:
+        part.training = mode
+    return found

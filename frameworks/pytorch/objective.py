@@ -1,0 +1,255 @@
+"""The loss of a PyTorch module on a batch, what it is a mean over, and the scores on held-out data."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch.nn import functional
+
+from paramserver.frameworks.denominators import checked_denominator, split_loss
+from paramserver.frameworks.pytorch.denominator import denominator_of, divides_by_zero, graph_without_values, terms_of
+from paramserver.frameworks.pytorch.examples import split
+from paramserver.frameworks.pytorch.forward import Forward
+from paramserver.frameworks.pytorch.random_numbers import seeded
+from paramserver.models.framework_model import scores_of
+from paramserver.wire.errors import ModelError
+
+#: The usual label of targets that the loss ignores.
+_IGNORED = -100
+#: Above this output, a binary loss predicts "true".
+_THRESHOLDS: dict[Any, float] = {
+    torch.nn.BCEWithLogitsLoss: 0.0,
+    functional.binary_cross_entropy_with_logits: 0.0,
+    torch.nn.BCELoss: 0.5,
+    functional.binary_cross_entropy: 0.5,
+}
+
+#: The number of rows of a block, and a function that returns its inputs and its target.
+Block = tuple[int, Callable[[], tuple[Any, Any]]]
+
+
+class Computed(NamedTuple):
+    """What a forward pass returns."""
+
+    loss: torch.Tensor
+    #: None unless the loss states it.
+    denominator: float | None
+    output: Any
+
+
+class Objective:
+    """A loss function, and the user's scores.
+
+    Args:
+        loss: a function of output and target; None if the module returns its own loss.
+        amp: compute in bfloat16 where PyTorch considers it safe.
+        metrics: named functions that score held-out data, given all outputs and all targets.
+    """
+
+    def __init__(
+        self,
+        loss: Callable[[Any, Any], Any] | None,
+        amp: bool = False,
+        metrics: Mapping[str, Callable[[Any, Any], Any]] | None = None,
+    ) -> None:
+        self.loss, self.amp, self.metrics = loss, amp, metrics or {}
+        #: Whether evaluation needs autograd, for example because the module computes a differential equation.
+        self._needs_gradients = False
+        #: The smallest denominator among the terms of the first loss, divided by the largest.
+        self._ratio: float | None = None
+        #: Whether the last loss of a step had a graph that hides its terms, as that of `torch.compile` does.
+        self._is_opaque = False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # What this process has learnt about the loss is left out.
+        return Objective, (self.loss, self.amp, self.metrics)
+
+    @property
+    def is_built_in(self) -> bool:
+        """Whether the loss is an instance of one of PyTorch's loss classes, and not of a subclass."""
+        return type(self.loss).__module__ == "torch.nn.modules.loss"
+
+    @property
+    def has_class_weights(self) -> bool:
+        """Whether the loss is one of PyTorch's with a weight for each class."""
+        return isinstance(self.loss, torch.nn.CrossEntropyLoss | torch.nn.NLLLoss) and self.loss.weight is not None
+
+    def split(self, batch: Any) -> tuple[Any, Any]:
+        """Return the inputs and the target of a batch. A module that returns its own loss gets the whole batch."""
+        if self.loss is not None:
+            return split(batch)
+        return batch, batch.get("labels") if isinstance(batch, Mapping) else None
+
+    def autocast(self, forward: Forward) -> torch.autocast:
+        """Return the context for a forward pass."""
+        return torch.autocast(forward.device_type, torch.bfloat16, enabled=self.amp)
+
+    def compute(self, forward: Forward, inputs: Any, target: Any) -> Computed:
+        """Call the module and the loss.
+
+        Raises:
+            ModelError: if the loss is not a single number.
+        """
+        with self.autocast(forward):
+            output = forward(inputs)
+            loss, stated = split_loss(output if self.loss is None else self.loss(output, target))
+        loss = _own_loss(loss) if self.loss is None else loss
+        if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
+            found = f"shape {tuple(loss.shape)}" if isinstance(loss, torch.Tensor) else type(loss).__name__
+            raise ModelError(f"the loss is of {found}; a single number is expected, such as loss.mean()")
+        return Computed(loss, None if stated is None else checked_denominator(stated), output)
+
+    def for_step(self, forward: Forward, inputs: Any, target: Any, rows: int) -> tuple[torch.Tensor, tuple[float, str]]:
+        """Return the loss of a training batch, and its denominator together with any reason to doubt it.
+
+        Raises:
+            ModelError: if only a part of the loss is a mean over nothing.
+        """
+        loss, stated, _ = self.compute(forward, inputs, target)
+        denominator = self._find_denominator(loss, target, rows) if stated is None else (stated, "")
+        if denominator[0] and math.isnan(loss.detach()) and divides_by_zero(loss):
+            raise ModelError(
+                "the loss is 0/0: a part of it is a mean over no targets, for example over a row whose labels are "
+                "all masked or ignored. Remove such rows, or divide by count.clamp(min=1)"
+            )
+        return loss, denominator
+
+    def loss_and_denominator(self, forward: Forward, inputs: Any, target: Any, rows: int) -> tuple[float, float]:
+        """Return the loss of a batch, and the denominator that a step would use."""
+        loss, stated, _ = self.compute(forward.uncompiled, inputs, target)
+        if stated is None:
+            stated = rows if self._is_opaque else denominator_of(terms_of(loss), rows)
+        return float(loss.detach()), stated
+
+    def _find_denominator(self, loss: torch.Tensor, target: Any, rows: int) -> tuple[float, str]:
+        terms = terms_of(loss)
+        self._is_opaque = all(term.kind == "unknown" for term in terms)
+        denominator = denominator_of(terms, rows)
+        if not math.isfinite(denominator) or denominator < 0:
+            return rows, "the denominator of the loss is negative or not finite"
+        is_unknown = any(term.kind in ("unknown", "sum") for term in terms)
+        if is_unknown and denominator == rows and isinstance(target, torch.Tensor) and target.dtype == torch.int64:
+            ignored = target == _IGNORED
+            if ignored.any():
+                doubt = "some labels are -100, but the number of tokens that the loss averages over is unknown"
+                return 0 if ignored.all() and math.isnan(loss.detach()) else rows, doubt
+        each = [term.denominator if term.kind in ("counted", "divided") else rows for term in terms]
+        if each and denominator:
+            # If denominators have a fixed ratio, as rows and pixels do, either one weights the shards correctly.
+            ratio = min(each) / max(each)
+            self._ratio = ratio if self._ratio is None else self._ratio
+            if not math.isclose(ratio, self._ratio, rel_tol=1e-3):
+                return denominator, "the loss adds up means over different numbers of tokens, rows or weights"
+        return denominator, ""
+
+    def evaluate(self, forward: Forward, blocks: Sequence[Block]) -> tuple[float, dict[str, float]]:
+        """Return the loss and the scores of all blocks together. The caller sets the evaluation mode.
+
+        Outputs are scored if there is one for each target, or one for each class.
+        """
+        try:
+            with torch.set_grad_enabled(self._needs_gradients):
+                return self._evaluate(forward, blocks)
+        except RuntimeError as error:
+            if self._needs_gradients or "does not require grad" not in str(error):
+                raise
+            self._needs_gradients = True
+            return self.evaluate(forward, blocks)
+
+    def _evaluate(self, forward: Forward, blocks: Sequence[Block]) -> tuple[float, dict[str, float]]:
+        losses, sizes = list[float](), list[float]()
+        found: list[tuple[NDArray[Any], ...]] = []
+        outputs, targets = [], []
+        for rows, load in blocks:
+            inputs, target = load()
+            loss, size, output = self.compute(forward, inputs, target)
+            if size is None:
+                size = rows if len(blocks) == 1 else self._size_of(forward, inputs, target, rows)
+            if size:
+                losses.append(float(loss.detach()))
+                sizes.append(size)
+            if (predicted := self._predicted(output, target)) is not None:
+                found.append(predicted)
+            if self.metrics:
+                outputs.append(output)
+                targets.append(target)
+        scores: dict[str, float] = {}
+        # Blocks may be padded to different lengths.
+        if len(found) == len(blocks) and len({each[0].shape[1:] for each in found}) == 1:
+            target, answers, *probabilities = (np.concatenate(each) for each in zip(*found, strict=True))
+            scores = scores_of(target, answers, probabilities[0] if probabilities else None)
+        for name, metric in self.metrics.items():
+            scores[name] = float(metric(_joined(outputs), _joined(targets)))
+        return float(np.average(losses, weights=sizes)) if sizes else math.nan, scores
+
+    def _size_of(self, forward: Forward, inputs: Any, target: Any, rows: int) -> float:
+        """Return the denominator of a block's loss, which is its weight in the mean loss."""
+        if not self.is_built_in:
+            # A second pass, since evaluation builds no graph. Some modules fail with one, or need its values.
+            with suppress(RuntimeError), torch.enable_grad(), graph_without_values(), seeded(0):
+                size = denominator_of(terms_of(self.compute(forward.uncompiled, inputs, target).loss), rows)
+                return size if math.isfinite(size) and not self._needs_gradients else rows
+            return rows
+        if not isinstance(self.loss, torch.nn.CrossEntropyLoss | torch.nn.NLLLoss) or target.is_floating_point():
+            return rows
+        counted = target[target != self.loss.ignore_index]
+        weight = self.loss.weight
+        return counted.numel() if weight is None else float(weight.to(counted.device)[counted].sum())
+
+    def _predicted(self, output: Any, target: Any) -> tuple[NDArray[Any], ...] | None:
+        """Return targets, predictions and, for classes, probabilities; None if they cannot be compared."""
+        scores = scores_in(output)
+        if scores is None or not isinstance(target, torch.Tensor) or not target.ndim:
+            return None
+        if scores.ndim == target.ndim + 1 and scores.shape[-1] == 1:
+            scores = scores[..., 0]
+        if not target.is_floating_point() and target.ndim == 1 and scores.ndim == 2:
+            # -100 is the usual marker for examples that the loss ignores.
+            known = target != getattr(self.loss, "ignore_index", -100)
+            target, scores = target[known], scores[known]
+            return as_numpy(target), as_numpy(scores.argmax(dim=1)), as_numpy(scores.float().softmax(dim=1))
+        if scores.shape != target.shape:
+            return None
+        threshold = self.threshold()
+        return as_numpy(target), as_numpy(scores if threshold is None else (scores > threshold).long())
+
+    def threshold(self) -> float | None:
+        """Return the output above which the prediction is "true"; None unless the loss is binary."""
+        return _THRESHOLDS.get(self.loss, _THRESHOLDS.get(type(self.loss)))
+
+
+def scores_in(output: Any) -> torch.Tensor | None:
+    """Return a module's output tensor, or the logits of a Hugging Face output; None for anything else."""
+    found = getattr(output, "logits", output)
+    return found if isinstance(found, torch.Tensor) else None
+
+
+def _joined(blocks: Sequence[Any]) -> Any:
+    """Concatenate the outputs or the targets of all blocks; anything but tensors stays a list."""
+    scores = [scores_in(each) for each in blocks]
+    return torch.cat(scores).cpu() if all(isinstance(each, torch.Tensor) for each in scores) else [*blocks]
+
+
+def _own_loss(output: Any) -> torch.Tensor:
+    loss = getattr(output, "loss", output)
+    if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
+        raise ModelError(
+            f"loss is None, but the module returned {type(output).__name__} without a loss: give a function of output "
+            "and target, or let the module return its loss, as models of Hugging Face do if the examples have 'labels'"
+        )
+    return loss
+
+
+def as_numpy(tensor: torch.Tensor | NDArray[Any]) -> NDArray[Any]:
+    """Return a tensor as an array, without a copy if possible."""
+    if isinstance(tensor, np.ndarray):
+        return tensor
+    tensor = tensor.detach().cpu()
+    # numpy has no bfloat16.
+    return np.asarray((tensor.float() if tensor.dtype == torch.bfloat16 else tensor).numpy())

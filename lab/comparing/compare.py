@@ -1,0 +1,129 @@
+"""The function `compare`, which compares ways to train a model."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from itertools import count
+from pathlib import Path
+from statistics import median
+from typing import Any, Unpack
+
+from paramserver.lab.comparing.comparison import Comparison
+from paramserver.lab.comparing.run import Case, run_all
+from paramserver.lab.simulation import Duration, Moment, SimulatedWorker
+from paramserver.models.loading.user_code import check_may_start
+from paramserver.training.progress.callbacks import notebook_progress
+from paramserver.training.settings.keywords import Settings
+from paramserver.training.settings.private_calls import refuse_repeats
+from paramserver.wire.errors import RequestError
+from paramserver.wire.job.schema import MAX_STEPS, Job
+from paramserver.wire.job.watched import Watched
+
+#: Number of trial runs for each learning rate. Their seeds differ from those of the comparison.
+TRIALS = 3
+
+
+def compare(
+    methods: Mapping[str, Mapping[str, Any]],
+    model: Any,
+    data: Any = None,
+    labels: Any = None,
+    *,
+    workers: int | Sequence[SimulatedWorker | Duration] = (),
+    target: float | None = None,
+    seeds: int | Sequence[int] = 10,
+    learning_rates: Sequence[float] = (),
+    validation: Any = 0.2,
+    options: dict[str, Any] | None = None,
+    base: str | Path | None = None,
+    progress: bool | None = None,
+    until: Callable[[Moment], object] | None = None,
+    **settings: Unpack[Settings],
+) -> Comparison:
+    """Compare methods by the virtual time that they need to reach a score, over several seeds and on all cores.
+
+        found = ps.compare(
+            {"sync": {}, "async": {"mode": "async"}}, "mlp", (X, y), workers=[1, 1, 1, 5], target=0.9, watch="accuracy"
+        )
+        print(found)
+        found.to_csv("modes.csv")
+        found.plot("modes.pdf")
+
+    Set `max_seconds`, so that all methods get equal time. The table says how many runs did not reach the target.
+
+    Args:
+        methods: maps the name of each method to the arguments of `simulate` that are specific to it.
+        model, data, labels, options, base, settings: as for `train`, for all methods.
+        workers, until: as for `simulate`. Each worker has one shard of the data, unless `shards` is set.
+        target: a run ends when it reaches this validation score (the loss, or the score that `watch` names). With None,
+            all runs train to the end, and their final scores are compared.
+        seeds: the number of runs of each method, or their seeds. The seed determines the batches, the initial
+            parameters and the workers' speeds.
+        learning_rates: rates to try, on separate seeds, for each method that sets none. The best rate is used.
+        validation: as for `train`. The score is computed every 0.1 epochs, or every `validate_every`. This takes no
+            virtual time.
+        progress: whether to show how many runs are done; by default on a terminal and in notebooks.
+
+    Raises:
+        RequestError: if the model, the data or a setting is invalid.
+    """
+    check_may_start("compare()")
+    chosen = list(range(seeds)) if isinstance(seeds, int) else list(seeds)
+    if not methods or not chosen:
+        raise RequestError(
+            f"{len(methods)} methods and {len(chosen)} seeds are given; at least one of each is expected"
+        )
+    watch = settings.get("watch", "loss")
+    try:
+        is_higher_better = Watched.parse(watch).is_higher_better
+    except ValueError as error:
+        raise RequestError(f"watch is {error}") from None
+    common = {
+        "model": model, "data": data, "labels": labels, "workers": workers, "validation": validation,
+        "options": options, "base": base, "until": until, **settings,
+    }  # fmt: skip
+    complete = {name: {**common, **own} for name, own in methods.items()}
+    for arguments in complete.values():
+        refuse_repeats(arguments.get("privacy") or getattr(arguments["model"], "privacy", None), "compare")
+        if not isinstance(arguments["model"], Job) and "max_seconds" in arguments and "epochs" not in arguments:
+            # With the default number of epochs, fast methods would end before the time is up.
+            arguments.setdefault("steps", MAX_STEPS)
+    tuned = [name for name, arguments in complete.items() if learning_rates and "learning_rate" not in arguments]
+    trials: list[Case] = [
+        (name, {"learning_rate": rate, "seed": max(chosen) + 1 + trial})
+        for name in tuned
+        for rate in learning_rates
+        for trial in range(TRIALS)
+    ]
+    after_run = _counter(len(trials) + len(methods) * len(chosen), progress)
+    own: dict[str, dict[str, Any]] = {name: {} for name in methods}
+    if trials:
+        tried = list(zip(trials, run_all(complete, trials, target, after_run), strict=True))
+        for name in tuned:
+
+            def cost(rate: float, name: str = name) -> tuple[float, float]:
+                """Return a sort key: the median time to the target, with the median final score to break ties."""
+                runs = [run for (method, its), run in tried if method == name and its["learning_rate"] == rate]
+                score = median(run.score for run in runs)
+                return median(run.seconds for run in runs), -score if is_higher_better else score
+
+            own[name] = {"learning_rate": min(learning_rates, key=cost)}
+    cases = [(name, {**own[name], "seed": seed}) for name in methods for seed in chosen]
+    return Comparison(run_all(complete, cases, target, after_run), target, watch)
+
+
+def _counter(total: int, progress: bool | None) -> Callable[[], None]:
+    """Return a function that counts runs, and shows their number if wanted."""
+    is_notebook = notebook_progress() is not None
+    is_shown = (is_notebook or sys.stderr.isatty()) if progress is None else progress
+    numbers = count(1)
+
+    def after_run() -> None:
+        number = next(numbers)
+        if is_shown:
+            # Notebooks show errors in red.
+            file = sys.stdout if is_notebook else sys.stderr
+            print(f"\r{number} of {total} runs", end="\n" if number == total else "", file=file, flush=True)
+
+    return after_run

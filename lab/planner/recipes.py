@@ -1,0 +1,98 @@
+"""The ways to train a job that are compared: other modes, a larger batch. All of them return changes of the job file.
+
+This module imports no processes and no clock.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, TypeAlias
+
+from paramserver.wire.errors import JobError
+from paramserver.wire.job.schema import Job
+
+#: Values by `section.key` of the job file.
+Changes: TypeAlias = Mapping[str, Any]
+
+
+def changed(job: Job, changes: Changes) -> Job:
+    """Return the job with these changes."""
+    sections = job.model_dump()
+    for name, value in changes.items():
+        section, _, key = name.partition(".")
+        sections[section][key] = value
+    return Job.from_dict(sections).in_folder(job.folder)
+
+
+def without_waiting(job: Job) -> Changes:
+    """Return changes that make a job asynchronous; {} if it is not synchronous, or must stay synchronous.
+
+    Each shard then updates the parameters separately, so with n shards the learning rate is divided by n.
+    """
+    train = job.train
+    if train.mode != "sync" or job.optimizer.searches or train.is_robust or job.data.shards == 1:
+        return {}
+    return {"train.mode": "async", **(_with_rate(job, 1 / job.data.shards) if train.reduce == "mean" else {})}
+
+
+def with_batch(job: Job, factor: float) -> Changes:
+    """Return changes that multiply the batch size; {} if each step uses all rows, or many batches."""
+    size, optimizer = round(job.data.batch_size * factor), job.optimizer
+    least = job.data.shards if job.data.batch_of == "step" else 1
+    if size < least or optimizer.searches or job.train.uses_local_steps:
+        return {}
+    # The steps of the other optimizers do not grow with the gradient.
+    return {"data.batch_size": size, **_with_rate(job, factor if optimizer.name == "sgd" else factor**0.5)}
+
+
+def for_workers(job: Job, workers: int) -> Changes:
+    """Return changes that give each worker a shard, but keep the total batch size; {} if there are enough shards."""
+    data = job.data
+    if workers <= data.shards or data.sites or data.shard_weights:
+        return {}
+    changes = {"data.shards": workers}
+    if data.batch_size and data.batch_of == "shard":
+        changes["data.batch_size"] = math.ceil(data.batch_size * data.shards / workers)
+    elif data.batch_size:
+        # A step needs at least one row from every shard.
+        changes["data.batch_size"] = max(workers, data.batch_size)
+    return {name: value for name, value in changes.items() if value != getattr(data, name.partition(".")[2])}
+
+
+def most_shards(job: Job) -> float:
+    """Return how many shards the job can have without a larger total batch."""
+    data = job.data
+    if data.sites or data.shard_weights:
+        return data.shards
+    rows = data.batch_size * (data.shards if data.batch_of == "shard" else 1)
+    return max(data.shards, rows or math.inf)
+
+
+def can_be_divided(job: Job) -> bool:
+    """Return whether several servers can share the parameters of the job."""
+    try:
+        changed(job, {"server.partitions": 2})
+    except JobError:
+        return False
+    # With a line search, the coordinator holds all parameters.
+    return not job.optimizer.searches
+
+
+def as_toml(changes: Changes) -> str:
+    """Return the lines for the job file."""
+    lines: dict[str, list[str]] = {}
+    for name, value in changes.items():
+        section, _, key = name.partition(".")
+        text = f'"{value}"' if isinstance(value, str) else f"{value}"
+        lines.setdefault(section, []).append(f"{key} = {text}")
+    return "\n\n".join("\n".join([f"[{section}]", *keys]) for section, keys in lines.items())
+
+
+def _with_rate(job: Job, factor: float) -> Changes:
+    """Return changes that multiply the learning rate."""
+    optimizer = job.optimizer
+    changes = {"learning_rate": optimizer.learning_rate * factor}
+    if optimizer.final_learning_rate:
+        changes["final_learning_rate"] = optimizer.final_learning_rate * factor
+    return {f"optimizer.{name}": float(f"{rate:.3g}") for name, rate in changes.items()}

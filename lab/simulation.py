@@ -1,0 +1,398 @@
+"""Trains jobs in virtual time: the caller says how long each step takes, and nobody has to wait for it.
+
+The server's engine and store, the worker sessions and their messages are the real ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+import math
+import selectors
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any, TypeAlias, Unpack
+
+import numpy as np
+
+from paramserver.client.local.in_process import InProcessClient, LocalStream, Training
+from paramserver.models.batches import Batch
+from paramserver.models.embeddings import with_rows
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.model_names import load_model
+from paramserver.models.model import Model, evaluate
+from paramserver.server.controller.timeline import Span
+from paramserver.server.engine import events as ev
+from paramserver.server.engine.deadlines import CHECK_EVERY_S
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.tabular.shards.scoring import open_test
+from paramserver.tabular.training_data import encoding_of
+from paramserver.training.directory.unrecorded import Unrecorded
+from paramserver.training.progress.callbacks import ProgressArgument, asks_to_stop, progress_function
+from paramserver.training.results.result import Result
+from paramserver.training.runs.training_run import TrainingRun
+from paramserver.training.settings.arguments import Arguments
+from paramserver.training.settings.keywords import Settings
+from paramserver.training.train_call import check_model, warn_of_idle_workers
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import RequestError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.layout import Array, Layout, pack
+from paramserver.wire.transport.framing import Message, frame
+from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
+from paramserver.worker.runner import Compute
+
+#: Seconds for a step: always the same, one of several at random, or drawn by a function.
+Duration: TypeAlias = float | Sequence[float] | Callable[[np.random.Generator], float]
+
+
+@dataclass(frozen=True, slots=True)
+class SimulatedWorker:
+    """A worker for `simulate`.
+
+    Args:
+        seconds: how long a step takes, or each local step with `local_steps`. Given several numbers, each step draws
+            one at random: `[1] * 9 + [10]` is ten times slower in one step of ten. A function gets a random
+            generator and returns the seconds.
+        latency: seconds that a message takes to or from the server.
+        bandwidth: bytes per second between the worker and the server.
+        away: times at which the worker dies and returns, such as `[(10, 60)]`; the last one may be `math.inf`.
+        alter: changes each gradient before it is sent, to try attacks: a function of the flat gradient, the shard and
+            the step.
+        processes: how many shards it computes at the same time, as with `paramserver work --processes`. They share
+            the worker's link: one pull of the parameters and, in plain `sync`, one sum of their gradients.
+    """
+
+    seconds: Duration = 1.0
+    latency: float = 0.0
+    bandwidth: float = math.inf
+    away: Sequence[tuple[float, float]] = ()
+    alter: Callable[[Array, int, int], Array] | None = None
+    processes: int = 1
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.processes, int | np.integer) or self.processes < 1:
+            raise RequestError(f"processes is {self.processes!r}; a count from 1 on is expected")
+        numbers = [self.seconds] if isinstance(self.seconds, int | float) else self.seconds
+        if not callable(numbers) and not (len(numbers) and all(each >= 0 for each in numbers)):
+            raise RequestError(f"seconds is {self.seconds!r}; a number from 0 on, several, or a function is expected")
+        if not self.latency >= 0 or not self.bandwidth > 0:
+            raise RequestError(
+                f"latency is {self.latency} and bandwidth is {self.bandwidth}; at least 0 seconds, and more than 0 "
+                "bytes per second are expected"
+            )
+        times = [time for pair in self.away for time in pair]
+        if times != sorted(times) or any(time < 0 for time in times):
+            raise RequestError(f"away is {self.away!r}; pairs of rising times are expected, such as [(10, 60)]")
+
+
+@dataclass(frozen=True, eq=False)
+class Moment:
+    """A simulated training right after an update of the parameters, which `simulate` passes to `until`.
+
+    Attributes:
+        version: number of updates so far.
+        seconds: virtual time since training began.
+        epoch: passes over the data so far, based on the examples in all accepted gradients.
+        gradients: number of gradients that the workers have computed and sent.
+        pushed_bytes: bytes of these gradients, as they were sent. A sum of several gradients counts once.
+    """
+
+    version: int
+    seconds: float
+    epoch: float
+    gradients: int
+    pushed_bytes: int
+    _pull: Callable[[], dict[str, Array]]
+    _score: Callable[[], dict[str, float]]
+
+    @property
+    def theta(self) -> dict[str, Array]:
+        """A copy of the parameters by name. Read it only during the call of `until`."""
+        return self._pull()
+
+    def scores(self) -> dict[str, float]:
+        """Return the loss and the metrics of these parameters on the validation data. This takes no virtual time.
+
+        Raises:
+            DataError: if the job has no validation data.
+        """
+        return self._score()
+
+
+def simulate(
+    model: Any,
+    data: Any = None,
+    labels: Any = None,
+    *,
+    workers: int | Sequence[SimulatedWorker | Duration],
+    validation: Any = None,
+    test: Any = None,
+    options: dict[str, Any] | None = None,
+    base: str | Path | None = None,
+    progress: ProgressArgument = None,
+    until: Callable[[Moment], object] | None = None,
+    **settings: Unpack[Settings],
+) -> Result:
+    """Train in virtual time in this process, and return the result, whose seconds are virtual.
+
+        ps.simulate("mlp", (X, y), workers=[1, 1, 1, 5], mode="async")
+
+    The server's decisions are the real ones. In mode `sync`, the parameters are bit-identical to those of `train` with
+    as many shards. `result.timeline` says which worker computed when, and `plot` draws it.
+
+    One default differs from `train`: with `balance="processes"`, a slow worker keeps its shards, so `sync` waits for it
+    as in the textbooks. With `balance="speed"`, the server moves them to faster workers, as it does in a real run.
+
+    Args:
+        model, data, labels, validation, test, options, base, progress, settings: as for `train`. In `async` and `ssp`,
+            `steps` and `epochs` count for each shard, so compare modes over the same time, with `max_seconds`.
+        workers: the simulated workers, or just the seconds that each needs for a step. An integer n means n workers
+            that each need one second. Each process of a worker has one shard of the data, unless you set `shards`.
+        until: called after every update of the parameters with the `Moment`. If it returns True, training ends.
+
+    Raises:
+        RequestError: if the model, the data or a setting is invalid.
+        JobFailed: if training failed.
+    """
+    if isinstance(workers, int | np.integer) and workers > 0:
+        workers = [1.0] * workers
+    if isinstance(workers, str) or not isinstance(workers, Iterable):
+        raise RequestError(
+            f"workers is {workers!r}; a count from 1 on is expected, or the seconds that each worker needs for a step, "
+            "such as workers=[1, 1, 5]"
+        )
+    found = [each if isinstance(each, SimulatedWorker) else SimulatedWorker(each) for each in workers]
+    if not found:
+        raise RequestError("workers is empty: say how long each worker needs for a step, such as workers=[1, 1, 5]")
+    if not isinstance(model, Job):
+        # Further workers would have nothing to do.
+        settings.setdefault("shards", sum(worker.processes for worker in found))
+    if not isinstance(model, Job) or "balance" not in model.server.model_fields_set:
+        settings = {"balance": "processes", **settings}
+    sources = {"source": data, "test": test, "validation": validation}
+    arguments = Arguments(model, sources, options, settings, base, labels)
+    access = arguments.access
+    job = arguments.in_this_process()
+    check_model(job, access)
+    warn_of_idle_workers(job, len(found))
+    with TrainingRun(job, Unrecorded(), access) as training, SimulatedClient(job, access, found, until) as client:
+        return training.run(client, progress_function(progress))
+
+
+class SimulatedClient(InProcessClient):
+    """Trains a job with simulated workers, see `InProcessClient`."""
+
+    def __init__(
+        self,
+        job: Job,
+        access: Access,
+        workers: Sequence[SimulatedWorker],
+        until: Callable[[Moment], object] | None = None,
+    ) -> None:
+        # Workers of equal speed push at the same time. In a fixed order, the same ones would always be too late.
+        self._time = VirtualTime(np.random.default_rng(job.train.seed) if job.train.backup_workers else None)
+        self._until, self._seen_version = until, 0
+        self._limit: asyncio.Task[None] | None = None
+        self._access = access
+        training = Training(Snapshot.first("job", job), access, clock=lambda: self._time.now)
+        self._begin(training, self._train(training, workers), self._time.new_loop())
+
+    def timeline(self) -> list[Span]:
+        """Return which worker computed which step, and when, see `Client.timeline`."""
+        return self._training.run.timeline.since(self._training.run.engine.train_started)
+
+    def _on_message(self, training: Training) -> None:
+        super()._on_message(training)
+        engine, limit_s = training.run.engine, training.run.job.stop.max_seconds
+        if limit_s and self._limit is None and not math.isnan(engine.train_started):
+            self._limit = asyncio.create_task(self._end_after(limit_s))
+        if self._until is not None and engine.version > self._seen_version:
+            self._seen_version = engine.version
+            if asks_to_stop(self._until(self._moment())) and not engine.ended:
+                training.feed(ev.StopRequested("stopped by the function until"))
+
+    async def _end_after(self, seconds: float) -> None:
+        """Wait for the time limit, then tell the server that the time is up."""
+        # A push that arrives exactly at the limit still counts.
+        await self._time.sleep(math.nextafter(seconds, math.inf))
+        self._training.feed(ev.Tick())
+        self._training.stop()
+
+    def _moment(self) -> Moment:
+        run = self._training.run
+        workers = [*run.engine.workers.values(), *run.engine.leases.left.values()]
+        return Moment(
+            version=run.engine.version,
+            seconds=self._time.now - run.engine.train_started,
+            epoch=run.engine.samples / sum(shard.rows for shard in run.engine.shards),
+            gradients=sum(worker.pushes for worker in workers),
+            pushed_bytes=sum(session.received for session in self._training.sessions.values()),
+            _pull=lambda: self.pull()[0],
+            _score=self._scores,
+        )
+
+    def _scores(self) -> dict[str, float]:
+        (model, batch), (theta, _) = self._validation, self._pull()
+        with np.errstate(all="ignore"):
+            loss, metrics = evaluate(model, with_rows(model, theta, batch, self._training.run.job.train.seed), batch)
+        return {"loss": loss} | metrics
+
+    @cached_property
+    def _validation(self) -> tuple[Model, Batch]:
+        job = self._training.run.job
+        model = load_model(job.task.use, job.task.options, self._access)
+        encoding = encoding_of(job, self._status())
+        return model, open_test(job, encoding, self._access, "validation", model)
+
+    async def _train(self, training: Training, workers: Sequence[SimulatedWorker]) -> None:
+        seeds = np.random.SeedSequence(training.run.job.train.seed).spawn(len(workers))
+        lives = [
+            asyncio.create_task(self._live(training, f"w{number}", worker, np.random.default_rng(seed)))
+            for number, (worker, seed) in enumerate(zip(workers, seeds, strict=True))
+        ]
+        self._time.on_standstill = lambda: self.stop("no simulated worker can go on")
+        if training.run.job.server.balance == "speed" and training.run.engine.policy.sums:
+            lives.append(asyncio.create_task(self._tick(training)))
+        await training.wait(lives)
+
+    async def _tick(self, training: Training) -> None:
+        """Let the server check its workers as often as a real one does, so that it can take shards from a late one."""
+        for number in itertools.count(1):
+            # A push that arrives at the same time comes first.
+            await self._time.until(math.nextafter(number * CHECK_EVERY_S, math.inf), is_background=True)
+            # The heartbeats of the sessions follow the real clock.
+            for name in training.sessions:
+                training.feed(ev.Heartbeat(name))
+            training.feed(ev.Tick())
+            if training.run.engine.ended:
+                return
+
+    async def _live(self, training: Training, name: str, worker: SimulatedWorker, random: np.random.Generator) -> None:
+        """Run a worker, which dies and returns at the times in `away`."""
+        compute = self._compute_by(worker, random)
+        for dies, returns in (*worker.away, (math.inf, math.inf)):
+            stream = _Link(training, self._time, worker)
+            working = training.start_worker(name, compute, stream, worker.processes)
+            try:
+                death = asyncio.ensure_future(self._time.until(dies))
+                await asyncio.wait([working, death], return_when=asyncio.FIRST_COMPLETED)
+                if working.done():
+                    working.result()
+            finally:
+                death.cancel()
+                working.cancel()
+            training.leave(name)
+            await self._time.until(returns)
+
+    def _compute_by(self, worker: SimulatedWorker, random: np.random.Generator) -> Compute:
+        async def compute(
+            computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, _out: dict[str, Array]
+        ) -> Gradient:
+            gradient = shard_gradient(computation, theta, shard, step)
+            if worker.alter is not None:
+                layout = Layout.of(gradient.arrays, computation.job.train.dtype)
+                flat = np.empty(layout.size, layout.dtype)
+                pack(gradient.arrays, layout.views(flat))
+                gradient = replace(gradient, arrays=layout.views(worker.alter(flat, shard, step)))
+            await self._time.sleep(
+                sum(_drawn(worker.seconds, random) for _ in range(computation.job.train.local_steps))
+            )
+            return gradient
+
+        return compute
+
+
+def _drawn(seconds: Duration, random: np.random.Generator) -> float:
+    if callable(seconds):
+        return float(seconds(random))
+    return float(seconds if isinstance(seconds, int | float) else random.choice(np.asarray(seconds)))
+
+
+class _Link(LocalStream):
+    """A stream that delays messages according to latency and bandwidth."""
+
+    def __init__(self, training: Training, time: VirtualTime, worker: SimulatedWorker) -> None:
+        super().__init__(training)
+        self._time, self._latency, self._bandwidth = time, worker.latency, worker.bandwidth
+
+    async def send(self, message: pb.TrainRequest, payload: Array | None = None) -> None:
+        """Send a message. A heartbeat takes no time, because a real worker does not wait for it to arrive."""
+        if message.HasField("heartbeat"):
+            await super().send_all([frame(message, payload)])
+        else:
+            await super().send(message, payload)
+
+    async def send_all(self, messages: Sequence[Message]) -> None:
+        """Send messages, which arrive one after the other."""
+        await self._travel(sum(len(data) for data in messages))
+        await super().send_all(messages)
+
+    async def receive(self) -> tuple[pb.TrainResponse, memoryview] | None:
+        """Return the next message of the server once it has arrived."""
+        found = await super().receive()
+        if found is not None:
+            await self._travel(found[1].nbytes)
+        return found
+
+    async def _travel(self, size: int) -> None:
+        if seconds := self._latency + size / self._bandwidth:
+            await self._time.sleep(seconds)
+
+
+class VirtualTime:
+    """A clock that jumps to the next event as soon as nothing is left to do.
+
+    Args:
+        random: shuffles simultaneous events; by default they keep the order in which they were scheduled.
+    """
+
+    def __init__(self, random: np.random.Generator | None = None) -> None:
+        self.now = 0.0
+        self._random = random
+        #: Called when nothing will ever happen again.
+        self.on_standstill: Callable[[], None] = lambda: None
+        #: What tasks wait for: (time, random number, order, whether it is in the background, future).
+        self._due: list[tuple[float, float, int, bool, asyncio.Future[None]]] = []
+        self._order = itertools.count()
+
+    def new_loop(self) -> asyncio.AbstractEventLoop:
+        """Return an event loop that advances this clock."""
+        return asyncio.SelectorEventLoop(_Selector(self._jump))
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait for some virtual seconds."""
+        await self.until(self.now + seconds)
+
+    async def until(self, time: float, is_background: bool = False) -> None:
+        """Wait until a time; infinity: forever. Waiting in the background does not prevent a standstill."""
+        is_due = asyncio.get_running_loop().create_future()
+        if time < math.inf:
+            place = 0.0 if self._random is None else self._random.random()
+            heapq.heappush(self._due, (time, place, next(self._order), is_background, is_due))
+        await is_due
+
+    def _jump(self) -> None:
+        """Continue with the next event."""
+        while any(not (is_background or is_due.done()) for *_, is_background, is_due in self._due):
+            self.now, *_, is_due = heapq.heappop(self._due)
+            if not is_due.done():
+                is_due.set_result(None)
+                return
+        self.on_standstill()
+
+
+class _Selector(selectors.DefaultSelector):
+    """Calls `when_idle` instead of waiting."""
+
+    def __init__(self, when_idle: Callable[[], None]) -> None:
+        super().__init__()
+        self._when_idle = when_idle
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        if timeout != 0:
+            self._when_idle()
+        return super().select(0)

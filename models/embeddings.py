@@ -1,0 +1,90 @@
+"""The embedding tables that a model declares, and the rows that a batch needs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from paramserver.models.batches import Batch
+from paramserver.models.framework_model import reads_examples
+from paramserver.models.model import Model, Params, call, describe
+from paramserver.wire.errors import ModelError, RequestError
+from paramserver.wire.tensors.embeddings import Keys, Table, check_tables, initial_rows, tensor_names, versions_name
+from paramserver.wire.tensors.layout import Array
+
+#: See `with_tables_apart`.
+_EMPTY = "without_tables"
+
+
+def declared_tables(model: Model, learns: bool = False) -> dict[str, Table]:
+    """Return the tables of a model by name; {} if it has no method `tables`.
+
+    The tables include their `memory` columns only if `learns` is true.
+
+    Raises:
+        ModelError: if a table is invalid, or the model has no method `keys`.
+    """
+    if not hasattr(model, "tables"):
+        return {}
+    tables = call(model, "tables")
+    if not isinstance(tables, dict) or not all(isinstance(table, Table) for table in tables.values()):
+        raise ModelError(f"tables returned {describe(tables)}; a dict of Table by name is expected")
+    if tables and not hasattr(model, "keys"):
+        raise ModelError(f"{type(model).__name__} has tables but no method 'keys'; see docs/embeddings.md")
+    try:
+        check_tables(tables, ())
+    except RequestError as error:
+        raise ModelError(str(error)) from None
+    return tables if learns else {name: Table(t.dim - t.memory, t.scale) for name, t in tables.items()}
+
+
+def keys_of(model: Model, tables: Mapping[str, Table], batch: Batch) -> dict[str, Keys]:
+    """Return the keys of the rows that a batch needs, by table in the order of `tables`: int64, of any shape.
+
+    Raises:
+        ModelError: if `keys` fails or returns anything but an array of whole numbers for every table.
+    """
+    found = call(model, "keys", batch)
+    if not isinstance(found, dict) or set(found) != set(tables):
+        raise ModelError(f"keys returned {describe(found)}; a dict with {', '.join(tables)} is expected")
+    for name, keys in found.items():
+        if not isinstance(keys, np.ndarray) or keys.dtype.kind not in "iu":
+            raise ModelError(f"keys returned {describe(keys)} for table {name!r}; an array of int64 is expected")
+    # Hashes above 2⁶³ keep their bits: the cast wraps around.
+    return {name: found[name].astype(np.int64, copy=False) for name in tables}
+
+
+def with_tables_apart(tables: Mapping[str, Table], initial: Params) -> Params:
+    """Return the initial parameters with each table split into two tensors, keys and rows, see `tensor_names`."""
+    found = {name: values for name, values in initial.items() if name not in tables}
+    if not found:
+        # There must be a tensor besides the tables. This one has no gradient.
+        found[_EMPTY] = np.zeros(1)
+    for name, rows in initial.items():
+        if name in tables:
+            found |= dict(zip(tensor_names(name), (np.arange(len(rows)), rows), strict=True))
+    return found
+
+
+def with_rows(model: Model, theta: Mapping[str, Array], batch: Batch, seed: int) -> Params:
+    """Return the parameters to pass to `predict` and `loss_and_grad` for a batch, from a θ with whole tables.
+
+    In θ a table is two tensors, see `tensor_names`. A key that is not in the table gets its initial row.
+    """
+    if reads_examples(model):
+        return model.whole_tables(theta)
+    tables = declared_tables(model)
+    params = dict(theta)
+    for name, keys in (keys_of(model, tables, batch) if tables else {}).items():
+        held, rows = (params.pop(tensor) for tensor in tensor_names(name))
+        params.pop(versions_name(name), None)
+        flat = keys.ravel()
+        places = np.searchsorted(held, flat)
+        places[places == held.size] = 0
+        known = held[places] == flat if held.size else np.zeros(flat.size, bool)
+        values = initial_rows(seed, name, tables[name], flat, rows.dtype)
+        # Leave out the `memory` columns, if any.
+        values[known] = rows[places[known], : tables[name].dim]
+        params[name] = values.reshape(*keys.shape, tables[name].dim)
+    return params

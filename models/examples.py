@@ -1,0 +1,131 @@
+"""Data that the model reads itself, such as a `Dataset` of PyTorch: the engine knows only the number of examples."""
+
+from __future__ import annotations
+
+import inspect
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from pkgutil import resolve_name
+from typing import Any, Self
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.models.built_in import READ_ARRAYS
+from paramserver.models.files.locations import is_url
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.error_text import explain
+from paramserver.models.loading.user_code import load_object
+from paramserver.wire.errors import DataError, ParamserverError
+
+
+class Examples(ABC):
+    """Examples in the form that the framework of the model expects."""
+
+    #: The names of the classes, if text targets were replaced with class numbers.
+    names: Sequence[str] = ()
+
+    @property
+    def are_in_memory(self) -> bool:
+        """Whether the examples are arrays in this object, rather than read or computed when they are needed."""
+        return True
+
+    @property
+    def has_repeats(self) -> bool:
+        """Whether an example is known to be used more than once. Copies of examples are not detected."""
+        return False
+
+    @abstractmethod
+    def __len__(self) -> int:
+        """Return the number of examples."""
+
+    @abstractmethod
+    def take(self, rows: NDArray[np.int64]) -> Any:
+        """Return the examples with these numbers as one batch."""
+
+    def take_seeded(self, rows: NDArray[np.int64]) -> Any:
+        """Like `take`, but random transforms draw the same numbers in every process."""
+        return self.take(rows)
+
+    @abstractmethod
+    def only(self, rows: NDArray[np.int64]) -> Self:
+        """Return some of the examples, without reading them."""
+
+    @property
+    @abstractmethod
+    def label_type(self) -> str:
+        """What the targets are: "whole" or "float"."""
+
+
+def as_given(name: str, access: Access) -> Any:
+    """Return the named data without conversion: a dataset or a pair of arrays; None if it is a table.
+
+    Raises:
+        DataError: if a function fails.
+    """
+    if name in access.objects:
+        found = access.objects[name]
+    elif name.startswith("builtin:") or is_url(name):
+        return None
+    elif access.data_path(name).exists() or ":" not in name:
+        return resolve_name(READ_ARRAYS)(name, access) if name.endswith(".npz") else None
+    else:
+        found = load_object(name, access, DataError)
+        if inspect.isroutine(found):
+            if {"start", "stop"} <= {*inspect.signature(found).parameters}:
+                return None
+            found = call_source(name, found)
+    return None if _is_table(found) else found
+
+
+def call_source(name: str, function: Callable[..., Any], **rows: int) -> Any:
+    """Return what the user's function returns.
+
+    Raises:
+        DataError: if it fails.
+    """
+    try:
+        return function(**rows)
+    except ParamserverError:
+        raise
+    except Exception as error:
+        raise DataError(f"{name!r} raised {explain(error)}") from error
+
+
+def _is_table(data: Any) -> bool:
+    """Return whether data has columns. A pair of arrays has none."""
+    if isinstance(data, tuple):
+        return len(data) == 3 or any(map(_has_columns, data[:1]))
+    return isinstance(data, Mapping | np.ndarray) or _has_columns(data)
+
+
+def _has_columns(data: Any) -> bool:
+    is_records = isinstance(data, Sequence) and len(data) > 0 and isinstance(data[0], Mapping)
+    return is_records or any(
+        hasattr(data, name) for name in ("iloc", "get_columns", "collect_schema", "__arrow_c_stream__", "tocsr")
+    )
+
+
+def tree_map(function: Callable[[Any], Any], tree: Any) -> Any:
+    """Apply a function to each tensor or array of a tree, and return the results as a tree of the same structure."""
+    if hasattr(tree, "dtype") and hasattr(tree, "shape"):
+        return function(tree)
+    if isinstance(tree, Mapping):
+        return {name: tree_map(function, each) for name, each in tree.items()}
+    if isinstance(tree, tuple | list):
+        found = [tree_map(function, each) for each in tree]
+        return type(tree)(*found) if hasattr(tree, "_fields") else type(tree)(found)
+    return tree
+
+
+def tree_leaves(tree: Any) -> list[Any]:
+    """Return the tensors or arrays of a tree."""
+    found: list[Any] = []
+    tree_map(found.append, tree)
+    return found
+
+
+def rows_in(tree: Any) -> int:
+    """Return the number of rows of all arrays of a tree; 0 if they differ, or if there are no rows."""
+    sizes = {len(each) if each.ndim else 0 for each in tree_leaves(tree)}
+    return sizes.pop() if len(sizes) == 1 else 0

@@ -1,0 +1,70 @@
+"""Keeps what is made from a data file in the user's cache directory, which other users cannot read."""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import os
+import shutil
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from paramserver.wire.system.temporary import TemporaryFolder
+
+#: Must change when the format of the files or the interpretation of cells changes.
+VERSION = 7
+#: Entries that were not used for this time are removed.
+MAX_AGE_S = 7 * 86400
+#: Maximum number of entries for one file. Another choice of columns creates a new entry, and so does a change of the
+#: file.
+ENTRIES_OF_FILE = 2
+
+
+def entry(name: str, state: object, make: Callable[[Path], None]) -> Path:
+    """Return the folder of an entry of the cache. If there is none, `make` fills it, in one process only.
+
+    Args:
+        name: the file that the entry is made from.
+        state: what else the content depends on. Two states are equal if their `repr` is.
+        make: writes the content into the folder.
+
+    Raises:
+        OSError: if the cache cannot be written, or belongs to another user.
+    """
+    home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    cache, file = Path(home) / "paramserver" / "tables", _digest(name)
+    cache.mkdir(parents=True, exist_ok=True)
+    # This fails if the cache belongs to another user.
+    cache.chmod(0o700)
+    folder = cache / f"{file}-{_digest(repr((VERSION, state)))}"
+    # The system releases the lock if this process dies. Several files may share a lock.
+    with (cache.parent / f"lock-{file[0]}").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not folder.exists():
+            _remove_old(file, cache)
+            with TemporaryFolder(cache) as new:
+                make(new)
+                new.rename(folder)
+        # The age of an entry counts from its last use.
+        os.utime(folder)
+    return folder
+
+
+def _remove_old(file: str, folder: Path) -> None:
+    """Remove entries that were not used for `MAX_AGE_S`, and the oldest entries of the same file.
+
+    Processes that have mapped an entry can still read it.
+    """
+    # Another process may remove the same entries.
+    with suppress(FileNotFoundError):
+        used = {each: each.stat().st_mtime for each in folder.iterdir()}
+        of_file = sorted((each for each in used if each.name.startswith(file)), key=used.__getitem__, reverse=True)
+        for each in used:
+            if time.time() - used[each] > MAX_AGE_S or each in of_file[ENTRIES_OF_FILE - 1 :]:
+                shutil.rmtree(each, ignore_errors=True)
+
+
+def _digest(text: str) -> str:
+    return hashlib.blake2b(text.encode(errors="surrogateescape"), digest_size=10).hexdigest()

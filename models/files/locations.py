@@ -1,0 +1,117 @@
+"""Finds the files of data: the parts in a folder or pattern, as Spark writes them, and copies of files at a URL.
+
+The files are cached, so that each machine downloads them only once.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+from glob import glob, has_magic
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+from pyarrow import fs
+
+from paramserver.models.files.cache import entry
+from paramserver.models.loading.access import Access
+from paramserver.wire.errors import DataError
+
+
+def parts_of(path: Path) -> list[Path]:
+    """Return the files of a folder or pattern, sorted by name; [] if the path is neither.
+
+    Raises:
+        DataError: if there is no file, or the files of a folder have names that do not belong together.
+    """
+    if path.is_dir():
+        # Spark also writes files that contain no data. Their names start with "_" or ".".
+        found = sorted(each for each in _inside(path) if not re.search("/[_.]", f"/{each.relative_to(path)}"))
+        if not found:
+            raise DataError(f"{path}: not a file, but an empty folder")
+        if len({re.sub(r"\d+|=[^/]*|\b[0-9a-f]+\b", "", str(each.relative_to(path))) for each in found}) > 1:
+            names = ", ".join(str(each.relative_to(path)) for each in found[:5])
+            raise DataError(
+                f"{path}: the files of this folder are not numbered parts of one table: {names}. Use a file, or a "
+                f"pattern such as {path}/*{found[0].suffix or '.csv'}"
+            )
+    elif has_magic(str(path)):
+        found = sorted(each for each in map(Path, glob(str(path))) if not each.is_dir())
+    else:
+        return []
+    if not found:
+        raise DataError(f"{path}: no such data file")
+    return found
+
+
+def _inside(folder: Path) -> Iterator[Path]:
+    """Yield what is in a folder and its subfolders. Links to folders are not followed, but yielded like files."""
+
+    def refuse(error: OSError) -> None:
+        raise error
+
+    for name, folders, files in os.walk(folder, onerror=refuse):
+        inside = Path(name)
+        yield from (inside / each for each in files)
+        yield from (inside / each for each in folders if (inside / each).is_symlink())
+
+
+def is_url(source: str) -> bool:
+    """Return whether a source is a URL."""
+    return "://" in source
+
+
+def downloaded(url: str, access: Access) -> Path:
+    """Return the path of the local copy: a file, or a folder if the URL is a folder or a pattern.
+
+    Raises:
+        DataError: if the job may not read the URL, or it cannot be read.
+    """
+    if url.startswith("file://"):
+        return access.data_path(url.removeprefix("file://"))
+    access.check_data_url(url)
+    system, path = file_system(url)
+
+    def copy(folder: Path) -> None:
+        for each in files:
+            fs.copy_files(each.path, str(folder / each.base_name), source_filesystem=system)
+
+    try:
+        files = _files(system, path)
+        if not files:
+            raise DataError(f"{url}: no such data file")
+        folder = entry(url, [(each.path, each.size, each.mtime_ns) for each in files], copy)
+    except OSError as error:
+        raise DataError(f"{url}: the URL cannot be read, or its copy cannot be written: {error}") from None
+    return folder / files[0].base_name if [each.path for each in files] == [path] else folder
+
+
+def file_system(url: str) -> tuple[Any, str]:
+    """Return the pyarrow file system for a URL, and the path in it.
+
+    Raises:
+        DataError: if there is none.
+    """
+    try:
+        system, path = fs.FileSystem.from_uri(url)
+    except (pa.ArrowInvalid, OSError) as error:
+        raise DataError(f"{url}: the URL cannot be read: {error}. Download the data first") from None
+    return system, path
+
+
+def _files(system: Any, path: str) -> list[Any]:
+    """Return the file at a path, or the files of a folder or pattern."""
+    folder, _, pattern = path.rpartition("/") if has_magic(path) else (path, "", "*")
+    [found] = system.get_file_info([folder])
+    if found.type == fs.FileType.File:
+        return [found]
+    if found.type == fs.FileType.NotFound:
+        return []
+    inside = system.get_file_info(fs.FileSelector(folder))
+    return sorted(
+        (each for each in inside if each.type == fs.FileType.File and fnmatchcase(each.base_name, pattern)),
+        key=lambda each: each.path,
+    )

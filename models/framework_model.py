@@ -1,0 +1,95 @@
+"""The base class of PyTorch and JAX models, which get the user's data unconverted."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from typing import Any, TypeGuard
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.models.batches import Batch
+from paramserver.models.examples import Examples
+from paramserver.models.scores import accuracy, probabilistic, regression
+from paramserver.wire.tensors.embeddings import Keys
+
+#: Number of examples that are evaluated or predicted at once.
+BLOCK = 256
+
+
+class FrameworkModel(ABC):
+    """A model that reads its examples itself, unless the data is a table; see `Batch.examples`."""
+
+    @abstractmethod
+    def init(self, rng: np.random.Generator, batch: Batch) -> dict[str, NDArray[Any]]:
+        """Return copies of the current parameters."""
+
+    @abstractmethod
+    def loss_and_grad(self, params: dict[str, NDArray[Any]], batch: Batch) -> tuple[float, dict[str, NDArray[Any]]]:
+        """Return the mean loss of a batch in training mode, and its gradient."""
+
+    @abstractmethod
+    def examples(self, data: Any, has_targets: bool = True) -> Examples:
+        """Convert data to examples. It may have any form that the framework's users pass to their own loops.
+
+        Raises:
+            DataError: if it is something else.
+        """
+
+    @abstractmethod
+    def evaluate(self, params: dict[str, NDArray[Any]], batch: Batch) -> tuple[float, dict[str, float]]:
+        """Return the mean loss of a batch of any size in evaluation mode, and the scores that its targets allow."""
+
+    def classifies(self, batch: Batch) -> bool:
+        """Return whether the targets are whole numbers."""
+        return batch.kind == "classes"
+
+    def last_denominator(self) -> tuple[float | None, str]:
+        """Return the denominator of the last loss from `loss_and_grad` (None if unknown) and any reason to doubt it."""
+        return None, ""
+
+    def loss_without_gradient(self, _params: Any, _batch: Batch, /) -> tuple[float, float] | None:
+        """Return the loss of a batch and the denominator that a step would use; None if they need no check."""
+        return None
+
+    def example_gradients(self, _params: Any, _singles: list[Batch], /) -> dict[str, NDArray[Any]] | None:
+        """Return the stacked gradients of batches of one example; None if they must be computed one by one."""
+        return None
+
+    def all_keys(self) -> dict[str, Keys]:
+        """Return the keys of all rows that `evaluate` and `predict` need, by embedding table."""
+        return {}
+
+    def whole_tables(self, theta: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
+        """Return the parameters for `evaluate` and `predict`, in which a table is a tensor like any other."""
+        return dict(theta)
+
+    def whole_theta(self, theta: dict[str, NDArray[Any]], steps: int) -> dict[str, NDArray[Any]]:  # noqa: ARG002
+        """Return the parameters after these steps, together with those that were not trained."""
+        return theta
+
+
+def reads_examples(model: object) -> TypeGuard[FrameworkModel]:
+    """Return whether a model gets non-tabular data unconverted."""
+    return isinstance(model, FrameworkModel)
+
+
+def blocks_of(batch: Batch) -> list[Batch]:
+    """Return the examples of a batch in parts of at most `BLOCK`."""
+    return [batch.part(slice(start, start + BLOCK)) for start in range(0, batch.n, BLOCK)]
+
+
+def scores_of(target: NDArray[Any], predicted: NDArray[Any], probabilities: NDArray[Any] | None) -> dict[str, float]:
+    """Return classification scores if the predictions are integers, otherwise rmse and r2.
+
+    Args:
+        target: shape (n, …).
+        predicted: the same shape.
+        probabilities: the class probabilities, shape (n, classes); None if unknown.
+    """
+    numbers = target.astype(np.int64) if predicted.dtype.kind in "biu" else None
+    batch = Batch(np.empty((len(target), 0)), target.astype(np.float64), numbers=numbers)
+    if numbers is None:
+        return regression(predicted, batch)
+    return accuracy(predicted, batch) | ({} if probabilities is None else probabilistic(probabilities, batch))

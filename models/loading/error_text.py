@@ -1,0 +1,87 @@
+"""Describes errors without revealing the files of this machine.
+
+A worker sends its errors to everyone who has the key. Inside `withheld`, values from the data and the texts of other
+libraries' errors go only to the log of this process.
+"""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from pathlib import Path
+
+from paramserver.models.loading.import_path import is_installed
+
+log = logging.getLogger(__name__)
+
+#: The file name in tracebacks of code that cloudpickle has loaded.
+_SENT_CODE = "<dynamic-code>"
+
+_is_withheld = ContextVar("is_withheld", default=False)
+
+
+@contextmanager
+def withheld(is_on: bool = True) -> Iterator[None]:
+    """Keep the content of files out of the messages that are made in this block, and in tasks that it starts."""
+    token = _is_withheld.set(is_on)
+    try:
+        yield
+    finally:
+        # The coroutine of an abandoned task is closed in another context, where there is nothing to reset.
+        with suppress(ValueError):
+            _is_withheld.reset(token)
+
+
+def is_withheld() -> bool:
+    """Return whether messages must leave out the content of files."""
+    return _is_withheld.get()
+
+
+def quote(value: object) -> str:
+    """Return a value from the data for an error message."""
+    if not is_withheld():
+        return repr(value)
+    log.warning("the next message is about the value %r", value)
+    return "a value that is shown only in the worker's log"
+
+
+def detail(error: BaseException) -> str:
+    """Return the text of an error that may quote a file."""
+    if not is_withheld():
+        return str(error)
+    log.warning("the next message is about this error: %s", error)
+    return "the worker's log says why"
+
+
+def line_of(error: BaseException) -> str:
+    """Return the line of the user's code that raised an error, such as " (model.py, line 7)", to append to a message.
+
+    This is the innermost line outside installed libraries; empty if there is none. For a class that was sent from a
+    script or notebook, it is " (method, line 7)".
+    """
+    frames = traceback.extract_tb(error.__traceback__)[1:]
+    for frame in reversed(frames):
+        if frame.filename == _SENT_CODE:
+            return f" ({frame.name}, line {frame.lineno})"
+        if not (frame.filename.startswith("<") or is_installed(Path(frame.filename))):
+            return f" ({Path(frame.filename).name}, line {frame.lineno})"
+    return ""
+
+
+def explain(error: BaseException) -> str:
+    """Return type, text and line of an error in user code."""
+    name, line = type(error).__name__, line_of(error)
+    if not is_withheld():
+        return f"{name}: {error}{line}"
+    log.warning("the next message is about this error: %s: %s%s", name, error, line)
+    if isinstance(error, FileNotFoundError) and error.filename is not None:
+        name = f"{name}: {error.filename}"
+    return f"{name}{line}, which the worker's log explains"
+
+
+def exit_call(end: SystemExit) -> str:
+    """Return the call that has ended the user's code, such as `exit(1)`."""
+    return f"exit({end.code if end.code is None or isinstance(end.code, int) else quote(end.code)})"

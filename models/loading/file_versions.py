@@ -1,0 +1,173 @@
+"""Versions of the files that a job names, so that all processes use the files that were submitted.
+
+The client writes the versions of its files to the job. A worker whose files differ refuses the job and names the file.
+If only the workers have the data, their versions are compared with each other.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from paramserver.models.files.locations import downloaded, is_url, parts_of
+from paramserver.models.loading import session_objects
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.imported_files import CodeFile, sources_of
+from paramserver.wire.errors import DataError, ModelError, RequestError
+from paramserver.wire.job.methods import own_methods
+from paramserver.wire.job.schema import Job
+from paramserver.wire.statistics.source_version import OTHER_ROWS, is_sketch, versions_differ
+
+#: Files up to this size are compared in full. Larger files are compared by `_SAMPLES` blocks, including the first and
+#: the last.
+WHOLE_BYTES = 1 << 22
+_SAMPLES = 64
+_BLOCK_BYTES = WHOLE_BYTES // _SAMPLES
+
+#: The keys of `data` that can name files.
+_DATA = ("source", "label", "validation", "test")
+
+
+def with_versions(job: Job, access: Access) -> Job:
+    """Return the job with the versions of the files that it names, as they are now on this machine."""
+    names = [getattr(job.data, key) for key in _DATA]
+    found: dict[str, str] = {}
+    for name in (job.task.use, *own_methods(job).values(), *names):
+        found |= {key: source.digest for key, source in _sources(name, access).items()}
+    # With `data.sites`, each site has different data, so the data gets no version.
+    for name in [] if job.data.sites else names:
+        if version := _data_version(name, access):
+            found[name] = version
+    return job.model_copy(update={"versions": found})
+
+
+def check_code(job: Job, name: str, access: Access) -> None:
+    """Check that the code of `module:Name` or `file.py:Name` matches the version in the job.
+
+    Raises:
+        ModelError: if a file differs.
+    """
+    sources = _sources(name, access) if job.versions else {}
+    # Comparing the common files is enough: if the imports differ, so does the importing file.
+    for key in sorted(sources.keys() & job.versions):
+        if sources[key].digest != job.versions[key]:
+            file = sources[key].file
+            raise ModelError(
+                f"{key} is not the file that was submitted: {file} was edited since, or this machine has another "
+                "version. Copy the submitted file to this machine, or submit the job with the version that is here"
+            )
+
+
+def check_source(job: Job, access: Access, known: str) -> str:
+    """Check that the training data matches the job, and `known`, the version that the other workers have.
+
+    Returns:
+        The version; empty if the data is not a file, or if every site has its own.
+
+    Raises:
+        ModelError, DataError: if a file differs.
+    """
+    if job.data.sites:
+        check_code(job, job.data.source, access)
+        return ""
+    check_data(job, job.data.label, access)
+    version = check_data(job, job.data.source, access)
+    if is_url(job.data.source):
+        # The client does not download the data, so only the workers know its version.
+        version = _files_version(lambda: downloaded(job.data.source, access))
+    check_same_version(job, version, known)
+    return version
+
+
+def needs_sketch(job: Job) -> bool:
+    """Return whether workers must compare a sketch of the rows when the training data has no file digest."""
+    source = job.data.source
+    return not (job.data.sites or source.startswith(("builtin:", session_objects.PREFIX)))
+
+
+def check_same_version(job: Job, version: str, known: str) -> None:
+    """Raise a `DataError` if this worker's version of the training data differs from the job's version, `known`."""
+    if not versions_differ(version, known):
+        return
+    if is_sketch(version):
+        raise DataError(
+            f"{job.data.source} gives this worker other rows than the training began with, or another order. "
+            f"{OTHER_ROWS}"
+        )
+    raise DataError(
+        f"{job.data.source} differs from the data of the other workers, or it was changed during the training. "
+        "Copy the same data to all machines"
+    )
+
+
+def check_data(job: Job, name: str, access: Access) -> str:
+    """Check that a data source matches the job, and return its version; empty if it is not a file.
+
+    Raises:
+        ModelError, DataError: if a file differs.
+    """
+    check_code(job, name, access)
+    version = _data_version(name, access)
+    if version and job.versions.get(name, version) != version:
+        raise DataError(
+            f"{name} is not the data that was submitted: it changed since, or this machine has another version. "
+            "Copy the submitted data to this machine, or submit the job with the version that is here"
+        )
+    return version
+
+
+def _sources(name: str, access: Access) -> dict[str, CodeFile]:
+    """Return the user's files behind `module:Name` or `file.py:Name`; none for other names.
+
+    An imported file has a key such as `net.py > layers.py`, since different modules may have the same name.
+    """
+    origin, _, attribute = name.rpartition(":")
+    if not attribute.isidentifier() or name in access.objects:
+        return {}
+    # Loading reports these errors. A comparison would tell a job about files that it may not run.
+    with suppress(OSError, ModelError):
+        access.check_code(origin, ModelError)
+        sources = sources_of(origin, access.base.resolve())
+        return {key if key == origin else f"{origin} > {key}": each for key, each in sources.items()}
+    return {}
+
+
+def _data_version(name: str, access: Access) -> str:
+    """Return the version of the file or folder of files with this name; empty if there is none."""
+    if not name or is_url(name) or name.startswith((session_objects.PREFIX, "builtin:")):
+        return ""
+    return _files_version(lambda: access.data_path(name))
+
+
+def _files_version(find: Callable[[], Path]) -> str:
+    # Whatever is wrong with the data is reported when it is opened.
+    with suppress(RequestError, OSError, ValueError):
+        path = find()
+        if files := [path] if path.is_file() else parts_of(path):
+            return _sampled(files)
+    return ""
+
+
+def _sampled(files: list[Path]) -> str:
+    """Return a digest of the names, the sizes and the samples of files."""
+    found = hashlib.sha256()
+    blocks = max(_SAMPLES // len(files), 2)
+    for file in files:
+        size = file.stat().st_size
+        if len(files) > 1:
+            found.update(f"{file.name}\0".encode(errors="surrogateescape"))
+        found.update(f"{size}\0".encode())
+        with file.open("rb") as opened:
+            for offset in _offsets(size, blocks):
+                opened.seek(offset)
+                found.update(opened.read(_BLOCK_BYTES))
+    return found.hexdigest()
+
+
+def _offsets(size: int, blocks: int) -> Iterable[int]:
+    """Return where the blocks of a file start: all of a small file, and samples of a larger one."""
+    if size <= blocks * _BLOCK_BYTES:
+        return range(0, size, _BLOCK_BYTES)
+    return ((size - _BLOCK_BYTES) * block // (blocks - 1) for block in range(blocks))

@@ -1,0 +1,114 @@
+"""Lets the user's code import its neighbours without a change of `sys.path`.
+
+Each loaded module and each unpickled function carries its own `ImportPath`. A finder looks through the call stack for
+the innermost one. So an import inside a method finds its module whenever the method runs, and the imports of the
+calling program stay as they were.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+import sysconfig
+from collections.abc import Callable, Mapping, Sequence
+from importlib.machinery import ModuleSpec, PathFinder
+from itertools import takewhile
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+T = TypeVar("T")
+
+#: The name of the path among the globals of a function, and among the attributes of a module's spec.
+ATTRIBUTE = "__paramserver_path__"
+
+#: The folder of paramserver. In an editable install, its subpackages are links to folders elsewhere.
+_PACKAGE = Path(sys.modules["paramserver"].__path__[0])
+
+#: Folders of installed code: the standard library, third-party packages and paramserver itself.
+_INSTALLED = (
+    *(Path(sysconfig.get_path(name)).resolve() for name in ("stdlib", "platstdlib", "purelib", "platlib")),
+    *(path.resolve() for path in (_PACKAGE, *_PACKAGE.iterdir())),
+)
+
+#: Names of package folders, in this or any other Python installation.
+_PACKAGES = frozenset({"site-packages", "dist-packages"})
+
+
+class ImportPath(NamedTuple):
+    """The folders that are searched before and after those of `sys.path`."""
+
+    before: tuple[str, ...] = ()
+    after: tuple[str, ...] = ()
+
+    def folders(self) -> list[str]:
+        """Return all folders in the order of the search. Those of the calling program come even later than `after`."""
+        last = program_folders() if self.after else []
+        others = [folder for folder in sys.path if not last or os.path.realpath(folder) not in last]
+        return [*self.before, *others, *self.after, *last]
+
+    def find(self, name: str) -> ModuleSpec | None:
+        """Search the folders for a top-level module, whatever is in `sys.modules`."""
+        return PathFinder.find_spec(name, self.folders())
+
+
+def program_folders() -> list[str]:
+    """Return the folder of the running script or notebook, and those that it has put at the front of `sys.path`."""
+    given = {os.path.realpath(folder) for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder}
+    front = [*takewhile(lambda folder: not is_installed(Path(folder)), sys.path), *([""] if "" in sys.path else [])]
+    return [folder for folder in map(os.path.realpath, front) if folder not in given and os.path.isdir(folder)]
+
+
+def beside(folder: Path) -> ImportPath:
+    """Return the path for files in a folder. They never hide an installed module, or one on `PYTHONPATH`."""
+    return ImportPath(after=(str(folder),))
+
+
+def call_with(path: ImportPath, function: Callable[..., T], *arguments: Any) -> T:  # noqa: ARG001 (`_Finder` reads it)
+    """Call a function whose imports use `path`. The user's modules that it imports keep using this path."""
+    if _Finder not in sys.meta_path:
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder)
+    return function(*arguments)
+
+
+def path_of(namespace: Mapping[str, Any]) -> ImportPath | None:
+    """Return the path of the code with these globals; None if it uses only `sys.path`."""
+    path: ImportPath | None = namespace.get(ATTRIBUTE) or getattr(namespace.get("__spec__"), ATTRIBUTE, None)
+    return path
+
+
+def path_of_caller() -> ImportPath | None:
+    """Return the path of the innermost code in the call stack that has one."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        path = frame.f_locals["path"] if frame.f_code is call_with.__code__ else path_of(frame.f_globals)
+        if path is not None:
+            return path
+        frame = frame.f_back
+    return None
+
+
+class _Finder:
+    """Finds modules for code that has an `ImportPath`, and leaves all other imports to Python."""
+
+    @staticmethod
+    def find_spec(name: str, package: Sequence[str] | None = None, _target: object = None) -> ModuleSpec | None:
+        if (path := path_of_caller()) is None:
+            return None
+        spec = path.find(name) if package is None else PathFinder.find_spec(name, package)
+        if spec is None:
+            return None
+        places = [spec.origin] if spec.origin else [*(spec.submodule_search_locations or ())]
+        if not all(is_installed(Path(place)) for place in places):
+            setattr(spec, ATTRIBUTE, path)
+            if spec.origin is None:
+                # Python would search `sys.path` again for the folders of a namespace package.
+                spec.submodule_search_locations = places
+        return spec
+
+
+def is_installed(path: Path) -> bool:
+    """Return whether a file belongs to Python or an installed package."""
+    path = path.resolve()
+    # The packages of an environment can lie outside of it, as with `venv --system-site-packages`.
+    return not _PACKAGES.isdisjoint(path.parts) or any(map(path.is_relative_to, _INSTALLED))

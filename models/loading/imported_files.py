@@ -1,0 +1,189 @@
+"""Finds the user's files that a program imports, and the names that they define, without running any of them.
+
+Reads the import statements in the source. Imports that only exist at run time, such as `importlib.import_module(name)`,
+are not found. Installed packages are left out: only the user's own files change between two trainings.
+"""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import importlib
+import importlib.util
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from importlib.machinery import PathFinder
+from pathlib import Path
+from typing import NamedTuple
+
+from paramserver.models.loading.import_path import ATTRIBUTE, beside, is_installed
+
+
+class CodeFile(NamedTuple):
+    """A file of the user's code."""
+
+    file: Path
+    #: SHA-256 of the content.
+    digest: str
+    #: Names of the sources that it imports.
+    imports: set[str]
+
+
+#: Cache of each file's import statements, by digest: a large library takes seconds to parse.
+_parsed: dict[str, list[tuple[int, str]]] = {}
+
+
+def sources_of(origin: str, folder: Path) -> dict[str, CodeFile]:
+    """Return the user's files that run when a module is loaded: the module's own file, and the files it imports.
+
+    Args:
+        origin: a module such as `models.net`, or a file such as `net.py`.
+        folder: the folder of the file; modules are searched as `beside(folder)` does.
+
+    Returns:
+        The files, keyed by names that are the same on every machine: `origin` for a file, `models/net.py` for a module.
+
+    Raises:
+        OSError: if a file cannot be read.
+    """
+    # New files would not be found otherwise.
+    importlib.invalidate_caches()
+    found: dict[str, CodeFile] = {}
+    if origin.endswith(".py"):
+        if (file := folder / origin).is_file():
+            _add(origin, file, "", file.parent, found)
+    elif all(part.isidentifier() for part in origin.split(".")):
+        _import(origin, folder, found)
+    return found
+
+
+def reached_from(name: str, sources: Mapping[str, CodeFile]) -> list[str]:
+    """Return the names of a source and of all that it imports, directly or not, in a fixed order."""
+    found, waiting = set(), [name]
+    while waiting:
+        if (each := waiting.pop()) not in found:
+            found.add(each)
+            waiting += sources[each].imports
+    return sorted(found)
+
+
+def _add(key: str, file: Path, package: str, folder: Path, found: dict[str, CodeFile]) -> None:
+    """Add a file and what it imports; `package` is the one that its relative imports start from."""
+    if key not in found:
+        content = file.read_bytes()
+        source = found[key] = CodeFile(file, hashlib.sha256(content).hexdigest(), set())
+        if source.digest not in _parsed:
+            _parsed[source.digest] = [*_imports(content)]
+        for level, module in _parsed[source.digest]:
+            parents = package.split(".")[: package.count(".") + 2 - level] if level else []
+            if name := ".".join(filter(None, [*parents, module])):
+                source.imports.update(_import(name, folder, found))
+
+
+def _import(name: str, folder: Path, found: dict[str, CodeFile]) -> list[str]:
+    """Add the user's files that run when a dotted name is imported, and return their names."""
+    if name.partition(".")[0] in sys.stdlib_module_names:
+        return []
+    keys: list[str] = []
+    parts, places = name.split("."), [folder]
+    for count, part in enumerate(parts, start=1):
+        file, places = _top_level(part, folder) if count == 1 else _inside(part, places)
+        if file is None:
+            continue
+        if file.suffix != ".py" or is_installed(file):
+            break
+        is_package = file.name == "__init__.py"
+        key = "/".join([*parts[:count], "__init__"] if is_package else parts[:count]) + ".py"
+        _add(key, file, ".".join(parts[: count if is_package else count - 1]), folder, found)
+        keys.append(key)
+    return keys
+
+
+def _top_level(name: str, folder: Path) -> tuple[Path | None, list[Path]]:
+    """Return the file of a module, and the folders of its submodules; the search is that of `beside(folder)`."""
+    file, places = _inside(name, [folder])
+    if file is not None and (spec := beside(folder).find(name)) and spec.origin == str(file):
+        return file, places
+    spec = None
+    with suppress(ImportError, ValueError, AttributeError):
+        # For a top-level module, this only looks for the file and imports nothing.
+        spec = importlib.util.find_spec(name)
+    if hasattr(spec, ATTRIBUTE):
+        # An earlier job may have loaded the module from its own folder.
+        spec = PathFinder.find_spec(name)
+    if spec is not None and spec.has_location and spec.origin:
+        return Path(spec.origin), [*map(Path, spec.submodule_search_locations or ())]
+    if file is None and spec is not None:
+        # A folder without `__init__.py` counts only if there is no module of this name anywhere.
+        places = [*map(Path, spec.submodule_search_locations or ()), *places]
+    return file, places
+
+
+def _inside(name: str, places: list[Path]) -> tuple[Path | None, list[Path]]:
+    """Search `places` for a module, with results as in `_top_level`. The import itself reports a missing one."""
+    for place in places:
+        if (package := place / name / "__init__.py").is_file():
+            return package, [package.parent]
+        if (file := place / f"{name}.py").is_file():
+            return file, []
+    return None, [place / name for place in places if (place / name).is_dir()]
+
+
+def _imports(content: bytes) -> Iterator[tuple[int, str]]:
+    """Yield (number of leading dots, module name) for each import in a file."""
+    try:
+        tree = tree_of(content)
+    except (SyntaxError, ValueError, RecursionError):
+        # The import will report it.
+        return
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from ((0, alias.name) for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            for alias in node.names:
+                # The name may be a module or an attribute.
+                name = [*([node.module] if node.module else []), *([alias.name] if alias.name != "*" else [])]
+                yield node.level, ".".join(name)
+
+
+def tree_of(source: bytes) -> ast.Module:
+    """Return the syntax tree of a module.
+
+    Raises:
+        SyntaxError, ValueError, RecursionError: if it is not valid Python.
+    """
+    for _ in range(10):
+        # Python 3.11 raises SystemError if another thread builds a tree at the same time.
+        with suppress(SystemError):
+            return ast.parse(source)
+    return ast.parse(source)
+
+
+def defined_names(source: bytes) -> dict[str, str] | None:
+    """Return the names that a module has at its top level, each with the module that it is imported from, or "".
+
+    Returns None if only running the module can tell: it imports `*`, has a `__getattr__`, or is not valid Python.
+    """
+    try:
+        waiting: list[ast.AST] = [tree_of(source)]
+    except (SyntaxError, ValueError):
+        return None
+    found: dict[str, str] = {}
+    while waiting:
+        node = waiting.pop()
+        match node:
+            case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name) | ast.ClassDef(name=name):
+                found[name] = ""
+                # Names inside a function or class are not at the top level.
+                continue
+            case ast.Name(id=name, ctx=ast.Store()):
+                found[name] = ""
+            case ast.Import(names=names):
+                # A definition takes precedence: it may be the fallback for a failed import.
+                found = {each.asname or each.name.partition(".")[0]: each.name for each in names} | found
+            case ast.ImportFrom(names=names, module=module, level=level):
+                # A relative import is from the module's own package.
+                found = {each.asname or each.name: "" if level else module or "" for each in names} | found
+        waiting += ast.iter_child_nodes(node)
+    return None if found.keys() & {"*", "__getattr__"} else found

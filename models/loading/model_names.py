@@ -1,0 +1,93 @@
+"""Finds a model or a user's method by name. A model is created with the job's options."""
+
+from __future__ import annotations
+
+import importlib.util
+import inspect
+from collections.abc import Callable
+from pkgutil import resolve_name
+from typing import Any, cast
+
+from paramserver.models.built_in import BUILT_IN
+from paramserver.models.loading.access import NO_CODE, Access
+from paramserver.models.loading.error_text import explain
+from paramserver.models.loading.file_versions import check_code
+from paramserver.models.loading.user_code import load_object
+from paramserver.models.model import Model, has_loss
+from paramserver.wire.errors import JobError, ModelError, RequestError, nearest
+from paramserver.wire.job.methods import Loader
+from paramserver.wire.job.schema import Job
+
+
+def load_model(use: str, options: dict[str, Any], access: Access = NO_CODE) -> Model:
+    """Return the model that a job names: a built-in one, `module:Name`, or `file.py:Name` relative to the base.
+
+    A class or function is called with the options. Any other object is the model itself and takes no options.
+
+    Raises:
+        ModelError: if the model cannot be found or imported, does not accept the options, lacks `init`, or has a method
+            that looks like a misspelt `loss`, or if autograd is missing.
+    """
+    if use in BUILT_IN:
+        return cast(Model, _build(use, resolve_name(BUILT_IN[use]), options))
+    if ":" not in use:
+        raise ModelError(
+            f"unknown model {use!r}{nearest(use, BUILT_IN) or '.'} "
+            f"Allowed: {', '.join(BUILT_IN)}, module:Name, file.py:Name"
+        )
+    found = load_object(use, access, ModelError)
+    if inspect.isclass(found) or not any(hasattr(found, method) for method in ("init", "loss", "loss_and_grad")):
+        if not callable(found):
+            raise ModelError(f"{use!r} is of type {type(found).__name__}; a class, a function or a model is expected")
+        found = _build(use, found, options)
+    elif options:
+        raise ModelError(f"{use!r} is an object, not a class, and takes no options; found: {', '.join(options)}")
+    names = [name for name in dir(found) if not name.startswith("_")]
+    if not callable(getattr(found, "init", None)):
+        raise ModelError(f"{use!r} has no method 'init'{nearest('init', names)}")
+    # A model without a loss is for loops with `ps.Worker`.
+    if not has_loss(found) and (hint := nearest("loss", names) or nearest("loss_and_grad", names)):
+        raise ModelError(f"{use!r} has no method 'loss'{hint}")
+    if has_loss(found) and not hasattr(found, "loss_and_grad") and importlib.util.find_spec("autograd") is None:
+        raise ModelError(
+            f"{use!r} has a loss but no method 'loss_and_grad', so autograd has to compute the gradient: "
+            "pip install 'paramserver[autograd]'"
+        )
+    return cast(Model, found)
+
+
+def _build(use: str, factory: Callable[..., Any], options: dict[str, Any]) -> Any:
+    _check_options(use, factory, options)
+    try:
+        return factory(**options)
+    except RequestError as error:
+        raise ModelError(f"{use}: {error}") from None
+    except Exception as error:
+        raise ModelError(f"{use!r} cannot be created with {options}: {explain(error)}") from error
+
+
+def _check_options(use: str, factory: Callable[..., Any], options: dict[str, Any]) -> None:
+    parameters = inspect.signature(factory).parameters.values()
+    if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
+        return
+    named = [p for p in parameters if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)]
+    allowed = [parameter.name for parameter in named]
+    for option in options:
+        if option not in allowed:
+            raise ModelError(
+                f"{use!r} has no option {option!r}{nearest(option, allowed) or '.'} "
+                f"Allowed: {', '.join(allowed) or 'none'}"
+            )
+    for parameter in named:
+        if parameter.default is parameter.empty and parameter.name not in options:
+            raise ModelError(f"{use!r} needs the option {parameter.name!r}")
+
+
+def method_loader(access: Access) -> Loader:
+    """Return a loader that loads what `access` allows, and refuses files that differ from the submitted ones."""
+
+    def load(job: Job, name: str) -> Any:
+        check_code(job, name, access)
+        return load_object(name, access, JobError)
+
+    return load

@@ -1,0 +1,261 @@
+"""Loads the user's code by name. A job only names code, and never contains any.
+
+A file may define a model and also call `train`. Loading this file for its model must not start another training, whose
+workers would load the file again. So `train` and the like call `check_may_start` first. If a file is being loaded, the
+check stops its execution, and the worker uses what the file has defined so far.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import importlib
+import importlib.util
+import os
+import sys
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import cache
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from pathlib import Path
+from types import CodeType, ModuleType
+from typing import Any
+
+from paramserver.models.loading import namesakes, session_objects
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.error_text import explain
+from paramserver.models.loading.import_path import ATTRIBUTE, beside, call_with
+from paramserver.models.loading.imported_files import CodeFile, reached_from, sources_of
+from paramserver.wire.errors import DataError, RequestError, nearest
+from paramserver.wire.job.schema_errors import NAME_A_CLASS, NAME_ARRAYS
+
+_GUARD = 'put code that starts something under `if __name__ == "__main__":`'
+
+#: While one of the user's files is being loaded: the calls that were refused since then.
+_refused: ContextVar[list[str]] = ContextVar("refused")
+#: The attribute of a module's spec with the digests of its file and its imports when it was loaded.
+_DIGESTS = "__paramserver_digests__"
+#: Number of open `only_the_main_thread_starts` blocks.
+_ours = 0
+
+
+class _AsWritten(SourceFileLoader):
+    """Compiles a file at every load. Python's cache misses an edit of the same length within the same second."""
+
+    def get_code(self, fullname: str) -> CodeType:
+        path = self.get_filename(fullname)
+        return self.source_to_code(self.get_data(path), path)
+
+
+class _OnlyLoaded(SystemExit):
+    """Ends the execution of a file. `except Exception` does not catch it, and a thread ends silently."""
+
+
+class _StrayCall(RequestError):
+    """A thread that a loaded file has started wants to start something."""
+
+
+def check_may_start(call: str) -> None:
+    """Stop a file that is only being loaded from starting anything; `call` names the function, such as "train()".
+
+    Raises:
+        RequestError: if a thread started by such a file makes the call.
+    """
+    if (refused := _refused.get(None)) is not None:
+        refused.append(call)
+        raise _OnlyLoaded(call)
+    if _ours and threading.current_thread() is not threading.main_thread():
+        raise _StrayCall(f"{call} was called by a file that was loaded for its model or data: {_GUARD}")
+
+
+@contextmanager
+def only_the_main_thread_starts() -> Iterator[None]:
+    """Refuse calls from non-main threads in this block: in a worker, such calls can only come from a loaded file."""
+    global _ours
+    _ours += 1
+    try:
+        yield
+    finally:
+        _ours -= 1
+
+
+@contextmanager
+def _loading() -> Iterator[list[str]]:
+    """Mark a block that loads a file, which must not start anything. Yield the list of refused calls."""
+    token = _refused.set([])
+    try:
+        yield _refused.get()
+    finally:
+        _refused.reset(token)
+
+
+def load_object(name: str, access: Access, error: type[RequestError]) -> Any:
+    """Return the object that `module:Name` or `file.py:Name` names, or an object of the calling program.
+
+    This is the only function that runs the code that a job names. Modules are searched among the installed ones, then
+    in the base, then beside the program. Files are relative to the base, and may import modules of their own folder.
+
+    Raises:
+        RequestError: of type `error`, if `access` does not allow it, if the module, file or attribute does not exist,
+            or if importing fails.
+    """
+    if name in access.objects:
+        return access.objects[name]
+    origin, _, attribute = name.rpartition(":")
+    folder = access.base.resolve()
+    if not origin or not attribute:
+        raise error(f"{name!r} is not a name of the form module:Name or file.py:Name")
+    if origin in ("__main__", session_objects.PREFIX.rstrip(":")):
+        how = f"{NAME_ARRAYS}, or name a function in a file: 'data.py:load'" if error is DataError else NAME_A_CLASS
+        raise error(f"{name!r} exists only in this Python session: give it to train() itself, without a name, or {how}")
+    if origin.endswith(session_objects.SUFFIX):
+        if access.is_restricted:
+            raise error(f"this worker may not load {name!r}, because it can contain any code: {NAME_A_CLASS}")
+        return load_written(name, folder / origin, error)
+    access.check_code(origin, error)
+    with _current_modules(origin, folder):
+        if origin.endswith(".py"):
+            module = _load_file(name, folder / origin, attribute, access, error)
+        else:
+            module = call_with(beside(folder), _load_module, name, origin, attribute, access, error)
+    try:
+        found = getattr(module, attribute)
+    except AttributeError:
+        hint = nearest(attribute, (known for known in vars(module) if not known.startswith("_")))
+        raise error(
+            f"{name!r}: {origin} has no {attribute!r}{hint}{_hidden(origin, attribute, folder, module)}"
+        ) from None
+    access.check_object(name, found, error)
+    return found
+
+
+@cache
+def _started_at() -> float:
+    """Return when this process started, in seconds since 1970."""
+    # Field 22 of proc(5); the name of the program may contain spaces.
+    ticks = int(Path("/proc/self/stat").read_text(encoding="utf-8").rpartition(")")[2].split()[19])
+    return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
+
+
+@contextmanager
+def _current_modules(origin: str, folder: Path) -> Iterator[None]:
+    """Make a block that loads a module read the user's files again if they or their imports have changed."""
+    namesakes.enter((folder / origin).parent if origin.endswith(".py") else folder)
+    sources: dict[str, CodeFile] = {}
+    # The import will report an error.
+    with suppress(OSError):
+        sources = sources_of(origin, folder)
+    reached = {str(each.file): [sources[key] for key in reached_from(name, sources)] for name, each in sources.items()}
+    for name, module, files in _modules_of(reached):
+        digests = getattr(module.__spec__, _DIGESTS, None)
+        if digests is None:
+            # The program or a method has imported the file, at any time since the process started.
+            is_current = all(each.file.stat().st_mtime < _started_at() for each in files)
+        else:
+            is_current = digests == [each.digest for each in files]
+        if not is_current:
+            del sys.modules[name]
+    for file in reached.keys() - {module.__file__ for _, module, _ in _modules_of(reached)}:
+        _forget_bytecode(file)
+    try:
+        yield
+    finally:
+        for _, module, files in _modules_of(reached):
+            setattr(module.__spec__, _DIGESTS, [each.digest for each in files])
+
+
+def _forget_bytecode(file: str) -> None:
+    """Delete the cached bytecode of a file if an edit of the same length within the same second could go unnoticed."""
+    with suppress(OSError, NotImplementedError):
+        cached = Path(importlib.util.cache_from_source(file))
+        if cached.stat().st_mtime <= Path(file).stat().st_ctime:
+            cached.unlink()
+
+
+def _modules_of(files: Mapping[str, list[CodeFile]]) -> Iterator[tuple[str, ModuleType, list[CodeFile]]]:
+    """Yield the loaded modules whose file is a key of `files`, with their name and the value."""
+    for name, module in [*sys.modules.items()]:
+        if name != "__main__" and (file := getattr(module, "__file__", "")) in files and module.__spec__:
+            yield name, module, files[file]
+
+
+def _load_file(name: str, path: Path, attribute: str, access: Access, error: type[RequestError]) -> ModuleType:
+    if not path.is_file():
+        raise error(f"{name!r}: no such file: {path}")
+    program = sys.modules["__main__"]
+    if hasattr(program, attribute) and Path(getattr(program, "__file__", None) or "").resolve() == path.resolve():
+        # The running script is not executed again.
+        return program
+    # The name must differ from every installed module, yet be the same in every process.
+    module_name = f"{path.stem}_{hashlib.sha256(str(path).encode()).hexdigest()[:12]}"
+    if module_name in sys.modules:
+        return sys.modules[module_name]
+    spec = importlib.util.spec_from_file_location(module_name, path, loader=_AsWritten(module_name, str(path)))
+    assert spec is not None
+    setattr(spec, ATTRIBUTE, beside(path.parent))
+    return call_with(beside(path.parent), _execute, name, str(path), spec, attribute, access, error)
+
+
+def load_written(name: str, path: Path, error: type[RequestError]) -> Any:
+    """Load an object that `session_objects.write` has written."""
+    with _loading() as refused:
+        try:
+            return session_objects.read(path)
+        except FileNotFoundError:
+            raise error(f"{name!r}: no such file: {path}") from None
+        except (Exception, SystemExit) as cause:
+            if refused:
+                raise error(f"{name!r}: one of its modules calls {refused[0]}: {_GUARD}") from None
+            reason = explain(cause) if isinstance(cause, Exception) else "one of its modules ends the program"
+            raise error(f"{name!r} cannot be loaded: {reason}") from cause
+
+
+def _load_module(name: str, module: str, attribute: str, access: Access, error: type[RequestError]) -> ModuleType:
+    missing = module
+    try:
+        namesakes.claim(module.partition(".")[0], beside(access.base.resolve()))
+        if module in sys.modules:
+            return sys.modules[module]
+        spec = importlib.util.find_spec(module)
+    except ModuleNotFoundError as cause:
+        spec, missing = None, cause.name or module
+    except Exception as cause:
+        raise error(f"{name!r}: importing {module} failed: {explain(cause)}") from cause
+    if spec is None:
+        raise error(f"{name!r}: no module {missing!r} on this worker's path")
+    return _execute(name, module, spec, attribute, access, error)
+
+
+def _execute(
+    name: str, origin: str, spec: ModuleSpec, attribute: str, access: Access, error: type[RequestError]
+) -> ModuleType:
+    """Execute a module. It may end early, if it has defined `attribute` by then."""
+    assert spec.loader is not None
+    access.check_source(name, spec, attribute, error)
+    module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+    with _loading() as refused:
+        try:
+            spec.loader.exec_module(module)
+        except (Exception, SystemExit) as cause:
+            is_stopped = refused or isinstance(cause, SystemExit | _StrayCall)
+            if is_stopped and hasattr(module, attribute):
+                return module
+            del sys.modules[spec.name]
+            if isinstance(cause, _StrayCall):
+                raise error(f"{name!r}: {cause}") from None
+            if is_stopped:
+                action = f"calls {refused[0]}" if refused else "ends the program"
+                raise error(f"{name!r}: {origin} {action} before it defines {attribute!r}: {_GUARD}") from None
+            raise error(f"{name!r}: importing {origin} failed: {explain(cause)}") from cause
+    return module
+
+
+def _hidden(origin: str, attribute: str, folder: Path, module: ModuleType) -> str:
+    """Return a hint if an installed module hides a file of the same name in `folder`."""
+    path = Path(*origin.split(".")).with_suffix(".py")
+    found = getattr(module, "__file__", None) or "a built-in module"
+    if origin.endswith(".py") or not (folder / path).is_file() or Path(found).resolve() == (folder / path).resolve():
+        return ""
+    return f"; this module is {found}, which hides {folder / path}: use '{path}:{attribute}'"

@@ -1,0 +1,280 @@
+"""The server process: listens, serves, and ends cleanly on a signal."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import resource
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+import grpc
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+from grpc_health.v1._async import HealthServicer
+from grpc_reflection.v1alpha import reflection
+
+from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.follower.follower import Follower
+from paramserver.server.rpc import control_service as control
+from paramserver.server.rpc import loop_service as loop
+from paramserver.server.rpc import partition_service as partition
+from paramserver.server.rpc import training_service as training
+from paramserver.server.rpc.control_service import ControlService
+from paramserver.server.rpc.data_port import DataPort
+from paramserver.server.rpc.loop_service import LoopService
+from paramserver.server.rpc.partition_service import FollowerControl, PartitionService
+from paramserver.server.rpc.training_service import TrainingService
+from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.v1 import paramserver_pb2_grpc as rpc
+from paramserver.wire.errors import RequestError
+from paramserver.wire.job.methods import Loader, load_nothing
+from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE, own_key
+from paramserver.wire.system.new_files import PRIVATE, write_text
+from paramserver.wire.system.signals import on_end
+from paramserver.wire.tensors.partitions import ALONE, Place
+from paramserver.wire.transport.address import (
+    check_address,
+    fault_of,
+    is_loopback,
+    join_address,
+    reached_at,
+    split_address,
+)
+from paramserver.wire.transport.data_channel import MAX_BYTES
+from paramserver.wire.transport.grpc_channels import PINGS, add_port
+
+log = logging.getLogger(__name__)
+
+#: After this many seconds without a worker, the log says how to start one.
+WITHOUT_WORKER_S = 10.0
+
+#: File in the state directory with the port of the last start.
+PORT_FILE = "port"
+
+#: Seconds for streams to end after SIGTERM.
+GRACE_S = 1.0
+
+#: Maximum number of concurrent worker streams and client calls; gRPC refuses more.
+MAX_CALLS = 4096
+
+OPTIONS = (
+    # Otherwise two servers could share a port, and each would get some of the workers.
+    ("grpc.so_reuseport", 0),
+    *PINGS,
+    # Peers ping just as often, and a stream may be silent for hours. By default, gRPC would treat the fourth ping
+    # without data as an attack and close the connection.
+    ("grpc.http2.max_ping_strikes", 0),
+    ("grpc.max_receive_message_length", MAX_BYTES),
+    # A connection without a TLS handshake costs a descriptor. By default gRPC keeps it for two minutes.
+    ("grpc.server_handshake_timeout_ms", 5_000),
+)
+
+
+def is_news(record: logging.LogRecord) -> bool:
+    """Return whether a log record of gRPC matters.
+
+    A record is noise if a stopping server cancelled a stream that had just begun, or if a client left before it had
+    read everything. gRPC has no public name for the latter error.
+    """
+    error = record.exc_info[1] if record.exc_info else None
+    return not (isinstance(error, asyncio.CancelledError) or type(error).__name__ == "ExecuteBatchError")
+
+
+async def serve(
+    listen: str,
+    address_file: Path | None = None,
+    state: Path | None = None,
+    place: Place = ALONE,
+    peers: Sequence[str] = (),
+    data_port: int = 0,
+    advertise: str = "",
+    load: Loader = load_nothing,
+) -> None:
+    """Serve until a signal ends the process, see `signals`.
+
+    Args:
+        listen: `host:port` or `unix:PATH`.
+        address_file: the server writes its advertised address to this file once it is ready.
+        state: directory in which jobs are kept. A job found there continues. With port 0, the server takes its
+            earlier port, if that is free.
+        place: which of several servers this is.
+        peers: addresses of the other servers, for partition 0.
+        data_port: port for faster connections of workers, or 0 for any free one. A Unix socket has none.
+        advertise: host at which others reach the server, if it is not the one in `listen`.
+        load: loads the user's methods that jobs name.
+
+    Raises:
+        RequestError: if the address cannot be bound, or the state directory cannot be used.
+    """
+    logging.getLogger("grpc._cython.cygrpc").addFilter(is_news)
+    if fault := fault_of(listen, lowest_port=0):
+        raise RequestError(f"cannot listen on {listen}: {fault}")
+    for peer in peers:
+        check_address(peer)
+    if advertise and (listen.startswith("unix:") or fault_of(join_address(advertise, 1))):
+        raise RequestError(
+            f"cannot advertise {advertise!r}: give the name or the IP address of a host without a port, for a server "
+            "that listens on host:port"
+        )
+    # gRPC may use half of the descriptors. The other half is for files and for the data port.
+    most_connections = ("grpc.max_allowed_incoming_connections", raise_descriptor_limit() // 2)
+    server = grpc.aio.server(options=(*OPTIONS, most_connections), maximum_concurrent_rpcs=MAX_CALLS)
+    # Bind before opening the state directory, so that a server that cannot listen leaves it unchanged.
+    port = _bind_again(server, listen, None if state is None else state / PORT_FILE) or _bind(server, listen)
+    channels = _open_data_port(listen, data_port)
+    if address_file is not None:
+        # A file left by a killed server would signal readiness too early. If removing it fails, so will writing it.
+        with contextlib.suppress(OSError):
+            address_file.unlink()
+    jobs = make_job_manager(place, peers, None if state is None else StateDirectory(state), load)
+    if state is not None:
+        # The port file is optional, so ignore errors such as a full disk.
+        with contextlib.suppress(OSError):
+            write_text(state / PORT_FILE, str(port), PRIVATE)
+    services = add_services(server, jobs, channels)
+    health = HealthServicer()
+    health_pb2_grpc.add_HealthServicer_to_server(health, server)
+    reflection.enable_server_reflection((*services, health_pb2.DESCRIPTOR.services_by_name["Health"].full_name), server)
+    await server.start()
+    for name in ("", *services):
+        await health.set(name, health_pb2.HealthCheckResponse.SERVING)
+    address = listen if listen.startswith("unix:") else f"{listen.rsplit(':', 1)[0]}:{port}"
+    advertised = join_address(advertise, port) if advertise else reached_at(address)
+    log.info("listening on %s", address)
+    if not address.startswith("unix:") and is_loopback(address):
+        log.info("only this machine can reach %s; for others listen on 0.0.0.0:%d", address, port)
+    elif not address.startswith("unix:"):
+        log.info("to add a worker on another machine, run there: %s", _worker_command(address, advertised))
+    if address_file is not None:
+        try:
+            write_text(address_file, advertised)
+        except OSError as error:
+            raise RequestError(f"address file {address_file}: {error.strerror}") from None
+    stopped = asyncio.Event()
+    on_end(stopped.set)
+    leading = asyncio.create_task(jobs.lead()) if isinstance(jobs, JobManager) else None
+    calling = (
+        asyncio.create_task(_log_missing_workers(jobs, address, advertised)) if isinstance(jobs, JobManager) else None
+    )
+    if leading is not None:
+        # This task ends only if the coordinator fails unexpectedly.
+        leading.add_done_callback(lambda _: stopped.set())
+    await stopped.wait()
+    if calling is not None:
+        calling.cancel()
+    log.info("stopping")
+    await health.enter_graceful_shutdown()
+    jobs.end_streams()
+    await server.stop(GRACE_S)
+    if channels is not None:
+        channels.close()
+    await jobs.close()
+    if leading is not None:
+        leading.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await leading
+    # Calls that gRPC considers finished may still be running. Cancelling them would fill the log with errors.
+    rest = asyncio.all_tasks() - {asyncio.current_task()}
+    if rest:
+        await asyncio.wait(rest, timeout=GRACE_S)
+    if address_file is not None:
+        address_file.unlink(missing_ok=True)
+
+
+def add_services(server: grpc.aio.Server, jobs: JobManager | Follower, data_port: DataPort | None = None) -> list[str]:
+    """Register the services of a job manager or follower on a gRPC server; return their names."""
+    server.add_generic_rpc_handlers((TrainingService(jobs, data_port).handler(),))
+    if not isinstance(jobs, Follower):
+        rpc.add_ControlServiceServicer_to_server(ControlService(jobs), server)  # type: ignore[no-untyped-call]
+        rpc.add_LoopServiceServicer_to_server(LoopService(jobs), server)  # type: ignore[no-untyped-call]
+        return [training.SERVICE, control.SERVICE, loop.SERVICE]
+    rpc.add_ControlServiceServicer_to_server(FollowerControl(jobs), server)  # type: ignore[no-untyped-call]
+    rpc.add_PartitionServiceServicer_to_server(PartitionService(jobs, data_port), server)  # type: ignore[no-untyped-call]
+    return [training.SERVICE, control.SERVICE, partition.SERVICE]
+
+
+def make_job_manager(
+    place: Place, peers: Sequence[str], directory: StateDirectory | None, load: Loader = load_nothing
+) -> JobManager | Follower:
+    """Return the state that the services share; `peers` are the followers' addresses for a coordinator.
+
+    Raises:
+        StateError: if the directory has a job of another number of servers.
+    """
+    if directory is not None:
+        directory.check_partitions(place.partitions)
+    if place.partition:
+        return Follower(place, directory)
+    return JobManager(directory, peers, load)
+
+
+def raise_descriptor_limit() -> int:
+    """Raise this process's limit of open files and connections as far as the system allows, and return it.
+
+    The usual limit of 1024 is meant for programs that call `select`.
+    """
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(OSError, ValueError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+
+
+async def _log_missing_workers(jobs: JobManager, address: str, advertised: str) -> None:
+    called = ""
+    while True:
+        await asyncio.sleep(WITHOUT_WORKER_S / 10)
+        run = jobs.run
+        if run is None or run.engine.ended or jobs.sessions or run.job_id == called or run.job.is_loop:
+            continue
+        if any(wait.since_s >= WITHOUT_WORKER_S for wait in run.engine.waits(time.monotonic())):
+            called = run.job_id
+            log.warning("job %s has no worker; start one with: %s", called, _worker_command(address, advertised))
+
+
+def _worker_command(address: str, advertised: str) -> str:
+    """Return the command that starts a worker for the server that listens at `address`."""
+    command = f"paramserver work --server {advertised}"
+    if own_key() is None:
+        return f"{command} --insecure"
+    if address.startswith("unix:") or is_loopback(address):
+        return command
+    # Do not include the key itself: it would end up in logs that others may read.
+    where = (
+        "the key is beside the address file" if RUN_VARIABLE in os.environ else "`paramserver key` prints the key here"
+    )
+    return f"{KEY_VARIABLE}=KEY {command} ({where})"
+
+
+def _bind(server: grpc.aio.Server, listen: str) -> int:
+    """Bind the server's address; return the port, which is 1 for a Unix socket."""
+    try:
+        return add_port(server, listen)
+    except RuntimeError as error:
+        raise RequestError(f"cannot listen on {listen}: the address is in use or not this machine's") from error
+
+
+def _bind_again(server: grpc.aio.Server, listen: str, file: Path | None) -> int:
+    """If `listen` has port 0, bind the port of the last start. Return that port, or 0 if it was not bound."""
+    host, _, port = listen.rpartition(":")
+    if file is None or port != "0" or listen.startswith("unix:"):
+        return 0
+    try:
+        return add_port(server, f"{host}:{int(file.read_text(encoding='ascii'))}")
+    except (OSError, ValueError, RuntimeError):
+        return 0
+
+
+def _open_data_port(listen: str, port: int) -> DataPort | None:
+    """Open the data port on the gRPC host. A failure is fatal only if a specific port was requested."""
+    if listen.startswith("unix:"):
+        return None
+    try:
+        return DataPort(split_address(listen)[0], port)
+    except RequestError as error:
+        if port:
+            raise
+        log.warning("%s: all messages use gRPC", error)
+        return None

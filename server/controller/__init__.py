@@ -1,0 +1,1 @@
+"""Jobs from submission to result: events in, commands for the partitions out, snapshots and recovery."""

@@ -1,0 +1,268 @@
+"""When snapshots are taken. Training pauses while θ is copied; a thread writes the copy."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.remote_partition import Answer
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.server.storage.state_directory import Saved, StateDirectory
+from paramserver.wire.errors import NotReady, StateError
+from paramserver.wire.job.schema import Job
+
+log = logging.getLogger(__name__)
+
+#: Seconds between write attempts while training waits for the disk.
+RETRY_S = 1.0
+
+#: Phases that begin with a snapshot, of the first or the last θ.
+_MILESTONES = ("train", "done", "stopped")
+
+
+class Checkpointer:
+    """Takes snapshots of one job: of the first θ, every `snapshot_every_s` seconds, of the last θ, and on request.
+
+    A snapshot that fails (a full disk, no memory for the copy) does not end training. The log file and the status
+    report it, and another is tried after `snapshot_every_s`, even if the job has ended.
+
+    A snapshot has the same version on all partitions, and one is written at a time. This server writes last, so any
+    snapshot that it has exists on all servers.
+
+    Belongs to the event loop. The run's write-ahead log starts a segment with every snapshot, and may request one.
+    """
+
+    def __init__(self, run: Controller, directory: StateDirectory) -> None:
+        self._run = run
+        self._wal = run.wal
+        if self._wal is not None:
+            self._wal.request_snapshot = self._request
+        self._requested: asyncio.TimerHandle | None = None
+        #: The log requested a snapshot while one was being written, which may be too old for the log.
+        self._needs_another = False
+        #: Another snapshot became due while one was being written.
+        self._again = False
+        self._directory = directory
+        #: The newest version of θ that every server can restore.
+        self._common = None if run.store is None else run.engine.version
+        self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="snapshot")
+        #: The snapshot that was started last, until its outcome is recorded.
+        self._pending: asyncio.Future[Saved] | None = None
+        self._asking = asyncio.Lock()
+        self._phase = run.engine.phase
+        self._job = run.job
+        #: The state of the last snapshot; None if it has failed.
+        self._taken: tuple[int, str, Job] | None = self._state
+        self._last: tuple[Saved, float] | None = None
+        #: The version that was on disk before this checkpointer took a snapshot.
+        self._first = directory.newest_version
+        #: Why the last snapshot failed; empty if it did not. `_failing_since` is when the failures began.
+        self.error = ""
+        self._failing_since = 0.0
+        self._timer = self._start_timer()
+
+    def save_if_due(self) -> None:
+        """Take a snapshot if the job has reached a milestone or has a new policy."""
+        phase, job = self._run.engine.phase, self._run.job
+        if (phase != self._phase and phase in _MILESTONES) or job is not self._job:
+            self._take()
+        self._phase, self._job = phase, job
+
+    async def save(self) -> Saved:
+        """Take a snapshot and wait until it is on the disk.
+
+        Raises:
+            NotReady: if there are no parameters yet.
+            StateError: if it cannot be written.
+        """
+        if self._run.engine.phase not in _MILESTONES:
+            raise NotReady(f"the job is in its {self._run.engine.phase} phase: there is nothing to save")
+        # One at a time, because each holds a copy of θ.
+        async with self._asking:
+            await self.until_idle()
+            try:
+                return await asyncio.shield(self._take())
+            except Exception as error:
+                raise StateError(why_no_snapshot(error)) from error
+
+    async def until_idle(self) -> None:
+        """Wait until no snapshot is being written. The last one may have failed, see `error`."""
+        while self._pending is not None:
+            await asyncio.wait([self._pending])
+
+    async def close(self) -> None:
+        """Save any unsaved state and shut down."""
+        await self._pause()
+        await self.drop()
+
+    async def make_room(self) -> None:
+        """Save any unsaved state and pause snapshots until `resume`, so that another job can begin.
+
+        Raises:
+            StateError: if the state cannot be saved, because the job's result would be lost.
+        """
+        await self._pause()
+        if self._is_due():
+            raise StateError(
+                f"the end of job {self._run.job_id} is not on disk, so the server takes no other job: {self.error}"
+            )
+
+    async def _pause(self) -> None:
+        """Save any unsaved state and pause snapshots until `resume`."""
+        await self.until_idle()
+        if self._is_due():
+            self._take()
+            await self.until_idle()
+        if self.error:
+            log.error("the last state of job %s is not saved: %s", self._run.job_id, self.error)
+        self._cancel_timers()
+
+    def resume(self) -> None:
+        """Continue after `make_room`."""
+        self._timer = self._start_timer()
+        if self._wal is not None and self._wal.error:
+            self._request()
+
+    def _cancel_timers(self) -> None:
+        self._timer.cancel()
+        if self._requested is not None:
+            self._requested.cancel()
+            self._requested = None
+
+    async def drop(self) -> None:
+        """Wait for the snapshot in progress, then shut down without taking another."""
+        self._timer.cancel()
+        if self._wal is not None:
+            self._wal.request_snapshot = lambda: None
+        await self.until_idle()
+        self._cancel_timers()
+        self._thread.shutdown()
+        if self._wal is not None:
+            await self._wal.close()
+
+    def describe(self) -> str:
+        """Describe what is durable."""
+        if self._wal is not None and self._wal.error and not self._run.engine.ended:
+            return f"{self._wal.error}; training waits"
+        if self.error:
+            since_s = time.monotonic() - self._failing_since
+            newest = self._first if self._last is None else self._last[0].version
+            return (
+                f"snapshots have failed for {since_s:.0f} s: {self.error}; the newest is of version {newest}; "
+                f"the next is tried within {self._run.job.server.snapshot_every_s:g} s"
+            )
+        logged = "" if self._wal is None else f"log of every gradient up to version {self._wal.durable}, "
+        if self._last is None:
+            return f"{logged}snapshot of version {self._first}"
+        saved, at = self._last
+        return f"{logged}snapshot of version {saved.version}, taken {time.monotonic() - at:.0f} s ago"
+
+    def _start_timer(self) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_later(self._run.job.server.snapshot_every_s, self._on_time)
+
+    def _on_time(self) -> None:
+        # If the disk takes longer than the interval, snapshots become rarer instead of piling up.
+        if self._is_due() and self._pending is None:
+            self._take()
+        if not self._run.engine.ended:
+            self._timer = self._start_timer()
+
+    def _request(self) -> None:
+        if self._requested is None:
+            delay_s = RETRY_S if self._wal is not None and self._wal.error else 0.0
+            self._requested = asyncio.get_running_loop().call_later(delay_s, self._take_requested)
+
+    def _take_requested(self) -> None:
+        self._requested = None
+        if self._run.engine.phase not in _MILESTONES:
+            # A snapshot of a failed job has no parameters, and would replace snapshots that do.
+            return
+        if self._pending is None:
+            self._take()
+        else:
+            self._needs_another = True
+
+    @property
+    def _state(self) -> tuple[int, str, Job]:
+        return self._run.engine.version, self._run.engine.phase, self._run.job
+
+    def _is_due(self) -> bool:
+        return self._run.engine.phase in _MILESTONES and self._taken != self._state
+
+    def _take(self) -> asyncio.Future[Saved]:
+        if self._pending is not None:
+            self._again = True
+            return self._pending
+        taken_at = time.monotonic()
+        self._pending = pending = asyncio.ensure_future(self._write(self._run.between_events(self._copy)))
+        pending.add_done_callback(lambda done: self._note(done, taken_at))
+        return pending
+
+    def _copy(self) -> tuple[Snapshot, list[Answer]]:
+        """Copy this server's state, and tell the others to save theirs."""
+        if self._run.engine.phase == "failed":
+            # A snapshot of a failed job has no parameters, and would replace snapshots that do.
+            raise StateError("the job has failed; its earlier snapshots stay")
+        snapshot, self._taken = self._run.snapshot(), self._state
+        if self._wal is not None:
+            self._wal.snapshot_begun()
+        return snapshot, [remote.save(self._common) for remote in self._run.remotes]
+
+    async def _write(self, copying: asyncio.Future[tuple[Snapshot, list[Answer]]]) -> Saved:
+        snapshot, answers = await copying
+        for answer in answers:
+            if error := (await answer).saved.error:
+                raise StateError(f"a follower could not write it: {error}")
+        loop = asyncio.get_running_loop()
+        saved = await loop.run_in_executor(self._thread, self._directory.save, snapshot, self._common)
+        self._common = None if snapshot.engine is None else snapshot.version
+        # The hash of a part is not that of θ.
+        return saved._replace(theta_sha256="") if answers else saved
+
+    def _describe_effect(self) -> str:
+        """Describe what a failed snapshot means for training; empty if the job has ended."""
+        if self._run.engine.ended:
+            return ""
+        return "; training waits for the disk" if self._wal is not None and self._wal.error else "; training continues"
+
+    def _note(self, done: asyncio.Future[Saved], taken_at: float) -> None:
+        self._pending = None
+        if done.cancelled():
+            return
+        error = done.exception()
+        if error is not None:
+            reason = why_no_snapshot(error)
+            is_news = reason != self.error
+            self._failing_since = self._failing_since if self.error else time.monotonic()
+            self.error = reason
+            # This version still has to be saved, even if the job has ended.
+            self._taken = None
+            self._timer.cancel()
+            self._timer = self._start_timer()
+            if self._wal is not None:
+                self._wal.snapshot_failed(self.error)
+            # The status shows how long snapshots have been failing. A line for every attempt would fill the log.
+            if is_news:
+                log.error("%s%s", reason, self._describe_effect())
+        else:
+            # Logging every snapshot at INFO would drown out the other lines.
+            level = logging.INFO if self.error else logging.DEBUG
+            log.log(level, "saved version %d in %.3f s", done.result().version, time.monotonic() - taken_at)
+            self.error, self._last = "", (done.result(), taken_at)
+            if self._wal is not None:
+                self._wal.snapshot_saved(done.result().version)
+        if self._again:
+            self._again = False
+            if self._run.lost is None and self._taken != self._state and self._run.engine.phase != "failed":
+                self._take()
+        if self._needs_another:
+            self._needs_another = False
+            self._request()
+
+
+def why_no_snapshot(error: BaseException) -> str:
+    """Return the message for an error that has prevented a snapshot."""
+    return str(error) if isinstance(error, StateError) else f"no snapshot: {type(error).__name__}: {error}"

@@ -1,0 +1,180 @@
+"""Continues a job that was stopped or has become longer, from the state that an undisturbed run would have reached.
+
+When a job ends, the server sets the phase, returns L-BFGS to its best θ, and scores the last θ. A longer job does none
+of this at that step, so continuing undoes all three.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+
+from paramserver.server.engine.state import EngineState
+from paramserver.server.engine.stopping import StopRule, all_complete, out_of_time, steps_per_epoch, total_steps
+from paramserver.server.engine.validation import Validation
+from paramserver.server.partition.optimizers import lbfgs
+from paramserver.server.storage.snapshot import Parameters, Snapshot, new_secret
+from paramserver.server.storage.state_directory import rewrite
+from paramserver.wire.errors import RequestError
+from paramserver.wire.job.methods import own_methods
+from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.job.section import is_own
+from paramserver.wire.job.states import Ending
+
+
+def continued(snapshot: Snapshot, job: Job) -> Snapshot:
+    """Return the snapshot from which `job` continues; the same object if nothing changes.
+
+    `job` must be the same problem as the snapshot's job. It may be longer, and its files may have other names and
+    versions. A stopped job trains again. A job that is done trains again only if it ended by running out of steps.
+
+    With several servers, pass the coordinator's snapshot. Followers learn of the changes when the job begins.
+
+    Raises:
+        RequestError: if `job` is shorter.
+    """
+    state, parameters = snapshot.engine, snapshot.parameters
+    train = None if snapshot.train is None else _policy_for(job, snapshot.train, snapshot.job)
+    if (job, train) != (snapshot.job, snapshot.train):
+        _check_length(snapshot, job)
+        snapshot = replace(snapshot, job=job, train=train)
+    if state is None:
+        return snapshot
+    if parameters is None:
+        # It was stopped before it had parameters.
+        return Snapshot(snapshot.job_id, job, train=train, submitted_by=snapshot.submitted_by, secret=snapshot.secret)
+    total = total_steps(job, [shard.rows for shard in state.shards])
+    if total == state.total_steps and state.phase != "stopped":
+        return snapshot
+    cause, reason = _why_over(job, state, parameters, total) or ("", "")
+    state = state.model_copy(update={"total_steps": total, "cause": cause, "reason": reason})
+    if not reason:
+        return _training_again(snapshot, state, parameters)
+    is_scored = not job.data.validation or state.validation.version == state.version
+    is_done = state.phase == "done" or is_scored
+    return replace(snapshot, engine=state.model_copy(update={"phase": "done" if is_done else "train"}))
+
+
+def check_same_problem(saved: Job, job: Job) -> None:
+    """Check that `job` differs from a saved job only as `continued` allows.
+
+    Raises:
+        RequestError: if other keys differ. The message names them.
+    """
+    before, now = _problem(saved), _problem(job)
+    if keys := sorted(key for key in before.keys() | now.keys() if before.get(key) != now.get(key)):
+        raise RequestError(
+            f"the job differs from the saved one in {', '.join(keys)}: to continue, set these keys as they were; to "
+            "train another job, choose a new run directory"
+        )
+
+
+def _problem(job: Job) -> dict[str, object]:
+    """Return the values that a job must keep when it continues, by key."""
+    sections = job.model_dump(exclude={"versions": True, "train": {"epochs", "steps"}})
+    found = {f"{name}.{key}": value for name, section in sections.items() for key, value in (section or {}).items()}
+    files = ["task.start", "data.source", "data.test", "data.validation", *own_methods(job)]
+    files += ["task.use"] if is_own(job.task.use) else []
+    return found | {key: bool(found[key]) for key in files}
+
+
+def continue_in(path: Path, job: Job) -> None:
+    """Change a state directory so that its next server continues with `job`, see `continued`.
+
+    `path` is a state directory, or holds those of several servers as `server-0`, `server-1`, … It may be missing. The
+    server will load only code that `job` names. If a call is killed, call it again before the server starts.
+
+    Raises:
+        RequestError: if `job` is shorter, or the saved job was switched to code that `job` does not name.
+        StateError: if a server uses the directory, or it cannot be read or written.
+    """
+    # Followers get the job from the coordinator, so their files stay as they are.
+    for folder in (path, path / "server-0"):
+        _continue_in(folder, job)
+
+
+def _continue_in(folder: Path, job: Job) -> None:
+    saved: list[Job] = []
+
+    def checked(train: TrainSection) -> TrainSection:
+        for key in ("mode", "aggregate"):
+            if is_own(name := getattr(train, key)) and name != getattr(job.train, key):
+                raise RequestError(
+                    f"the job in {folder} was switched to train.{key} = {name!r}, which is code that this job does "
+                    f"not name: continue it on a server that you start with `paramserver serve --state {folder}`"
+                )
+        return train
+
+    def change(snapshot: Snapshot) -> Snapshot:
+        saved.append(snapshot.job)
+        changed = continued(snapshot, job)
+        checked(changed.train or job.train)
+        return changed
+
+    def change_policy(train: TrainSection) -> TrainSection:
+        return checked(_policy_for(job, train, saved[0] if saved else job))
+
+    rewrite(folder, change, change_policy)
+
+
+def _policy_for(job: Job, train: TrainSection, before: Job) -> TrainSection:
+    """Adapt a policy of the job `before`: use the length of `job`, and its names for methods that were not switched."""
+    keys = [key for key in ("mode", "aggregate") if getattr(train, key) == getattr(before.train, key)]
+    return train.model_copy(update={key: getattr(job.train, key) for key in ("epochs", "steps", *keys)})
+
+
+def _check_length(snapshot: Snapshot, job: Job) -> None:
+    before, now, state = snapshot.job.train, job.train, snapshot.engine
+    if state is not None and snapshot.parameters is not None:
+        is_shorter = total_steps(job, [shard.rows for shard in state.shards]) < state.total_steps
+    else:
+        pairs = (now.epochs, before.epochs), (now.steps, before.steps)
+        is_shorter = any(new and old and new < old for new, old in pairs)
+    if is_shorter:
+        raise RequestError(
+            f"{_describe_length(now)} is shorter than {_describe_length(before)}, with which job {snapshot.job_id} was "
+            "started: a job can continue only with the same or a greater length. For a shorter one, choose a new run "
+            "directory"
+        )
+
+
+def _describe_length(train: TrainSection) -> str:
+    if train.steps is not None:
+        return f"train.steps = {train.steps}"
+    return "the default of train.epochs" if train.epochs is None else f"train.epochs = {train.epochs:g}"
+
+
+def _why_over(job: Job, state: EngineState, parameters: Parameters, total: int) -> Ending | None:
+    """Return why an undisturbed job of `total` steps would have ended in this state; None if it would continue."""
+    if state.phase != "stopped" and state.finished_steps < state.total_steps:
+        return Ending(state.cause, state.reason) if state.reason else None
+    if ending := StopRule(job.stop, state.flat_losses, state.small_gradients).why_over(state.loss):
+        return ending
+    if job.optimizer.searches and (ending := lbfgs.outcome(lbfgs.LbfgsState(**parameters.optimizer_state))):
+        return ending
+    per_epoch = steps_per_epoch(job, [shard.rows for shard in state.shards])
+    if ending := Validation(job, per_epoch, state.validation.before_extra or state.validation).why_stop():
+        return ending
+    if 0 < job.stop.max_seconds <= state.elapsed_s:
+        return out_of_time(job.stop.max_seconds)
+    if state.finished_steps >= total:
+        return all_complete(total, job.optimizer.searches)
+    return None
+
+
+def _training_again(snapshot: Snapshot, state: EngineState, parameters: Parameters) -> Snapshot:
+    """Undo what the end of the job has done to a snapshot."""
+    validation, validations, version = state.validation, snapshot.validations, state.version
+    if validation.before_extra is not None:
+        if validation.best_version == validation.version:
+            parameters = replace(parameters, best=parameters.former_best, former_best=None)
+        validation, validations = validation.before_extra, validations[:-1]
+    if snapshot.job.optimizer.searches and version > state.finished_steps:
+        trial = lbfgs.trial(lbfgs.LbfgsState(**parameters.optimizer_state))
+        parameters, version = replace(parameters, theta=np.asarray(trial, parameters.layout.dtype)), version - 1
+    state = state.model_copy(update={"phase": "train", "version": version, "validation": validation})
+    # A private job that was done has erased its secret. Its further steps are new, so any secret serves for them.
+    secret = snapshot.secret or new_secret(snapshot.job)
+    return replace(snapshot, engine=state, parameters=parameters, validations=validations, secret=secret)

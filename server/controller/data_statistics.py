@@ -1,0 +1,330 @@
+"""Statistics of the data before training: workers compute them for each shard, and the server combines them."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+import numpy as np
+
+from paramserver.server.engine import events as ev
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import DataError, ParamserverError, TensorError, flag
+from paramserver.wire.statistics.labels import (
+    FEW_CATEGORIES,
+    FEW_TEXTS,
+    MAX_CLASSES,
+    combined,
+    common_type,
+    labels_of,
+    to_send,
+)
+from paramserver.wire.statistics.message_size import check_statistics
+from paramserver.wire.statistics.moments import Moments, combine
+from paramserver.wire.statistics.notes import MAX_NOTES, MAX_WARNING, MAX_WARNINGS, kind_of
+from paramserver.wire.statistics.source_version import OTHER_ROWS, is_sketch, versions_differ
+
+#: Maximum number of rows in a shard, so that sums over all shards fit in 64 bits.
+MAX_ROWS = 2**40
+#: Maximum number of features. The column numbers of sparse data may be ids or hashes.
+MAX_FEATURES = 2**63 - 1
+
+
+class _Held(NamedTuple):
+    stats: pb.ShardStats
+    moments: Moments | None
+    worker: str
+
+    def __str__(self) -> str:
+        return f"shard {self.stats.shard}" + (f" (worker {self.worker})" if self.worker else "")
+
+
+class CollectedStats:
+    """The statistics that workers have sent: the newest of each shard."""
+
+    def __init__(self) -> None:
+        self._all: dict[int, _Held] = {}
+
+    def hold(self, stats: pb.ShardStats, moments: Moments | None, worker: str = "") -> None:
+        """Hold the statistics of a shard, the moments that `moments_of` returned, and the name of its worker."""
+        self._all[stats.shard] = _Held(stats, moments, worker)
+
+    def receive(
+        self, worker: str, stats: pb.ShardStats, payload: memoryview, needs_moments: bool, is_expected: bool
+    ) -> ev.Event:
+        """Check the statistics that a worker sent, hold them if expected, and return the event for the engine."""
+        try:
+            moments = moments_of(stats, payload)
+            if moments is not None and not needs_moments:
+                raise TensorError("they include means and deviations, but the job does not need them")
+        except ParamserverError as error:
+            reason = f"statistics of worker {worker}, shard {stats.shard}: {error}"
+            return ev.Misbehaved(worker, stats.shard, 0, reason)
+        if is_expected:
+            self.hold(stats, moments, worker)
+        return ev.StatsReceived(worker, stats.shard, stats.term, stats.rows)
+
+    def combine(
+        self, needs_moments: bool, max_categories: int = FEW_CATEGORIES
+    ) -> tuple[pb.DatasetStats, Moments | None]:
+        """Return the statistics and moments of the whole dataset, and discard the per-shard ones.
+
+        Raises:
+            DataError: if the shards are not parts of the same data, if moments are missing, or if the result is too
+                large for a message.
+        """
+        # In shard order, since the bits of the moments depend on it.
+        held = [self._all[shard] for shard in sorted(self._all)]
+        self._all.clear()
+        held = [held[0], *(_reordered(each, held[0].stats.columns) for each in held[1:])]
+        for other in held[1:]:
+            _check_alike(held[0], other)
+        stats = _dataset_stats([each.stats for each in held], max_categories)
+        moments = _moments(held, stats) if needs_moments else None
+        # The combined statistics may be too large to send, even if each shard's were not.
+        check_statistics(stats, 0 if moments is None else moments.to_flat().nbytes)
+        return stats, moments
+
+
+def with_warnings(stats: pb.DatasetStats, warnings: Sequence[str]) -> pb.DatasetStats:
+    """Return the statistics with a worker's warnings added; the same object if none is new or there is no room."""
+    notes = [*stats.notes]
+    known = {kind_of(note) for note in notes}
+    for warning in (each[:MAX_WARNING] for each in warnings[:MAX_WARNINGS]):
+        if kind_of(warning) not in known and len(notes) < MAX_NOTES + MAX_WARNINGS:
+            known.add(kind_of(warning))
+            notes.append(warning)
+    if len(notes) == len(stats.notes):
+        return stats
+    longer = pb.DatasetStats()
+    longer.CopyFrom(stats)
+    longer.notes[:] = notes
+    return longer
+
+
+def moments_of(stats: pb.ShardStats, payload: memoryview) -> Moments | None:
+    """Check a shard's statistics and return the moments in the payload, which is empty or 2 · features float64 values.
+
+    Raises:
+        TensorError: if a count or the length of the payload is impossible.
+        DataError: if the payload holds invalid moments.
+    """
+    if (
+        not stats.rows
+        or stats.rows > MAX_ROWS
+        or stats.features > MAX_FEATURES
+        or payload.nbytes not in (0, 16 * _moment_columns(stats))
+    ):
+        raise TensorError(
+            f"{stats.rows} rows, {stats.features} features and {payload.nbytes} bytes of moments; "
+            f"1 to {MAX_ROWS} rows, up to {MAX_FEATURES} features, and none or 16 bytes for each feature are expected"
+        )
+    if stats.classes > MAX_CLASSES or len(stats.labels) not in (0, stats.classes):
+        raise TensorError(
+            f"{stats.classes} classes with {len(stats.labels)} labels; up to {MAX_CLASSES} classes are expected, "
+            "with no labels or one for each"
+        )
+    counts = np.array(stats.counts)
+    if len(counts) not in (0, _moment_columns(stats)) or not 0 <= stats.weight < math.inf or not (counts >= 0).all():
+        raise TensorError(
+            f"{len(counts)} counts for {stats.features} features, and the weight {stats.weight:g}; numbers of 0 or "
+            "more are expected, and no counts or one for each feature"
+        )
+    sizes = [each.weight for each in stats.class_sizes]
+    if not math.isfinite(stats.label_mean) or not all(0 <= each < math.inf for each in (stats.label_variance, *sizes)):
+        raise TensorError(
+            f"labels with the mean {stats.label_mean:g} and the variance {stats.label_variance:g}, and {len(sizes)} "
+            "sizes of classes; finite numbers are expected, and only the mean may be negative"
+        )
+    if not payload.nbytes:
+        return None
+    moments = Moments.from_flat(stats.rows, np.frombuffer(payload, dtype="<f8"))
+    return replace(moments, count=counts) if len(counts) else moments
+
+
+def _moment_columns(stats: pb.ShardStats | pb.DatasetStats) -> int:
+    """Return how many columns have a mean and a deviation: the features, or with `hash` all columns."""
+    return stats.features or len(stats.columns)
+
+
+def _check_alike(one: _Held, other: _Held) -> None:
+    """Refuse shards that come from different datasets, which can happen if every worker has its own file."""
+    a, b = one.stats, other.stats
+    if a.columns and b.columns and a.columns != b.columns:
+        raise DataError(f"the shards differ in their columns: {_difference(one, other)}")
+    if a.label and b.label and a.label != b.label:
+        raise DataError(f"the shards differ in their label: {one} has {a.label!r} and {other} has {b.label!r}")
+    if bool(a.names) != bool(b.names):
+        text, numbers = (one, other) if a.names else (other, one)
+        raise DataError(f"the shards differ in their label {a.label!r}: it is text in {text} and numbers in {numbers}")
+    if differ := {*_kinds(a).items()} ^ {*_kinds(b).items()}:
+        column = min(differ)[0]
+        name = repr(a.columns[column]) if column < len(a.columns) else str(column)
+        kinds = [_kinds(stats).get(column, "numbers") for stats in (a, b)]
+        raise DataError(f"the shards differ in column {name}: it holds {kinds[0]} in {one} and {kinds[1]} in {other}")
+    # A sparse shard knows only the features up to the last one that it uses.
+    if a.features != b.features and not (a.sparse and b.sparse):
+        raise DataError(
+            f"the shards differ in their number of features: {one} has {a.features} and {other} has {b.features}"
+        )
+    if a.source_rows and b.source_rows and a.source_rows != b.source_rows:
+        raise DataError(
+            f"the workers' data differ: {one} has {a.rows} of {a.source_rows} rows and {other} has {b.rows} of "
+            f"{b.source_rows}, so some rows would be left out. Give all workers the same data, or set "
+            f"{flag('data.sites', True)} if each of them has data of its own"
+        )
+    if versions_differ(a.source_version, b.source_version):
+        if is_sketch(a.source_version):
+            raise DataError(
+                f"the workers' data differ: {one} has other rows than {other}, or another order. {OTHER_ROWS}"
+            )
+        raise DataError(
+            f"the workers' data differ: {one} has another version of the files than {other}. Give all workers the same "
+            f"data, or set {flag('data.sites', True)} if each of them has its own data"
+        )
+
+
+def _reordered(held: _Held, names: Sequence[str]) -> _Held:
+    """Return the statistics with their columns in the order of `names`, because sites may order columns differently."""
+    stats, moments = held.stats, held.moments
+    if stats.columns == names or sorted(stats.columns) != sorted(names) or len({*names}) < len(names):
+        return held
+    order = [list(stats.columns).index(name) for name in names]
+    place = {old: new for new, old in enumerate(order)}
+    new = pb.ShardStats()
+    new.CopyFrom(stats)
+    new.columns[:], new.dates[:] = names, sorted(place[column] for column in stats.dates)
+    for each in new.categories:
+        each.column = place[each.column]
+    new.categories.sort(key=lambda each: each.column)
+    if moments is not None:
+        count = moments.count if isinstance(moments.count, int) else moments.count[order]
+        moments = Moments(count, moments.mean[order], moments.m2[order])
+    return held._replace(stats=new, moments=moments)
+
+
+def _kinds(stats: pb.ShardStats) -> dict[int, str]:
+    """Return the kind of each column that does not hold numbers."""
+    return {each.column: "text" for each in stats.categories} | dict.fromkeys(stats.dates, "dates")
+
+
+def _difference(one: _Held, other: _Held) -> str:
+    a, b = list(one.stats.columns), list(other.stats.columns)
+    for has, lacks, names in ((one, other, [t for t in a if t not in b]), (other, one, [t for t in b if t not in a])):
+        if names:
+            more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+            return f"{has} has {', '.join(map(repr, names[:3]))}{more}, which {lacks} does not have"
+    place = next((place for place, (x, y) in enumerate(zip(a, b, strict=False)) if x != y), min(len(a), len(b)))
+    return f"feature {place} is {_at(a, place)} in {one} and {_at(b, place)} in {other}"
+
+
+def _at(names: list[str], place: int) -> str:
+    return repr(names[place]) if place < len(names) else "missing"
+
+
+def _dataset_stats(shards: list[pb.ShardStats], max_categories: int) -> pb.DatasetStats:
+    names = sorted({name for shard in shards for name in shard.names})
+    labels = () if names else combined(map(labels_of, shards))
+    label_mean, label_deviation = _label_scaling(shards)
+    return pb.DatasetStats(
+        rows=sum(shard.rows for shard in shards),
+        features=max(shard.features for shard in shards),
+        classes=len(names or labels),
+        columns=next((shard.columns for shard in shards if shard.columns), ()),
+        label=next((shard.label for shard in shards if shard.label), ""),
+        notes=[*dict.fromkeys(note for shard in shards for note in shard.notes)][:MAX_NOTES],
+        left_out_rows=min(sum(shard.left_out_rows for shard in shards), 2**64 - 1),
+        labels=to_send(labels),
+        sparse=any(shard.sparse for shard in shards),
+        names=names,
+        categories=[_categories(each.column, shards, max_categories) for each in shards[0].categories],
+        weight=sum(shard.weight for shard in shards),
+        dates=shards[0].dates,
+        label_type=common_type([shard.label_type for shard in shards]),
+        source_version=next((shard.source_version for shard in shards if shard.source_version), ""),
+        label_mean=label_mean,
+        label_deviation=label_deviation,
+        class_sizes=_class_sizes(shards),
+    )
+
+
+def _label_scaling(shards: list[pb.ShardStats]) -> tuple[float, float]:
+    """Return the mean and the deviation of all labels, see `DatasetStats.label_deviation`."""
+    if not all(shard.HasField("label_variance") for shard in shards):
+        return 0.0, 0.0
+    has_weights = any(shard.weight for shard in shards)
+    counts = np.array([[shard.weight if has_weights else shard.rows] for shard in shards], np.float64)
+    total = combine(
+        [
+            Moments(count, np.array([shard.label_mean]), count * shard.label_variance)
+            for shard, count in zip(shards, counts, strict=True)
+        ]
+    )
+    if total.overflown.size:
+        raise DataError("the labels are too large to have a finite deviation: scale them down")
+    return float(total.mean[0]), float(total.std[0]) or 1.0
+
+
+def _class_sizes(shards: list[pb.ShardStats]) -> list[pb.ClassSize]:
+    sizes = defaultdict[str, float](float)
+    for each in (size for shard in shards for size in shard.class_sizes):
+        sizes[each.label] += each.weight
+    return [pb.ClassSize(label=label, weight=sizes[label]) for label in sorted(sizes)]
+
+
+def _categories(column: int, shards: list[pb.ShardStats], max_categories: int) -> pb.Categories:
+    """Merge a column's categories across all shards. If there are many, only the frequent ones get a feature."""
+    found = [each for shard in shards for each in shard.categories if each.column == column]
+    if not shards[0].features:
+        values = {value for each in found for value in each.values}
+        if len(values) > max_categories or any(each.many for each in found):
+            return pb.Categories(column=column, many=True)
+        return pb.Categories(column=column, values=sorted(values), whole=all(each.whole for each in found))
+    counts = Counter[str]()
+    for each in found:
+        # Categories without counts come from earlier data.
+        counts.update(dict(zip(each.values, each.counts or [2] * len(each.values), strict=True)))
+    rest = any(each.rest for each in found)
+    if len(counts) > min(FEW_TEXTS, max_categories) and (not rest or any(each.counts for each in found)):
+        # If few features are allowed, a category that occurs only once does not get one.
+        least = 2 if max_categories <= FEW_CATEGORIES else 1
+        chosen = sorted((-count, value) for value, count in counts.items() if count >= least)[:max_categories]
+        rest |= len(chosen) < len(counts)
+        counts = Counter({value: -count for count, value in chosen})
+    return pb.Categories(column=column, values=sorted(counts), rest=rest)
+
+
+def _moments(held: list[_Held], stats: pb.DatasetStats) -> Moments:
+    """Return the moments of all rows. A missing value counts as the mean."""
+    parts, features = [], _moment_columns(stats)
+    for each in held:
+        if each.moments is None:
+            raise DataError(f"the job needs the means of {each}, which sent none")
+        # In a sparse shard, all features after its last one are zero.
+        missing = np.zeros(features - _moment_columns(each.stats))
+        mean, m2 = (np.concatenate([part, missing]) for part in (each.moments.mean, each.moments.m2))
+        count = each.moments.count
+        if not isinstance(count, int):
+            count = np.concatenate([count, missing + (each.stats.weight or each.stats.rows)])
+        parts.append(Moments(count, mean, m2))
+    total = combine(parts)
+    if not isinstance(total.count, int):
+        if not total.count.any():
+            raise DataError("the weights of all rows are 0, or all cells are empty, so there is nothing to learn")
+        if (total.count == 0).any():
+            column = int(np.argmin(total.count))
+            name = repr(stats.columns[column]) if column < len(stats.columns) else str(column)
+            raise DataError(f"column {name} has no value in any row. Leave it out: ignore = [{name}]")
+        total = Moments(stats.rows, total.mean, total.m2 * (stats.rows / (stats.weight or stats.rows)))
+    if total.overflown.size:
+        number = int(total.overflown[0])
+        what = f"feature {stats.columns[number]!r}" if number < len(stats.columns) else f"feature {number}"
+        largest = max((part.mean[number] for part in parts), key=abs)
+        raise DataError(
+            f"{what} has no finite deviation over all shards: its mean is {largest:g} in one of them. Scale the column "
+            f"down, leave it out or set {flag('data.standardize', False)}"
+        )
+    return total

@@ -1,0 +1,167 @@
+"""The earlier jobs of a server: how they ended, and their results for clients that come back later."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.followers import Followers
+from paramserver.server.engine import events as ev
+from paramserver.server.partition.export import Captured, chained, in_chunks, merged, stream
+from paramserver.server.partition.store import Frozen
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.server.storage.snapshot_transfer import belongs_to, chunks
+from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import JobFailed, JobLost
+from paramserver.wire.job.methods import BUILT_IN, Methods, load_nothing
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.embeddings import tables_to_proto
+
+#: Number of earlier jobs whose outcome the server remembers.
+MOST_ENDS = 1000
+
+#: Seconds for which a result stays in memory, because a client first watches the job and then pulls its parameters.
+KEPT_S = 60.0
+
+
+class End(NamedTuple):
+    """How a job has ended."""
+
+    #: `done`, `stopped` or `failed`.
+    status: str
+    reason: str
+    #: A `states.FailureKind`.
+    failure: str = ""
+
+    def __str__(self) -> str:
+        return f"is over ({self.status}: {self.reason})"
+
+
+class SavedResult(Controller):
+    """An earlier job, as clients read it from its last snapshots, one for each partition.
+
+    It never trains, so it has no store and needs none of the user's code, which may be gone by now.
+    """
+
+    def __init__(self, snapshots: Sequence[Snapshot]) -> None:
+        super().__init__(replace(snapshots[0], parameters=None), {}, time.monotonic, 0, load_nothing)
+        self._snapshots = snapshots
+        self._parts = [snapshot.parameters for snapshot in snapshots if snapshot.parameters is not None]
+
+    def _methods_of(self, job: Job) -> Methods:  # noqa: ARG002
+        return BUILT_IN
+
+    async def capture(self, best: bool = False) -> Captured:
+        """Return the last θ, or the best one, see `Controller.capture`."""
+        version = self.engine.validation.state.best_version
+        parts = [part.best for part in self._parts if part.best is not None and part.best.version == version]
+        if not best or len(parts) < len(self._parts):
+            parts = [Frozen(self.engine.version, part.theta, part.tables) for part in self._parts]
+        layout = pb.Layout(tensors=self._parts[0].layout.whole.to_proto())
+        layout.tables.extend(tables_to_proto({name: contents.table for name, contents in parts[0].tables.items()}))
+        tables = [merged([stream(part.tables[name]) for part in parts]) for name in parts[0].tables]
+        return Captured(parts[0].version, layout, chained([in_chunks(part.theta) for part in parts]), tables)
+
+    async def snapshot_chunks(self) -> AsyncIterator[pb.SnapshotChunk]:
+        """Stream the snapshots."""
+        for partition, snapshot in enumerate(self._snapshots):
+            for chunk in chunks(snapshot, partition):
+                yield chunk
+
+    @property
+    def table_rows(self) -> dict[str, int]:
+        """Number of rows of each embedding table, by name."""
+        return {name: sum(part.tables[name].keys.size for part in self._parts) for name in self._parts[0].tables}
+
+    @property
+    def removed_rows(self) -> int:
+        """Number of rows that were removed from embedding tables."""
+        return sum(contents.removed for part in self._parts for contents in part.tables.values())
+
+
+class EarlierJobs:
+    """Remembers earlier jobs; with a state directory, also those of earlier processes. Belongs to the event loop."""
+
+    def __init__(self, directory: StateDirectory | None, followers: Followers) -> None:
+        self._directory = directory
+        self._followers = followers
+        #: By job id, in order.
+        self.ends: dict[str, End] = {}
+        self._results: dict[str, asyncio.Task[Controller]] = {}
+        for _, found in () if directory is None else directory.finished():
+            if engine := found["engine"]:
+                # No snapshot is taken when a job fails, so its last snapshot is still in phase train.
+                is_failed = engine["phase"] == "train"
+                end = End("failed", "the reason was not saved") if is_failed else End(engine["phase"], engine["reason"])
+                self.ends[found["job_id"]] = end
+
+    def add(self, run: Controller) -> None:
+        """Remember how a job has ended."""
+        engine = run.engine
+        self.ends[run.job_id] = End(engine.phase, engine.reason, engine.failure)
+        if len(self.ends) > MOST_ENDS:
+            del self.ends[next(iter(self.ends))]
+
+    def forget(self, job_id: str) -> None:
+        """Forget a job that is starting again."""
+        self.ends.pop(job_id, None)
+        self._results.pop(job_id, None)
+
+    async def snapshots(self, job_id: str) -> list[Snapshot]:
+        """Return the last snapshots of an earlier job, one for each server; empty unless all have one of that version.
+
+        Raises:
+            Unreachable: while a follower is missing.
+        """
+        if self._directory is None or job_id not in self.ends:
+            return []
+        own = await asyncio.get_running_loop().run_in_executor(None, self._directory.read_finished, job_id)
+        self._followers.check()
+        if own is None or own.parameters is None or own.job.server.partitions != 1 + len(self._followers.remotes):
+            return []
+        snapshots = [own]
+        for remote in self._followers.remotes:
+            part = await remote.finished(job_id)
+            if part is None or not belongs_to(part.version, own.version, own.job):
+                return []
+            snapshots.append(part)
+        return snapshots
+
+    async def result(self, job_id: str) -> Controller:
+        """Return an earlier job with its last parameters.
+
+        Raises:
+            JobFailed: if the parameters are not on the servers' disks.
+            Unreachable: while a follower is missing.
+        """
+        loading = self._results.get(job_id)
+        if loading is None:
+            loading = self._results[job_id] = asyncio.create_task(self._load(job_id))
+            loading.add_done_callback(lambda done: self._forget_later(job_id, done))
+        # A client may time out before large parameters are read. Its next request then finds them in memory.
+        return await asyncio.shield(loading)
+
+    def _forget_later(self, job_id: str, done: asyncio.Task[Controller]) -> None:
+        # Errors are not cached, because the next attempt may succeed.
+        delay_s = 0.0 if done.cancelled() or done.exception() else KEPT_S
+        asyncio.get_running_loop().call_later(delay_s, self._results.pop, job_id, None)
+
+    async def _load(self, job_id: str) -> Controller:
+        end = self.ends[job_id]
+        # A client that waits for a job must not continue it if it has failed or somebody has stopped it.
+        gone = JobLost if end.status == "done" else JobFailed
+        snapshots = await self.snapshots(job_id)
+        if not snapshots:
+            raise gone(f"job {job_id} {end}, and the server no longer has its parameters")
+        run = SavedResult(snapshots)
+        if not run.engine.ended:
+            reason = end.reason
+            if end.status != "failed":
+                reason = f"the job {end}, but only version {run.engine.version} of its parameters could be saved"
+            run.engine.handle(ev.Broken(reason, end.failure), time.monotonic())
+        return run

@@ -1,0 +1,204 @@
+"""The connections from the coordinator to the other servers. With one server there are none, and none is ever lost.
+
+If a server is lost, the coordinator disconnects the workers and starts over: all servers roll back to the newest
+version that they can all restore. So recovery works the same way, whichever server died.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import random
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Protocol
+
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.remote_partition import RemotePartition
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import ParamserverError, StateError, Unreachable
+from paramserver.wire.tensors.partitions import Place, parts_of
+
+log = logging.getLogger(__name__)
+
+FIRST_PAUSE_S = 0.05
+LONGEST_PAUSE_S = 1.0
+
+
+class Host(Protocol):
+    """The job manager, as its connections need it."""
+
+    async def roll_back(self, followings: Sequence[pb.Following]) -> None:
+        """Bring all servers to one version, given what the followers can restore."""
+
+    def suspend(self, error: ParamserverError) -> None:
+        """Stop training, because a follower is lost."""
+
+    def take_report(self, remote: RemotePartition, report: pb.FollowResponse) -> None:
+        """Handle a report of a follower."""
+
+
+class Followers:
+    """Keeps a `RemotePartition` open to each address, in the order of the partitions."""
+
+    def __init__(self, addresses: Sequence[str]) -> None:
+        self._addresses = addresses
+        #: Replaced with every attempt to connect.
+        self.remotes: list[RemotePartition] = []
+        #: Identifies the attempt, see `Lead`.
+        self.cluster = b""
+        #: All servers are connected and at one version, so workers may join.
+        self.is_open = not addresses
+        self._opened = asyncio.Event()
+        self.why_not_open = "the other servers have not been reached yet"
+
+    def check(self) -> None:
+        """Raise `Unreachable` while a follower is missing."""
+        if not self.is_open:
+            raise Unreachable(self.why_not_open)
+
+    async def wait_briefly(self) -> None:
+        """Wait until all followers are connected, but only for a few attempts."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(5 * LONGEST_PAUSE_S):
+                await self._opened.wait()
+
+    async def lead(self, host: Host, changed: Callable[[], None]) -> None:
+        """Connect to the followers, and again whenever one is lost, until cancelled; call `changed` after each."""
+        pause_s, said = FIRST_PAUSE_S, ""
+        while True:
+            began = time.monotonic()
+            try:
+                await self._lead_once(host, changed)
+            except ParamserverError as error:
+                self.why_not_open = str(error)
+            pause_s = FIRST_PAUSE_S if time.monotonic() - began > LONGEST_PAUSE_S else min(2 * pause_s, LONGEST_PAUSE_S)
+            if self.why_not_open != said:
+                said = self.why_not_open
+                log.warning("%s; trying to reach all servers again", said)
+            changed()
+            await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
+
+    async def _lead_once(self, host: Host, changed: Callable[[], None]) -> None:
+        """Lead the followers until one is lost."""
+        lost: ParamserverError = Unreachable("the server is shutting down")
+        try:
+            if not self.is_open:
+                await self._connect(host)
+                changed()
+            never = asyncio.get_running_loop().create_future()
+            await asyncio.gather(never, *(asyncio.shield(remote.broken) for remote in self.remotes))
+        except ParamserverError as error:
+            lost = Unreachable(str(error))
+            raise
+        finally:
+            self.is_open = False
+            self._opened.clear()
+            host.suspend(lost)
+            for remote in self.remotes:
+                await remote.close()
+
+    async def _connect(self, host: Host) -> None:
+        self.cluster, count = os.urandom(8), len(self._addresses) + 1
+        self.remotes = [
+            RemotePartition(address, number, count, host.take_report)
+            for number, address in enumerate(self._addresses, start=1)
+        ]
+        await host.roll_back(await asyncio.gather(*(remote.open(self.cluster) for remote in self.remotes)))
+        self.is_open = True
+        self._opened.set()
+        log.info("leads %s", ", ".join(remote.name for remote in self.remotes))
+
+    def reconnect(self, error: ParamserverError) -> None:
+        """Give up the connections, so that all servers return to their last common version."""
+        for remote in self.remotes:
+            remote.break_off(error)
+
+    def describe_missing(self, job_id: str, reaches: Sequence[Sequence[tuple[int, int]]]) -> str:
+        """Explain which servers lack the state of a job, and what to do; for `reaches` see `newest_common`."""
+        if not any(reaches):
+            return f"no server has a snapshot of job {job_id}"
+        names = [str(Place(0, len(reaches))), *(remote.name for remote in self.remotes)]
+        there = [f"{name} has version {max(r)[1]}" for name, r in zip(names, reaches, strict=True) if r]
+        lacking = [name for name, r in zip(names, reaches, strict=True) if not r]
+        have = "has" if len(lacking) == 1 else "have"
+        found = (
+            f"{' and '.join(lacking)} {have} no readable state of job {job_id}"
+            if lacking
+            else f"job {job_id} cannot continue"
+        )
+        return (
+            f"{found}, while {', '.join(there)}; nothing was deleted: start every server with its own state directory "
+            "(--state), or, to give the job up, start the coordinator with an empty one and submit the job again"
+        )
+
+    def describe_left_over(self, followings: Sequence[pb.Following]) -> str:
+        """Describe the job that followers keep while this server has none; empty if they have none either."""
+        for remote, following in zip(self.remotes, followings, strict=True):
+            if following.versions:
+                found = (
+                    f"the coordinator has no job, but {remote.name} keeps version {max(following.reaches)} of job "
+                    f"{following.job_id}: to continue it, start the coordinator with its own state directory "
+                    "(--state); the next job replaces it"
+                )
+                log.warning("%s", found)
+                return found
+        return ""
+
+    def describe(self, run: Controller | None, own: pb.PartitionStatus) -> list[pb.PartitionStatus]:
+        """Describe all servers, given the traffic of this one; nothing if it is the only one."""
+        own.state = "ready" if self.is_open else self.why_not_open
+        own.ready = self.is_open
+        statuses = [own] if self._addresses else []
+        for remote in self.remotes:
+            statuses.append(
+                pb.PartitionStatus(
+                    partition=remote.partition,
+                    address=remote.address,
+                    state="ready" if self.is_open else remote.state,
+                    ready=self.is_open,
+                    version=remote.beat.version,
+                    bytes_received=remote.beat.bytes_received,
+                    bytes_sent=remote.beat.bytes_sent,
+                )
+            )
+        if run is not None and run.store is not None:
+            for status, part in zip(statuses, parts_of(run.store.layout.whole, run.job), strict=False):
+                status.start, status.elements = part.start, part.size
+        return statuses
+
+
+async def begin_on_remotes(
+    run: Controller, version: int | None = None, source: pb.Begin.Source = pb.Begin.SOURCE_UNSPECIFIED
+) -> None:
+    """Begin a job on its remote partitions, from the start or from a version.
+
+    Raises:
+        StateError: if a follower cannot do so.
+        Unreachable: if one is lost.
+    """
+    engine = run.engine
+    best = engine.validation.state.best_version
+    # The followers' snapshots may have an older policy, and do not know whether the job is over.
+    begin = pb.Begin(
+        job_id=run.job_id,
+        job_json=run.submitted.to_json(),
+        version=version,
+        term=engine.term,
+        train_json=run.job.train.to_json(),
+        source=source,
+        total_steps=engine.total_steps,
+        best=best,
+    )
+    answers = [remote.ask("begun", pb.FollowRequest(begin=begin)) for remote in run.remotes]
+    reports = [(await answer).begun for answer in answers]
+    for remote, begun in zip(run.remotes, reports, strict=True):
+        if begun.error:
+            raise StateError(f"{remote.name}: {begun.error}")
+        if begun.best != best:
+            # The servers restored snapshots of different versions, so their parts of the best θ do not match.
+            engine.validation.forget_best()
+        if engine.ended:
+            remote.end(engine.reason)

@@ -1,0 +1,735 @@
+"""The host of jobs: takes submissions and workers, and restores, saves and replaces the current job."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import math
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from paramserver.server.controller.checkpointer import Checkpointer
+from paramserver.server.controller.continuation import check_same_problem, continued
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.earlier_jobs import EarlierJobs, End
+from paramserver.server.controller.followers import Followers, begin_on_remotes
+from paramserver.server.controller.loop_controller import LoopController
+from paramserver.server.controller.readers import Readers
+from paramserver.server.controller.recovery import newest_common, read_version, replayed
+from paramserver.server.controller.remote_partition import RemotePartition
+from paramserver.server.engine import events as ev
+from paramserver.server.partition.delivery import send_end
+from paramserver.server.partition.worker_host import WorkerHost
+from paramserver.server.partition.worker_session import Session
+from paramserver.server.storage.loop_states import LoopStates
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.server.storage.state_directory import Reach, Saved, StateDirectory
+from paramserver.server.storage.wal import WriteAheadLog
+from paramserver.server.storage.wal_reader import remove_segments
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import (
+    Busy,
+    JobFailed,
+    JobLost,
+    NotReady,
+    NotSaved,
+    ParamserverError,
+    RequestError,
+    StateError,
+    Unreachable,
+)
+from paramserver.wire.job.methods import Loader, load_nothing
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.partitions import Place
+from paramserver.wire.transport.malloc import release_free_memory
+
+log = logging.getLogger(__name__)
+
+#: If a timer fires this late, the process was stopped or busy with one long update, and messages are waiting unread.
+LATE_S = 0.2
+#: Time to read them before workers are judged silent.
+CATCH_UP_S = 0.1
+
+
+class JobManager(WorkerHost):
+    """The server that clients talk to, and that holds partition 0. It runs one job at a time.
+
+    A job's `Controller` knows neither time nor disk. This class gives it a timer and a `Checkpointer`, and makes a new
+    one whenever the job begins from a snapshot: after a submission, a restart, a request to resume, or the loss of a
+    follower. All of these take the same two steps, `_controller` and `_begin`.
+
+    Invariants:
+        - A submission is answered only when the job is on disk. The previous job is replaced only when its end is on
+          disk and its clients have their results.
+        - Workers and jobs are accepted only while all followers are connected and at one version. `lead` must run to
+          connect them. Without followers, a job in the state directory continues at once.
+        - Lease terms never repeat, across jobs and restarts.
+
+    Args:
+        directory: keeps the jobs; None: nothing survives the process.
+        peers: addresses of the followers, in the order of their partitions.
+        load: loads the user's methods that jobs name.
+    """
+
+    def __init__(
+        self, directory: StateDirectory | None = None, peers: Sequence[str] = (), load: Loader = load_nothing
+    ) -> None:
+        super().__init__(Place(0, 1 + len(peers)))
+        self.run: Controller | None = None
+        self.followers = Followers(peers)
+        self._directory = directory
+        self._load = load
+        self.readers = Readers()
+        self.loop_states = LoopStates(None if directory is None else directory.path)
+        self.earlier = EarlierJobs(directory, self.followers)
+        #: Held from the check of the previous job until the next job has started.
+        self._submitting = asyncio.Lock()
+        #: None if the job is not saved to disk.
+        self._checkpointer: Checkpointer | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        #: The job's phase after the last event.
+        self._phase = ""
+        self._is_end_logged = False
+        #: Describes a job that followers keep and this server does not have.
+        self._left_over = ""
+        #: Workers cannot join while a job is replaced with one of the same id.
+        self._is_replacing = False
+        #: See `StatusResponse.lacks_state`.
+        self.lacks_state = False
+        #: Set and replaced when the job starts, ends or changes its policy, to wake watchers.
+        self.changed = asyncio.Event()
+        if directory is None or (snapshot := directory.take_newest()) is None:
+            return
+        if self.followers.is_open:
+            self._begin(run := self._controller(replayed(directory, snapshot, load)))
+            log.info("job %s is in its %s phase at version %d", run.job_id, run.engine.phase, run.engine.version)
+        else:
+            # For the status only. The job continues once all servers connect, perhaps from an earlier version.
+            self.run = self._controller(snapshot)
+            self.run.abandon(Unreachable(self.followers.why_not_open))
+
+    async def submit(self, job_id: str, job: Job, user: str = "") -> None:
+        """Start a job and, if it is durable, wait until it is on disk. A repeated submission changes nothing.
+
+        Clients of the previous job first get its outcome and parameters. `user` says who submits the job.
+
+        Raises:
+            Busy: if another job is running, or clients still read the parameters of the previous one.
+            JobError: if the server cannot load a method that the job names.
+            JobFailed: if the job has already ended and its parameters are gone. Training it again needs a new id.
+            StateError: if the job cannot be written to disk.
+            Unreachable: while a follower is missing.
+        """
+        self.followers.check()
+        self._check_partitions(job)
+        async with self._submitting:
+            if self.run is not None and self.run.job_id == job_id and self.run.submitted == job:
+                return
+            if job_id in self.earlier.ends and (await self.earlier.result(job_id)).submitted == job:
+                return
+            await self._until_free()
+            await self._replace(Snapshot.first(job_id, job, user))
+
+    async def resume(
+        self, job_id: str, job: Job, user: str = "", steps: int = -1, sent: Sequence[Snapshot] = ()
+    ) -> bool:
+        """Continue a job from its most advanced state, see `continued`. A repeated call changes nothing.
+
+        Args:
+            steps: `Snapshot.finished_steps` of the client's snapshot; -1 if it has none.
+            sent: that snapshot, one for each server; empty if the client has not sent it yet.
+
+        Returns:
+            False if the client must send its snapshot or, if it has none, submit the job.
+
+        Raises:
+            RequestError: if the job is shorter than the saved one or a different problem, or the snapshot does not fit.
+            Busy, JobError, StateError, Unreachable: as `submit`.
+        """
+        if self.lacks_state and self.run is not None and self.run.job_id == job_id and steps >= 0:
+            # A server has lost its part, so only the client's snapshot can help.
+            check_same_problem(self.run.submitted, job)
+            if not sent:
+                return False
+            _checked(sent[0], job)
+            # Without a job, the next attempt to lead the followers succeeds.
+            self.run, self.lacks_state = None, False
+            await self.followers.wait_briefly()
+        self.followers.check()
+        self._check_partitions(job)
+        async with self._submitting:
+            run = self.run if self.run is not None and self.run.job_id == job_id else None
+            if run is not None:
+                check_same_problem(run.submitted, job)
+                is_running = not run.engine.ended and min(run.engine.clocks) - (run.store is None) >= steps
+                if run.submitted == job and (is_running or (run.engine.phase == "done" and not run.is_given_up)):
+                    return True
+            kept = await self.earlier.snapshots(job_id) if run is None else []
+            own = next(iter(kept), None) if run is None else await self._last_snapshot(run)
+            if own is None and steps < 0:
+                # The client submits the job next.
+                self.earlier.forget(job_id)
+                return False
+            first = None if own is None else _checked(own, job)
+            if run is None and _is_done(own) and _is_done(first):
+                # Clients can read its result among the earlier jobs.
+                return True
+            if run is None:
+                await self._until_free()
+            if first is None or first.finished_steps < steps:
+                if not sent:
+                    return False
+                first = replace(_checked(sent[0], job), job_id=job_id)
+            else:
+                sent = kept
+            await self._continue(run, replace(first, submitted_by=user), sent)
+            return True
+
+    async def _continue(self, run: Controller | None, first: Snapshot, sent: Sequence[Snapshot]) -> None:
+        """Begin a job at `first`; `run` is the current job if it has the same id."""
+        if run is None:
+            await self._replace(first, sent)
+            return
+        # Workers tell jobs apart by id, so they need a new stream. While they are disconnected, θ cannot change.
+        self._is_replacing = True
+        try:
+            was_running = not run.engine.ended
+            self.end_streams()
+            for name in list(self.sessions):
+                del self.sessions[name]
+                run.feed(ev.Left(name, "the job is resumed", died=False))
+            if was_running and not sent:
+                first = replace(continued(await self._last_snapshot(run), first.job), submitted_by=first.submitted_by)
+            await self._replace(first, sent)
+        finally:
+            self._is_replacing = False
+
+    async def _last_snapshot(self, run: Controller) -> Snapshot:
+        """Return the state from which the current job can continue, which may be its beginning."""
+        if run.is_given_up:
+            return Snapshot.first(run.job_id, run.submitted)
+        snapshot = await run.between_events(run.snapshot)
+        if snapshot.engine is not None or run.engine.phase != "failed":
+            return snapshot
+        # The failure may have corrupted θ in memory.
+        await self.until_idle()
+        if run.wal is not None:
+            await run.wal.until_written()
+        saved = await asyncio.get_running_loop().run_in_executor(None, self._read_newest, run)
+        return saved or snapshot
+
+    def _read_newest(self, run: Controller) -> Snapshot | None:
+        if self._directory is None or (snapshot := self._directory.newest(run.engine.version)) is None:
+            return None
+        # The logs of other servers may be shorter.
+        until = None if run.wal is None else max(snapshot.version, run.wal.durable)
+        return replayed(self._directory, snapshot, self._load, until) if snapshot.job_id == run.job_id else None
+
+    def _check_partitions(self, job: Job) -> None:
+        if job.server.partitions != self.place.partitions:
+            raise RequestError(
+                f"server.partitions = {job.server.partitions}, but this is {self.place}: "
+                f"allowed here is {self.place.partitions}"
+            )
+
+    async def _until_free(self) -> None:
+        """Wait until the end of the current job is on disk, and its clients have their results.
+
+        Raises:
+            Busy: if the job is running, or clients are still reading its parameters.
+        """
+        if self.run is not None and self.run.engine.ended:
+            await self.until_idle()
+            await self.readers.until_gone(self.run.job_id)
+        # If a follower was lost meanwhile, the last job continues.
+        if self.run is not None and not self.run.engine.ended:
+            engine = self.run.engine
+            owner = f" of {self.run.submitted_by}" if self.run.submitted_by else ""
+            step = f"{min(engine.clocks)} of {engine.total_steps or '?'}"
+            step = str(self.run.round) if isinstance(self.run, LoopController) else step
+            raise Busy(
+                f"job {self.run.job_id}{owner} ({self.run.job.task.use}) is running, at step {step}: "
+                "wait for it with `paramserver train --wait`, or end it with "
+                "`paramserver stop`. If it is yours, follow it with --run and its run directory"
+            )
+
+    async def _replace(self, first: Snapshot, sent: Sequence[Snapshot] = ()) -> None:
+        """Make the job of a snapshot the current one; for `sent` see `resume`."""
+        before, run = self.run, self._controller(first)
+        # The last snapshot of the previous job must not overwrite the first of this one.
+        previous, self._checkpointer = self._checkpointer, None
+        try:
+            if previous is not None:
+                await previous.make_room()
+            await self._move_followers(before, run, sent)
+            self._save_submission(first)
+        except BaseException:
+            # The previous job stays the current one, but the followers may have left it already.
+            if previous is not None and before is not None and before.lost is None:
+                previous.resume()
+                self._checkpointer = previous
+            elif previous is not None:
+                await previous.drop()
+            raise
+        if previous is not None:
+            await previous.drop()
+        # The references are dropped for the collection below.
+        replaces, before, previous = self.run is not None, None, None
+        if self.run is not None and self.run.job_id != run.job_id:
+            self.earlier.add(self.run)
+        self.earlier.forget(run.job_id)
+        self._begin(run)
+        # Starts the time limit of shards without a worker.
+        run.feed(ev.Tick())
+        for session in () if run.engine.ended else list(self.sessions.values()):
+            run.welcome(session)
+        self.set_timer()
+        if replaces:
+            # A job's objects form reference cycles, so only the garbage collector can free the previous job.
+            gc.collect()
+            release_free_memory()
+
+    async def find(self, job_id: str) -> Controller:
+        """Return a job as `current_job` does, or an earlier one with its last parameters.
+
+        Raises:
+            JobFailed: if the server does not have that job, or no longer has its parameters.
+            NotReady: if no job was submitted.
+        """
+        if job_id in self.earlier.ends and (self.run is None or self.run.job_id != job_id):
+            return await self.earlier.result(job_id)
+        if (run := self.current_job(job_id)) is None:
+            raise NotReady("no job was submitted")
+        return run
+
+    def current_job(self, job_id: str) -> Controller | None:
+        """Return the job with this id, or the current one for an empty id; None if there is none.
+
+        Raises:
+            JobFailed: if the server has another job now, or never had this one.
+        """
+        run = self.run
+        if not job_id or (run is not None and run.job_id == job_id):
+            return run
+        current = "no job" if run is None else f"job {run.job_id}"
+        if job_id in self.earlier.ends:
+            raise JobFailed(f"job {job_id} {self.earlier.ends[job_id]}: the server has {current} now")
+        raise JobLost(
+            f"the server does not know job {job_id}, it has {current}: it may have been started without the state "
+            "directory (--state) of that job"
+        )
+
+    async def _move_followers(self, before: Controller | None, run: Controller, sent: Sequence[Snapshot]) -> None:
+        """Let the followers leave the previous job and begin the next; for `sent` see `resume`."""
+        if before is not None:
+            # Otherwise a reader of the previous job would get the new job's θ from the followers.
+            await before.release_remotes()
+        source = pb.Begin.SOURCE_UNSPECIFIED
+        if sent and run.store is not None:
+            source = pb.Begin.SOURCE_SENT
+            for remote, snapshot in zip(run.remotes, sent[1:], strict=True):
+                await remote.send_snapshot(snapshot)
+        elif run.store is not None and before is not None and before.engine.phase != "failed":
+            source = pb.Begin.SOURCE_MEMORY
+        try:
+            await begin_on_remotes(run, None if run.store is None else run.engine.version, source)
+        except StateError as error:
+            if before is not None and not before.engine.ended:
+                self.followers.reconnect(error)
+            raise
+        self.followers.check()
+
+    def _save_submission(self, first: Snapshot) -> None:
+        """Write a new job to the state directory. It replaces the previous job there.
+
+        Raises:
+            StateError: if it cannot be written.
+        """
+        if self._directory is None:
+            return
+        # Blocking is harmless here: no job is running, so no worker has to wait.
+        try:
+            if first.job.server.durability == "none":
+                self._directory.clear()
+                remove_segments(self._directory.path)
+            else:
+                self._directory.begin(first)
+        except StateError as error:
+            raise StateError(f"the server takes no new job, because it cannot save one: {error}") from None
+
+    async def set_policy(self, changes: Mapping[str, str | int]) -> Controller:
+        """Switch the policy of the running job, and return the job.
+
+        Raises:
+            JobError: if the job would be invalid. Nothing changes then.
+            NotReady: if no job is running.
+        """
+        if self.run is None or self.run.engine.ended:
+            raise NotReady("no job is running")
+        run = self.run
+        run.set_policy(changes)
+        await run.until_handled()
+        self._publish_change()
+        return run
+
+    @property
+    def durability(self) -> str:
+        """A description of what survives the end of this process."""
+        if self._checkpointer is not None:
+            return self._checkpointer.describe()
+        if self.run is None:
+            return ""
+        if isinstance(self.run, LoopController):
+            saved = self.run.saved
+            what = "no state is saved yet" if saved is None else f"the state after step {saved.round} is saved"
+            where = "" if self._directory else ", but only until the server ends: it has no state directory (--state)"
+            return what + where
+        if self._directory is None:
+            why = "the server has no state directory (--state)"
+        else:
+            asked = self.run.job.server.durability == "none"
+            why = "as the job asks for" if asked else "its files were removed for the next job"
+        return f"none: nothing of this job survives the server process; {why}"
+
+    def waits(self) -> list[pb.Wait]:
+        """Return what holds the job up: the disk if the write-ahead log waits for it, otherwise workers."""
+        if self.run is None:
+            return []
+        disk = None if self.run.wal is None or self.run.engine.ended else self.run.wal.wait
+        return self.run.engine.waits(time.monotonic()) if disk is None else [disk]
+
+    async def save(self) -> Saved:
+        """Take a snapshot of the job now.
+
+        Raises:
+            NotReady: if there are no parameters.
+            StateError: if the server keeps no snapshots of the job, or cannot write one.
+        """
+        if self.run is None:
+            raise NotReady("no job was submitted")
+        if self.run.job.is_loop:
+            raise StateError(f"a training loop saves its state by itself: {self.durability}")
+        if self._checkpointer is None:
+            raise StateError(f"durability is {self.durability}")
+        return await self._checkpointer.save()
+
+    async def until_idle(self) -> None:
+        """Wait until no server writes a snapshot. The last one may have failed, see `until_saved`.
+
+        Raises:
+            Unreachable: if a follower is lost, since all servers then return to an earlier version.
+        """
+        run = self.run
+        if run is not None and not run.is_given_up:
+            # The last event may be only partly handled.
+            await run.until_handled()
+        if self._checkpointer is not None:
+            await self._checkpointer.until_idle()
+        if run is not None and not run.is_given_up:
+            run.check_remotes()
+
+    async def until_saved(self, change: str) -> None:
+        """Wait until a change to a durable job is on disk; `change` describes it in the error message.
+
+        Raises:
+            NotSaved: if it could not be written. The change still takes effect.
+        """
+        await self.until_idle()
+        if self._checkpointer is not None and (error := self._checkpointer.error):
+            raise NotSaved(
+                f"{change}, but this is not on disk, so a restart of the server would undo it: {error}; once the disk "
+                "can be written, `paramserver checkpoint` saves it"
+            )
+
+    async def close(self) -> None:
+        """Save any unsaved state before the process ends."""
+        checkpointer, self._checkpointer = self._checkpointer, None
+        if checkpointer is not None:
+            await checkpointer.close()
+        self.loop_states.close()
+
+    def _controller(self, start: Snapshot) -> Controller:
+        """Return a controller that continues from a snapshot.
+
+        Raises:
+            JobError: if the server cannot load a method that the job names.
+            StateError: if the snapshot does not fit its job or this server.
+        """
+        first_term = 0 if self._directory is None else self._directory.first_term
+        term = first_term if self.run is None else self.run.engine.term
+        try:
+            arguments = start, self.sessions, time.monotonic, term, self._load, self.followers.remotes
+            if start.job.is_loop:
+                return LoopController(*arguments, saved=self.loop_states.newest(start.job.loop_name))
+            return Controller(*arguments)
+        except (KeyError, ValueError, TypeError) as error:
+            raise StateError(f"the snapshot does not fit its job: {error!r}") from None
+
+    def _begin(self, run: Controller) -> None:
+        """Make a controller the current one. Its state must be on disk, and the followers must have begun."""
+        self.run, self._checkpointer = run, None
+        self._phase, self._is_end_logged = run.engine.phase, run.engine.ended
+        durability, directory = run.job.server.durability, self._directory
+        if durability != "none" and directory is not None:
+            remove_segments(directory.path, but_of=directory.tag)
+            if durability == "log":
+                run.wal = WriteAheadLog(run, directory, len(run.remotes))
+            self._checkpointer = Checkpointer(run, directory)
+        elif directory is None or not run.job.is_loop:
+            log.warning("durability is %s", self.durability)
+        run.after_event = self._after_event
+        run.confirm_end()
+        self.set_timer()
+        self._publish_change()
+
+    async def lead(self) -> None:
+        """Keep the followers connected until cancelled."""
+        await self.followers.lead(self, self._publish_change)
+
+    def suspend(self, error: ParamserverError) -> None:
+        """Stop training, because a follower is lost."""
+        if self.run is not None:
+            self.run.abandon(error)
+        self.end_streams()
+
+    def take_report(self, remote: RemotePartition, report: pb.FollowResponse) -> None:
+        """Pass a follower's report to the job, unless it comes from an earlier connection."""
+        if self.run is not None and remote in self.followers.remotes:
+            self.run.take_report(remote, report)
+
+    async def roll_back(self, followings: Sequence[pb.Following]) -> None:
+        """Continue the job from the newest version that all servers can restore.
+
+        Raises:
+            StateError: if a server has lost its state.
+        """
+        self.cluster, before = self.followers.cluster, self.run
+        if before is None:
+            self._left_over = self.followers.describe_left_over(followings)
+            return
+        if self._checkpointer is not None:
+            await self._checkpointer.drop()
+            self._checkpointer = None
+        directory = None if before.job.server.durability == "none" else self._directory
+        loop = asyncio.get_running_loop()
+        # In a thread, since reading large snapshots takes seconds.
+        kept = [] if directory is None else await loop.run_in_executor(None, directory.reaches)
+        own = [reach for reach in kept if reach.job_id == before.job_id]
+        reaches = [[(reach.version, reach.last) for reach in own], *(_reaches(each, before) for each in followings)]
+        version = newest_common(reaches)
+        if version is None and not self._may_start_again(before, own, reaches):
+            self.lacks_state = False
+            return
+        # Keep a policy change that was made before the first θ.
+        start = beginning = Snapshot(
+            before.job_id, before.submitted, train=before.job.train, submitted_by=before.submitted_by
+        )
+        if directory is not None and version is not None:
+            start = await loop.run_in_executor(None, read_version, directory, version, self._load)
+        run = self._controller(start)
+        if directory is not None:
+            # Later versions are removed, because their numbers will be used again.
+            directory.continue_from(beginning, version)
+        await begin_on_remotes(run, version)
+        self._begin(run)
+        if run.wal is not None:
+            await run.wal.until_written()
+        self.lacks_state = False
+        log.info("job %s continues at version %d", run.job_id, run.engine.version)
+
+    def _may_start_again(
+        self, run: Controller, own: Sequence[Reach], reaches: Sequence[Sequence[tuple[int, int]]]
+    ) -> bool:
+        """Decide on a job of which the servers have no common version. If it cannot start again, give it up.
+
+        Raises:
+            StateError: if a server has lost state that it once had. The job then waits for that state.
+        """
+        # This server writes last, so each of its snapshots once existed on all servers. If the end of the job was not
+        # announced, it may not have been saved anywhere.
+        is_end_kept = run.engine.phase == "failed" or any(reach.phase != "train" for reach in own[:1])
+        if run.engine.ended and is_end_kept:
+            reason = self.followers.describe_missing(run.job_id, reaches)
+            log.error("job %s has ended, but its parameters cannot be read: %s", run.job_id, reason)
+            run.abandon(NotReady(reason))
+            return False
+        if run.engine.phase not in ("train", "done", "stopped"):
+            return True
+        if self._directory is None or run.job.server.durability == "none":
+            reason = f"{self.followers.why_not_open}; nothing of the job is kept, so it cannot continue"
+            run.engine.handle(ev.Broken(reason), time.monotonic())
+            run.abandon(NotReady(f"the parameters of job {run.job_id} are gone with a server"))
+            return False
+        if own:
+            self.lacks_state = self.run is run
+            raise StateError(self.followers.describe_missing(run.job_id, reaches))
+        log.warning("job %s starts again: no snapshot of it was on the disks of all servers yet", run.job_id)
+        return True
+
+    async def stop(self, reason: str, user: str = "", interrupt: bool = False) -> int:
+        """End the running job and return the version of its parameters. The reason names the user who stops it.
+
+        Raises:
+            NotReady: if no job is running.
+        """
+        if self.run is None or self.run.engine.ended:
+            raise NotReady("no job is running")
+        run = self.run
+        if not reason:
+            reason = f"stopped by {user}" if user else "a client asked for it"
+        elif user and user != run.submitted_by:
+            reason = f"{reason} ({user})"
+        run.feed(ev.StopRequested(reason, "interrupt" if interrupt else "request"))
+        await run.until_handled()
+        self._publish_change()
+        return run.engine.version
+
+    @property
+    def waits_for(self) -> str:
+        """A description of a missing follower, or of a job that only the followers have; usually empty."""
+        if not self.followers.is_open:
+            return self.followers.why_not_open
+        return self._left_over if self.run is None else ""
+
+    def partitions(self) -> list[pb.PartitionStatus]:
+        """Describe the servers that share θ, if there are several."""
+        own = pb.PartitionStatus(
+            version=0 if self.run is None else self.run.engine.version,
+            bytes_received=sum(session.received for session in self.sessions.values()),
+            bytes_sent=sum(session.sent for session in self.sessions.values()),
+        )
+        return self.followers.describe(self.run, own)
+
+    def check(self, join: pb.Join) -> None:
+        """Refuse a worker that is meant for another server, or that joins while no job can train."""
+        super().check(join)
+        self.followers.check()
+        if self._is_replacing:
+            raise Unreachable("the job is being resumed")
+
+    def join(self, session: Session) -> None:
+        """Add a worker, and end an older stream of the same process.
+
+        Raises:
+            Busy: if another live process has its name.
+        """
+        older = self.sessions.get(session.name)
+        if older is not None:
+            if not older.is_of_same_process(session) and self._is_alive(session.name):
+                raise Busy(
+                    f"worker name {session.name!r} is taken by process {older.join.pid} on host {older.join.host!r}, "
+                    "which is alive; give every worker its own name"
+                )
+            del self.sessions[session.name]
+            older.close()
+        self.sessions[session.name] = session
+        run, before = self.run, session.join.job_id
+        if before and (run is None or run.job_id != before):
+            why = "was restarted without its state" if run is None else "has another job now"
+            unknown = End("failed", f"it is unknown how job {before} ended: the server {why}")
+            end = self.earlier.ends.get(before, unknown)
+            send_end(session, before, end.status, end.reason)
+        if run is None:
+            return
+        if not run.engine.ended:
+            run.welcome(session)
+            self.set_timer()
+        elif run.job_id == before:
+            run.announce_end(session)
+
+    def _is_alive(self, name: str) -> bool:
+        """Return whether a connected worker is believed to be alive. Without a job, workers send no heartbeats."""
+        worker = None if self.run is None else self.run.engine.workers.get(name)
+        return worker is None or worker.alive
+
+    def leave(self, session: Session, reason: str) -> None:
+        """Forget a worker whose stream ended, unless a newer stream has its name."""
+        if self.sessions.get(session.name) is not session:
+            return
+        del self.sessions[session.name]
+        if self.run is not None:
+            self.run.feed(ev.Left(session.name, reason, died=not session.has_left))
+            self._publish_change()
+
+    def _pass_to_run(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
+        if self.run is not None:
+            self.run.take(session, message, payload)
+
+    def fallbacks(self) -> list[str]:
+        """Return why workers of any server, or this server itself, have no data channel."""
+        remotes = self.followers.remotes
+        own = [remote.fallback for remote in remotes if remote.fallback]
+        return [*own, *super().fallbacks(), *(each for remote in remotes for each in remote.beat.fallbacks)]
+
+    def _note_transfer(self, session: Session, idle_s: float) -> None:
+        if self.run is not None:
+            self.run.feed(ev.Transferred(session.name, time.monotonic() - idle_s))
+
+    def _after_event(self) -> None:
+        phase = self._phase if self.run is None else self.run.engine.phase
+        # There is no deadline while all workers are silent. The first one that wakes up creates one.
+        if phase != self._phase or self._timer is None:
+            self.set_timer()
+        if phase != self._phase:
+            self._phase = phase
+            self._publish_change()
+        elif self._checkpointer is not None:
+            self._checkpointer.save_if_due()
+
+    def set_timer(self) -> None:
+        """Set the timer to the engine's next deadline. If that is postponed meanwhile, the tick does nothing."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self.run is None:
+            return
+        deadline = self.run.engine.next_deadline()
+        if deadline < float("inf"):
+            delay = max(0.0, deadline - time.monotonic())
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(delay, self._tick, loop.time() + delay)
+
+    def _tick(self, due: float) -> None:
+        loop = asyncio.get_running_loop()
+        if loop.time() > due + LATE_S:
+            self._timer = loop.call_later(CATCH_UP_S, self._tick, math.inf)
+            return
+        for session in list(self.sessions.values()):
+            if session.meter is not None and (idle_s := session.meter.idle_s()) < math.inf:
+                self._note_transfer(session, idle_s)
+        # The timer is set again once the tick is handled, because the next deadline is unknown until then.
+        self._timer = None
+        if self.run is not None:
+            self.run.feed(ev.Tick())
+
+    def _publish_change(self) -> None:
+        run = self.run
+        if run is not None and run.engine.ended and not self._is_end_logged:
+            self._is_end_logged = True
+            level = logging.ERROR if run.engine.phase == "failed" else logging.INFO
+            log.log(level, "job %s is %s: %s", run.job_id, run.engine.phase, run.engine.reason)
+        if self._checkpointer is not None:
+            self._checkpointer.save_if_due()
+        self.changed.set()
+        self.changed = asyncio.Event()
+
+
+def _reaches(following: pb.Following, run: Controller) -> list[tuple[int, int]]:
+    """Return the ranges of a job's versions that a follower can restore."""
+    # Compared by id, since servers of different releases may write the same job with different keys.
+    if following.job_id != run.job_id:
+        return []
+    # See `belongs_to`.
+    extra = int(run.job.optimizer.searches)
+    return [(first, last + extra) for first, last in zip(following.versions, following.reaches, strict=True)]
+
+
+def _checked(snapshot: Snapshot, job: Job) -> Snapshot:
+    check_same_problem(snapshot.job, job)
+    return continued(snapshot, job)
+
+
+def _is_done(snapshot: Snapshot | None) -> bool:
+    return snapshot is not None and snapshot.engine is not None and snapshot.engine.phase == "done"

@@ -1,0 +1,80 @@
+"""Recovery: the newest version that all servers can restore, from their snapshots and write-ahead logs."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+from paramserver.server.controller.controller import Controller
+from paramserver.server.partition.store import Store
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.server.storage.wal import LoggedEngine
+from paramserver.server.storage.wal_format import Record
+from paramserver.server.storage.wal_reader import records, segments
+from paramserver.wire.errors import StateError
+from paramserver.wire.job.methods import Loader
+
+log = logging.getLogger(__name__)
+
+
+def newest_common(reaches: Sequence[Sequence[tuple[int, int]]]) -> int | None:
+    """Return the newest version that every server can restore; None if there is none.
+
+    `reaches` lists, for each server, the ranges of versions that it can restore from its snapshots and logs.
+    """
+    ends = {end for ranges in reaches for pair in ranges for end in pair}
+    common = (v for v in ends if all(any(first <= v <= last for first, last in ranges) for ranges in reaches))
+    return max(common, default=None)
+
+
+def read_version(directory: StateDirectory, version: int, load: Loader) -> Snapshot:
+    """Read this server's state at a version, from a snapshot and the write-ahead log.
+
+    Raises:
+        StateError: if they do not lead to this version.
+    """
+    if (snapshot := directory.newest(version)) is not None:
+        snapshot = replayed(directory, snapshot, load, version)
+    if snapshot is None or snapshot.version != version:
+        raise StateError(f"version {version} of the job can no longer be read from {directory.path}")
+    return snapshot
+
+
+def replayed(directory: StateDirectory, snapshot: Snapshot, load: Loader, until: int | None = None) -> Snapshot:
+    """Apply the log's later gradients to a snapshot, and return the new snapshot.
+
+    The result is bit-identical to the θ that was acknowledged. For `until`, see `records`.
+
+    Raises:
+        StateError: if the log cannot be read.
+    """
+    if snapshot.engine is None:
+        return snapshot
+    # During the replay, the clock shows the elapsed training time.
+    now = snapshot.engine.elapsed_s
+    run: Controller | None = None
+    for record, train in records(snapshot.version, segments(directory.path, directory.tag), until):
+        # Restoring copies θ, so skip it if the log is empty.
+        run = run or Controller(snapshot, {}, lambda: now, 0, load)  # noqa: B023 (the clock follows `now`)
+        now = record.elapsed_s
+        run.replay(record, train)
+        check_replayed(record, run.store, run.engine)
+    if run is None:
+        return snapshot
+    log.info("replayed the log from version %d to %d", snapshot.version, run.engine.version)
+    return run.snapshot(is_brief=True)
+
+
+def check_replayed(record: Record, store: Store | None, engine: LoggedEngine) -> None:
+    """Make sure that a replayed gradient has made the same version as before.
+
+    Raises:
+        StateError: if it has not.
+    """
+    made = None if store is None else store.version
+    if made != record.version or engine.version != record.version or engine.phase == "failed":
+        raise StateError(
+            f"the gradient that made version {record.version} of θ made version {engine.version} when it "
+            f"was replayed: {engine.reason or 'it is not the next one'}"
+        )

@@ -1,0 +1,289 @@
+"""A partition on another server, as the controller sees it: commands out, answers and reports in."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+from collections import defaultdict, deque
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import grpc
+
+from paramserver.server.controller.outbox import Outbox
+from paramserver.server.engine import events as ev
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.server.storage.snapshot_transfer import SnapshotReceiver, chunks
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1.paramserver_pb2_grpc import PartitionServiceStub
+from paramserver.wire.errors import ParamserverError, Unreachable, from_rpc_error
+from paramserver.wire.job.schema import TrainSection
+from paramserver.wire.system.logs import warn_once
+from paramserver.wire.transport.address import port_of
+from paramserver.wire.transport.data_channel import DataChannel
+from paramserver.wire.transport.features import PROTOCOL
+from paramserver.wire.transport.framing import Data
+from paramserver.wire.transport.grpc_channels import PINGS, open_async_channel
+from paramserver.wire.transport.progress import limit_unsent
+from paramserver.wire.transport.tcp import connect, explain_fallback
+
+log = logging.getLogger(__name__)
+
+
+OPTIONS = (
+    *PINGS,
+    ("grpc.max_receive_message_length", -1),
+    ("grpc.max_send_message_length", -1),
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 500),
+)
+
+Answer = asyncio.Future[pb.FollowResponse]
+
+
+class RemotePartition:
+    """The stream to a follower's `Partition`, from `open` until it breaks or is closed. `on_report` gets its reports.
+
+    The commands are those of `Partition`. They never wait and never raise: they are executed in the order in which they
+    were sent, and an answer is a future. If the stream breaks, `broken` and all missing answers get the error.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        partition: int,
+        partitions: int,
+        on_report: Callable[[RemotePartition, pb.FollowResponse], None],
+    ):
+        self.address = address
+        self.partition = partition
+        self._partitions = partitions
+        self._on_report = on_report
+        self._channel = open_async_channel(address, OPTIONS)
+        self._stub: Any = PartitionServiceStub(self._channel)  # type: ignore[no-untyped-call]
+        self._call: Any = None
+        self._outbox = Outbox(lambda command: self._call.write(command))
+        #: Carries messages instead of the gRPC call, if it can be opened.
+        self._data_channel: DataChannel | None = None
+        #: Futures of unanswered commands, in order, by the kind of answer. Any other message is a report.
+        self._asked: dict[str, deque[Answer]] = defaultdict(deque)
+        self._tasks: list[asyncio.Task[None]] = []
+        #: Receives the error that breaks the connection.
+        self.broken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.is_following = False
+        self.beat = pb.Beat()
+        #: Why there is no data channel, and what helps; usually empty.
+        self.fallback = ""
+
+    @property
+    def name(self) -> str:
+        """The follower's name in messages."""
+        return f"partition {self.partition} at {self.address}"
+
+    @property
+    def state(self) -> str:
+        """A description of the connection's state."""
+        if self.broken.done() and (error := self.broken.exception()) is not None:
+            return str(error)
+        return "waiting for the others" if self.is_following else "not reached yet"
+
+    async def open(self, cluster: bytes) -> pb.Following:
+        """Connect, and begin to lead the follower.
+
+        Raises:
+            ParamserverError: if the follower does not answer, or is not the expected server.
+        """
+        self._call = self._stub.Follow()
+        self._tasks = [asyncio.create_task(self._read()), asyncio.create_task(self._outbox.write())]
+        lead = pb.Lead(protocol=PROTOCOL, partition=self.partition, partitions=self._partitions, cluster=cluster)
+        following = (await self.ask("following", pb.FollowRequest(lead=lead))).following
+        if following.port and not self.address.startswith("unix:"):
+            await self._open_channel(following)
+        self.is_following = True
+        return following
+
+    async def _open_channel(self, following: pb.Following) -> None:
+        """Move the messages to a data channel, which takes a tenth of gRPC's time."""
+        try:
+            connection = await connect(self.address, following.port, following.token)
+        except OSError as error:
+            self._fall_back(following.port, error)
+            return
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(connection)
+            answer = await self.ask("moved", pb.FollowRequest(move=pb.Move()))
+            if answer.moved.done:
+                stack.pop_all()
+                self._data_channel = DataChannel(connection, self._take_data, lambda: None, self.break_off)
+                self._data_channel.expect_answers()
+                self._outbox.use(self._data_channel)
+                log.info("messages to %s use port %d", self.name, following.port)
+            else:
+                self._fall_back(following.port)
+
+    def _fall_back(self, port: int, error: OSError | None = None) -> None:
+        self.fallback = explain_fallback("the coordinator", self.address, port, error)
+        warn_once(log, self.fallback)
+
+    def measure(self, update: ev.Apply) -> Answer:
+        """Ask for `sums`, see `Partition.measure`."""
+        return self.ask("sums", pb.FollowRequest(sum_up=pb.SumUp(apply=_apply_message(update))))
+
+    def apply(self, update: ev.Apply) -> None:
+        """See `Partition.apply`."""
+        self.send(pb.FollowRequest(apply=_apply_message(update)))
+
+    def keep_best(self, keep: ev.Keep) -> None:
+        """See `Partition.keep_best`."""
+        self.send(pb.FollowRequest(keep=pb.Keep(version=keep.version, is_extra=keep.is_extra)))
+
+    def switch_policy(self, train: TrainSection) -> None:
+        """See `Partition.switch_policy`."""
+        self.send(pb.FollowRequest(restage=pb.Restage(train_json=train.to_json())))
+
+    def why_unusable(self) -> Answer:
+        """Ask for `checked`, see `Partition.why_unusable`."""
+        return self.ask("checked", pb.FollowRequest(check=pb.Check()))
+
+    def prepare(self, total_steps: int) -> Answer:
+        """Let the follower expect the first parameters, and ask for `prepared`."""
+        return self.ask("prepared", pb.FollowRequest(prepare=pb.Prepare(total_steps=total_steps)))
+
+    def end(self, reason: str) -> None:
+        """Tell the follower that the job is over."""
+        self.send(pb.FollowRequest(over=pb.Over(reason=reason)))
+
+    def save(self, common: int | None) -> Answer:
+        """Let the follower write a snapshot, and ask for `saved`; for `common` see `StateDirectory.save`."""
+        return self.ask("saved", pb.FollowRequest(save=pb.Save(common=common)))
+
+    async def send_snapshot(self, snapshot: Snapshot) -> None:
+        """Send the snapshot from which the follower's next job begins."""
+        limit_unsent(port_of(self.address))
+        for chunk in chunks(snapshot, self.partition):
+            self.send(pb.FollowRequest(chunk=chunk))
+            await asyncio.sleep(0)
+
+    def send(self, command: pb.FollowRequest) -> None:
+        """Send a command that has no answer."""
+        if not self.broken.done():
+            self._outbox.send(command)
+
+    def ask(self, kind: str, command: pb.FollowRequest) -> Answer:
+        """Send a command, and return a future for its answer, which is of this kind."""
+        answer: Answer = asyncio.get_running_loop().create_future()
+        if self.broken.done() and (error := self.broken.exception()) is not None:
+            fail(answer, error)
+        else:
+            self._asked[kind].append(answer)
+            self._outbox.send(command)
+        return answer
+
+    async def finished(self, job_id: str) -> Snapshot | None:
+        """Fetch the follower's last snapshot of an earlier job; None if it has none.
+
+        Raises:
+            ParamserverError: if the follower cannot be reached, or the snapshot is invalid.
+        """
+        receiver = SnapshotReceiver(1, self.partition)
+        async for reply in self._replies(self._stub.Read(pb.ReadRequest(finished_job_id=job_id))):
+            receiver.take(reply.chunk)
+        if not receiver.nbytes:
+            return None
+        return (await asyncio.get_running_loop().run_in_executor(None, receiver.snapshots))[0]
+
+    def read(self, number: int, table: int | None = None) -> AsyncIterator[pb.ReadResponse]:
+        """Stream what the follower has copied for a capture: its flat vector, one of its tables, or a snapshot."""
+        return self._replies(self._stub.Read(pb.ReadRequest(number=number, table=table)))
+
+    def read_vector(self, number: int) -> AsyncIterator[memoryview]:
+        """Stream the bytes of the follower's flat vector as of a capture."""
+        return (memoryview(reply.payload) async for reply in self.read(number))
+
+    async def _replies(self, call: AsyncIterator[pb.ReadResponse]) -> AsyncIterator[pb.ReadResponse]:
+        try:
+            async for reply in call:
+                yield reply
+        except grpc.RpcError as error:
+            raise self._translated(error) from None
+
+    async def close(self) -> None:
+        """End the connection."""
+        for task in self._tasks:
+            task.cancel()
+        if self._data_channel is not None:
+            self._data_channel.close()
+        if self._call is not None:
+            self._call.cancel()
+        self.break_off(Unreachable(f"{self.name}: the connection was closed"))
+        await self._channel.close()
+
+    async def _read(self) -> None:
+        error: ParamserverError = Unreachable(f"{self.name} has ended the connection")
+        try:
+            while (report := await self._call.read()) is not grpc.aio.EOF:
+                self._take(report)
+        except grpc.RpcError as failure:
+            error = self._translated(failure)
+        except ParamserverError as failure:
+            error = failure
+        finally:
+            # Needed if this end has closed the connection.
+            self._call.cancel()
+            self.break_off(error)
+
+    def _take_data(self, data: Data) -> None:
+        assert not isinstance(data, tuple)
+        try:
+            self._take(pb.FollowResponse.FromString(bytes(data)))
+        except ParamserverError as error:
+            self.break_off(error)
+
+    def _take(self, report: pb.FollowResponse) -> None:
+        kind = report.WhichOneof("kind")
+        if kind == "beat":
+            self.beat = report.beat
+        elif self._asked.get(kind):
+            answer = self._asked[kind].popleft()
+            if not answer.done():
+                answer.set_result(report)
+        else:
+            self._on_report(self, report)
+
+    def _translated(self, failure: grpc.RpcError) -> ParamserverError:
+        error = from_rpc_error(failure, self.address)
+        return error if isinstance(error, Unreachable) else type(error)(f"{self.name}: {error}")
+
+    def break_off(self, error: ParamserverError) -> None:
+        """Give the connection up, and fail every command that waits for an answer."""
+        for future in itertools.chain(*self._asked.values()):
+            fail(future, error)
+        self._asked.clear()
+        fail(self.broken, error)
+
+
+def _apply_message(update: ev.Apply) -> pb.Apply:
+    gradients = map(_counted, update.gradients)
+    return pb.Apply(version=update.version, step=update.step, squares=update.squares, gradients=gradients)
+
+
+def _counted(c: ev.GradientHeader) -> pb.Counted:
+    return pb.Counted(
+        shard=c.shard,
+        term=c.term,
+        step=c.step,
+        version=c.version,
+        samples=c.samples,
+        denominator=c.denominator,
+        rest=map(_counted, c.rest),
+    )
+
+
+def fail(future: asyncio.Future[Any], error: BaseException) -> None:
+    """Set the error of a future that is not done yet."""
+    if not future.done():
+        future.set_exception(error)
+        # Marks the error as retrieved: the caller may have left.
+        future.exception()

@@ -1,0 +1,73 @@
+"""Records which worker computed which step, from the assignment until the gradient arrives."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import NamedTuple
+
+from paramserver.server.engine import events as ev
+
+#: Number of recent steps that are kept. They take 3 MB.
+KEPT = 20_000
+
+
+class Span(NamedTuple):
+    """A worker was busy with a step of a shard, from `start` to `end`, in seconds of the server's clock.
+
+    This includes the transfer of θ and of the gradient.
+    """
+
+    worker: str
+    shard: int
+    step: int
+    start: float
+    end: float
+    #: The gradient did not count: it was refused, for example because it came too late, or the worker has died.
+    lost: bool = False
+
+
+class Timeline:
+    """Records the newest steps of a job."""
+
+    def __init__(self) -> None:
+        self._spans: deque[Span] = deque(maxlen=KEPT)
+        #: For each busy worker: when it began its current step, and its unfinished (shard, step) pairs.
+        self._busy: dict[str, tuple[float, list[tuple[int, int]]]] = {}
+
+    def granted(self, grant: ev.Grant, now: float) -> None:
+        """Record that a worker gets work."""
+        steps = [(each.shard, each.step) for each in grant.assignments if each.kind == ev.Kind.GRADIENT]
+        self._busy[grant.worker] = now, steps
+
+    def ended(self, worker: str, shard: int, step: int, now: float, lost: bool = False, count: int = 1) -> None:
+        """Record that the gradient of a step has arrived; `lost` means that it was refused.
+
+        A sum of `count` shards gives each an equal part of its time.
+        """
+        since, steps = self._busy.get(worker, (now, []))
+        for each in range(shard, shard + count):
+            if (each, step) in steps:
+                end = now if count == 1 else now - (now - since) * (1 - 1 / (shard + count - each))
+                self._spans.append(Span(worker, each, step, since, end, lost))
+                steps.remove((each, step))
+                self._busy[worker], since = (end, steps), end
+
+    def revoked(self, worker: str, shard: int, now: float) -> None:
+        """Record that a worker loses a shard, most often because it has died."""
+        since, steps = self._busy.get(worker, (now, []))
+        # A worker computes its steps in order, so only the first can be in progress.
+        if steps and steps[0][0] == shard and now > since:
+            self._spans.append(Span(worker, *steps[0], since, now, lost=True))
+            since = now
+        self._busy[worker] = since, [each for each in steps if each[0] != shard]
+
+    def stopped(self, now: float) -> None:
+        """Record that the job has ended while some workers still compute."""
+        for worker, (since, steps) in self._busy.items():
+            if steps and now > since:
+                self._spans.append(Span(worker, *steps[0], since, now, lost=True))
+        self._busy.clear()
+
+    def since(self, start: float) -> list[Span]:
+        """Return the spans ordered by end time, with times relative to `start`."""
+        return [each._replace(start=each.start - start, end=each.end - start) for each in self._spans]

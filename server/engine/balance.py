@@ -1,0 +1,217 @@
+"""Deals out shards so that rounds are short. In plain `sync`, moving a shard cannot change the result.
+
+`Leases` shares out the shards in proportion to the workers' weights, which at first are their numbers of processes.
+This module adds four rules:
+
+1. Workers trade shards if that lets them send fewer sums.
+2. If another deal would clearly be faster, the weights change to that deal. A worker may then get no shard at all.
+3. If the other workers could have computed a worker's shards several times over, they take them within the round.
+4. A worker without shards is tried again from time to time, because its machine or its link may have recovered.
+
+A change costs time too, since the new holder has to load the shard. So rules 2 and 3 wait until the present deal has
+lost as much time as the change would cost, as in the ski rental problem (Karlin et al., "Competitive Snoopy Caching",
+1988). Rules 2 to 4 need `server.balance = "speed"` and shards of about equal size. Workers that can read only certain
+shards keep them.
+
+This module imports no grpc, no threading, no time and no random.
+"""
+
+from __future__ import annotations
+
+import math
+from statistics import median
+
+from paramserver.server.engine import events as ev
+from paramserver.server.engine.dealing import Speed, fastest_deal, round_s, with_fewer_sums
+from paramserver.server.engine.events import Effect
+from paramserver.server.engine.leases import NO_SHARE, TURNS, Leases, WorkerState
+from paramserver.server.engine.times import Seconds
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.sum_tree import sum_tree
+
+#: Interval between searches for a faster deal (an assignment of shards to workers).
+PLAN_EVERY_S = 0.25
+
+#: A deal must save this share of a round, and this many seconds. Smaller differences are mostly noise.
+LEAST_GAIN, LEAST_GAIN_S = 0.2, 0.01
+
+#: The assumed cost of any change, besides loading.
+CHANGE_S = 1.0
+
+#: Rule 3 applies when a worker has taken this many times as long as the others would need.
+OVERTAKE_FACTOR = 3
+
+#: A worker is tried again after this multiple of the delay that it caused, so retries take 2 % of the time.
+RETRY_FACTOR = 50
+
+#: Shards whose sizes differ by more than this factor take different times, which would be blamed on their workers.
+UNEQUAL = 1.25
+
+#: The first θ comes from another worker if the link of shard 0's holder is slower than this, and the other's link is
+#: `NEARER` times as fast.
+SLOW_BYTES_PER_S, NEARER = 15e6, 4
+
+
+class Balance:
+    """The rules for one job. They change `leases`."""
+
+    def __init__(self, job: Job, leases: Leases) -> None:
+        self._leases = leases
+        self._tree = sum_tree(job.data.shards)
+        self._by_speed = job.server.balance == "speed"
+        #: The lease term when the workers last traded shards.
+        self.traded_at = -1
+        self._planned_at = math.nan
+        #: Seconds that the present deal has lost against a faster one.
+        self._lost_s = 0.0
+        #: The shortest time in which a worker has loaded a shard; None before the first.
+        self._load_s: float | None = None
+        #: The last version whose round had shards taken over. If the step is slow everywhere, once is enough.
+        self._overtaken_in = -1
+
+    def measure(self, worker: WorkerState, turn: Seconds, is_training: bool, now: float) -> None:
+        """Record a worker's turn."""
+        each_s = turn.computing / worker.assigned
+        if worker.loads_data:
+            self._load_s = each_s if self._load_s is None else min(each_s, self._load_s)
+        if not is_training or not worker.alive:
+            return
+        worker.transfers.append(turn.transfer / (1 + worker.sums))
+        if not (worker.loads_data or worker.validates):
+            worker.computations.append(each_s)
+        if not worker.stuck:
+            worker.overtaken = 0
+        # A first step may be slow because the model is compiled. That does not explain a slow transfer.
+        elif worker.overtaken > 1 or (worker.overtaken and turn.transfer > worker.overtaken_after_s):
+            worker.weight, worker.retry_at = NO_SHARE, now + RETRY_FACTOR * worker.overtaken_after_s
+
+    def choose_nearest(self, effects: list[Effect], now: float) -> None:
+        """Give shard 0, whose holder sends the first θ, to a worker with a fast link."""
+        leases, holder = self._leases, self._leases.shards[0].holder
+        if holder is None or not 0 < (rate := leases.workers[holder].bytes_per_s) < SLOW_BYTES_PER_S:
+            return
+        nearest = max(leases.candidates(0), key=lambda name: leases.workers[name].bytes_per_s, default=holder)
+        if leases.workers[nearest].bytes_per_s > NEARER * rate:
+            leases.move(0, nearest, "which has a faster link", effects, now)
+            leases.shards[0].is_reserved = True
+
+    def trade(self, effects: list[Effect], now: float) -> None:
+        """Apply rule 1, if no shard is being computed."""
+        leases = self._leases
+        if any(shard.busy for shard in leases.shards):
+            return
+        deal = {name: worker.shards for name, worker in self._flexible().items() if worker.shards}
+        if len(deal) > 1 and any(len(shards) > 1 for shards in deal.values()):
+            better = with_fewer_sums(self._tree, deal)
+            moves = [(shard, name) for name in deal for shard in better[name] if shard not in deal[name]]
+            for shard, name in moves:
+                leases.move(shard, name, "which can add it to its other shards", effects, now)
+        self.traded_at = leases.term
+
+    def plan(self, effects: list[Effect], now: float) -> None:
+        """Apply rules 2 and 4. Called after every round, and at the ticks within a long one."""
+        if now < self._planned_at + PLAN_EVERY_S:
+            return
+        passed_s, self._planned_at = now - self._planned_at, now
+        if not self._applies():
+            return
+        workers = self._flexible()
+        for name, worker in workers.items():
+            if worker.is_left_out and now >= worker.retry_at:
+                self._forget_speed(name)
+        # A worker that has shards must have been timed often enough to rule out a single slow turn.
+        is_known = all(len(w.transfers) == TURNS for w in workers.values() if w.shards)
+        deal = {name: worker.shards for name, worker in workers.items() if worker.shards}
+        if not is_known or not deal or math.isnan(passed_s):
+            return
+        # The times of a worker that was overtaken are unknown or out of date, so it has to wait for rule 4.
+        speeds = _speeds({name: w for name, w in workers.items() if w.shards or not (w.is_left_out and w.overtaken)})
+        faster = fastest_deal(self._tree, speeds, sorted(shard for held in deal.values() for shard in held))
+        # The round also waits for the workers whose shards cannot move.
+        fixed_s = max((w.turn_s for name, w in self._leases.workers.items() if name not in workers), default=0.0)
+        now_s, then_s = (max(fixed_s, round_s(self._tree, speeds, each)) for each in (deal, faster))
+        if now_s - then_s < max(LEAST_GAIN * now_s, LEAST_GAIN_S):
+            self._lost_s = 0.0
+            return
+        self._lost_s += passed_s * (1 - then_s / now_s)
+        if self._lost_s >= self._change_s:
+            self._adopt({name: len(shards) for name, shards in faster.items()}, now)
+            counts = ", ".join(f"{name} {len(shards)}" for name, shards in sorted(faster.items())[:8])
+            effects.append(ev.Dealt(f"rounds should take {then_s:.2g} s instead of {now_s:.2g} s with {counts}"))
+
+    def _adopt(self, counts: dict[str, int], now: float) -> None:
+        workers = self._leases.workers
+        # A worker that joins later has the weight of its processes, so the mean weight of a process must stay 1.
+        scale = sum(workers[name].processes for name, count in counts.items() if count) / sum(counts.values())
+        for name, count in counts.items():
+            if not (count or workers[name].is_left_out):
+                workers[name].retry_at = now + RETRY_FACTOR * (self._lost_s + self._change_s)
+            workers[name].weight = count * scale or NO_SHARE
+        self._lost_s, self._leases.unbalanced = 0.0, True
+
+    def overtake(self, version: int, effects: list[Effect], now: float) -> None:
+        """Apply rule 3 to the round that follows `version`."""
+        if version == self._overtaken_in or not self._applies():
+            return
+        workers = self._flexible()
+        idle = {name: w for name, w in workers.items() if w.parked and w.shards and w.turn_s and w.assigned}
+        late = {name: w for name, w in workers.items() if not w.parked and w.shards and not w.validates}
+        if not idle or not late:
+            return
+        # Their last turn, because this step may be slower than the earlier ones on every worker.
+        speeds = {name: Speed(0.0, w.turn_s / w.assigned, w.processes) for name, w in idle.items()}
+        shards = sorted(shard for worker in late.values() for shard in worker.shards)
+        others_s = round_s(self._tree, speeds, fastest_deal(self._tree, speeds, shards))
+        limit_s = max(CHANGE_S, OVERTAKE_FACTOR * others_s) + (self._load_s or 0.0)
+        for name, worker in late.items():
+            if (took_s := now - worker.assigned_at) > limit_s:
+                reason = f"worker {name} has taken {took_s:.1f} s for what the others can do in {others_s:.2g} s"
+                self._leases.revoke_all(name, reason, effects, now)
+                worker.alive = worker.stuck = True
+                # A slow start, before its first work, says nothing about its steps.
+                worker.overtaken, worker.overtaken_after_s = worker.overtaken + bool(worker.assigned), took_s
+                self._overtaken_in = version
+                effects.append(ev.Dealt(reason))
+
+    def reset(self) -> None:
+        """Restore the initial weights, because the policy has changed."""
+        for name in self._leases.workers:
+            self._forget_speed(name)
+
+    def _forget_speed(self, name: str) -> None:
+        worker = self._leases.workers[name]
+        worker.weight = worker.processes
+        worker.transfers.clear()
+        worker.computations.clear()
+        self._leases.unbalanced = True
+
+    @property
+    def _change_s(self) -> float:
+        return CHANGE_S + (self._load_s or 0.0)
+
+    def _applies(self) -> bool:
+        if not self._by_speed or len(self._leases.workers) < 2:
+            return False
+        rows = [shard.rows for shard in self._leases.shards]
+        return max(rows) <= UNEQUAL * min(rows) + 1
+
+    def _flexible(self) -> dict[str, WorkerState]:
+        """Return the usable workers that can exchange any of their shards."""
+        shards = self._leases.shards
+        return {
+            name: worker
+            for name, worker in self._leases.workers.items()
+            if worker.usable and worker.accepts is None and all(shards[s].pinned_to is None for s in worker.shards)
+        }
+
+
+def _speeds(workers: dict[str, WorkerState]) -> dict[str, Speed]:
+    """Return each worker's best recent times. A worker without any is assumed to be like the others."""
+    transfer_s = median(min(w.transfers) for w in workers.values() if w.transfers)
+    known = {name: min(w.computations) for name, w in workers.items() if len(w.computations) == TURNS}
+    # While all workers still load their shards, the fastest turn is an upper bound.
+    compute_s = median(known.values() or [min(w.turn_s / w.assigned for w in workers.values() if w.transfers)])
+    return {
+        name: Speed(min(w.transfers, default=transfer_s), known.get(name, compute_s), w.processes)
+        for name, w in workers.items()
+    }

@@ -1,0 +1,71 @@
+"""How many shards each worker should have, and which: the arithmetic behind `balance`.
+
+Pure functions. This module imports no grpc, no threading, no time and no random.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+from paramserver.wire.tensors.sum_tree import SumTree
+
+
+class Speed(NamedTuple):
+    """What a round costs on one worker."""
+
+    #: Seconds to send θ or one sum between the worker and the servers.
+    transfer_s: float
+    #: Seconds that one of its processes needs for one shard.
+    compute_s: float
+    processes: int = 1
+
+    def round_s(self, shards: int, sums: int = 1) -> float:
+        """Return the seconds for pulling θ, computing this many shards and pushing `sums` sums."""
+        return self.transfer_s * (1 + sums) + self.compute_s * -(-shards // self.processes) if shards else 0.0
+
+
+def round_s(tree: SumTree, speeds: Mapping[str, Speed], deal: Mapping[str, Collection[int]]) -> float:
+    """Return the seconds that the slowest worker needs for its shards."""
+    return max(speeds[name].round_s(len(shards), len(tree.cover(shards))) for name, shards in deal.items())
+
+
+def fastest_deal(tree: SumTree, speeds: Mapping[str, Speed], shards: Sequence[int]) -> dict[str, Sequence[int]]:
+    """Deal out shards, given in order, so that a round is short. A worker may get none.
+
+    Small groups of shards share the computing more evenly, and large ones need fewer sums, so every size is tried.
+    """
+    deals = []
+    for size in tree.group_sizes:
+        if len(shards) % size == 0:
+            counts = _counts(speeds, len(shards) // size, size)
+            deals.append(_in_ranges(shards, sorted(counts.items(), key=lambda each: -each[1])))
+    return min(deals, key=lambda deal: round_s(tree, speeds, deal))
+
+
+def _counts(speeds: Mapping[str, Speed], groups: int, size: int) -> dict[str, int]:
+    """Give each group to the worker that would finish it first. In a tie, one that has shards wins."""
+    counts = dict.fromkeys(speeds, 0)
+    offers = sorted((speed.round_s(size), 0, name) for name, speed in speeds.items())
+    for _ in range(groups):
+        name = offers[0][2]
+        counts[name] += size
+        heapq.heapreplace(offers, (speeds[name].round_s(counts[name] + size), -counts[name], name))
+    return counts
+
+
+def with_fewer_sums(tree: SumTree, deal: Mapping[str, Collection[int]]) -> Mapping[str, Collection[int]]:
+    """Return a deal with the same number of shards for each worker, in fewer subtrees; `deal` if none is found."""
+    shards = sorted(shard for held in deal.values() for shard in held)
+    # In this order, most workers keep most of their shards.
+    by_place = [(name, len(deal[name])) for name in sorted(deal, key=lambda name: sum(deal[name]) / len(deal[name]))]
+    by_count = sorted(by_place, key=lambda each: -each[1])
+    deals: list[Mapping[str, Collection[int]]] = [deal, _in_ranges(shards, by_place), _in_ranges(shards, by_count)]
+    return min(deals, key=lambda each: sum(len(tree.cover(held)) for held in each.values()))
+
+
+def _in_ranges(shards: Sequence[int], counts: Iterable[tuple[str, int]]) -> dict[str, Sequence[int]]:
+    remaining = iter(shards)
+    return {name: list(islice(remaining, count)) for name, count in counts}

@@ -1,0 +1,394 @@
+"""The engine's input (events) and output (effects). Plain data without behaviour."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from paramserver.wire.job.methods import Methods
+from paramserver.wire.job.schema import TrainSection
+from paramserver.wire.job.states import Cause, Ending
+from paramserver.wire.tensors.sum_tree import Node
+
+
+class Kind(enum.IntEnum):
+    """What a worker computes for a shard. An `IntEnum`, because other enums are slow to hash."""
+
+    GRADIENT = 1
+    STATISTICS = 2
+    INITIAL = 3
+    VALIDATION = 4
+
+
+class Code(enum.Enum):
+    """Why a message about a shard was refused."""
+
+    FENCED = "fenced"
+    DUPLICATE = "duplicate"
+    GAP = "gap"
+    INVALID = "invalid"
+    #: Its round closed before it arrived.
+    SUPERSEDED = "superseded"
+    #: Too old to count; the worker computes the step again.
+    STALE = "stale"
+
+
+class Assignment(NamedTuple):
+    """Work on one shard, valid while the lease with this term lasts."""
+
+    kind: Kind
+    shard: int
+    term: int
+    step: int
+
+
+class GradientHeader(NamedTuple):
+    """The gradient of (shard, step) without its values, which the engine never sees.
+
+    With `rest`, it stands for a worker's sum of several gradients, which counts as a whole or not at all.
+    """
+
+    worker: str
+    shard: int
+    term: int
+    step: int
+    #: The version of θ at which it was computed.
+    version: int
+    samples: int
+    #: Mean loss over its samples.
+    loss: float
+    #: See `Push.denominator`; None if the loss is a mean over the samples.
+    denominator: float | None = None
+    #: The gradients of the following shards, if the worker has added them to this one.
+    rest: tuple[GradientHeader, ...] = ()
+
+    @property
+    def node(self) -> Node:
+        """Its place in the sum tree."""
+        return self.shard, 1 + len(self.rest)
+
+    @property
+    def weight(self) -> float:
+        """The weight of the gradient and its loss in a mean over shards."""
+        return self.samples if self.denominator is None else self.denominator
+
+
+def addends(headers: Iterable[GradientHeader]) -> list[GradientHeader]:
+    """Return one header for each shard in these gradients and sums."""
+    return [each for c in headers for each in (c, *c.rest)]
+
+
+class Timing(NamedTuple):
+    """What is known about a worker's turn, from the answer to its pull until its next pull."""
+
+    #: As the worker reports them; 0 if it does not.
+    computing_s: float
+    #: When it last said that θ had arrived.
+    began_at: float
+
+
+class Joined(NamedTuple):
+    """A worker has joined. It can read the shards in `accepts` (None: all); no other worker may read `pinned`."""
+
+    worker: str
+    accepts: frozenset[int] | None = None
+    pinned: frozenset[int] = frozenset()
+    #: Why it is barred from this job; empty if it is not.
+    failure: str = ""
+    #: How many assignments it computes at the same time.
+    processes: int = 1
+    #: The speed of its link; 0 if it is unknown.
+    bytes_per_s: float = 0.0
+
+
+class Left(NamedTuple):
+    """A worker's stream ended."""
+
+    worker: str
+    reason: str
+    #: The connection ended without `Leave`.
+    died: bool = False
+
+
+class Heartbeat(NamedTuple):
+    """A worker is alive."""
+
+    worker: str
+
+
+class Transferred(NamedTuple):
+    """A worker's tensors were in transit until the time `until`, even if no message is complete yet."""
+
+    worker: str
+    until: float
+
+
+class Pulled(NamedTuple):
+    """A worker asks for work. It has pushed or given up its earlier assignments."""
+
+    worker: str
+    timing: Timing | None = None
+
+
+class StatsReceived(NamedTuple):
+    """A worker has sent the statistics of a shard."""
+
+    worker: str
+    shard: int
+    term: int
+    rows: int
+
+
+class Initialised(NamedTuple):
+    """The first θ has arrived."""
+
+    worker: str
+    shard: int
+    term: int
+
+
+class Scored(NamedTuple):
+    """A worker has scored θ on the validation data."""
+
+    worker: str
+    shard: int
+    term: int
+    step: int
+    #: The version of θ that was scored.
+    version: int
+    loss: float
+    #: Other scores by name.
+    metrics: tuple[tuple[str, float], ...] = ()
+
+
+class Pushed(NamedTuple):
+    """One worker's gradients have arrived in full. With `pull`, the worker also asks for work."""
+
+    gradients: tuple[GradientHeader, ...]
+    pull: bool = False
+    timing: Timing | None = None
+
+
+class Replayed(NamedTuple):
+    """After a restart, a gradient from the write-ahead log is counted again, in the original order."""
+
+    header: GradientHeader
+
+
+class Misbehaved(NamedTuple):
+    """A worker sent something that breaks the protocol. It was discarded."""
+
+    worker: str
+    shard: int
+    step: int
+    reason: str
+    #: One word under which the offence is counted.
+    fault: str = "malformed"
+
+
+class Failed(NamedTuple):
+    """A worker reports that it cannot compute the job."""
+
+    worker: str
+    reason: str
+    #: A `states.FailureKind`.
+    kind: str = ""
+
+
+class Measured(NamedTuple):
+    """The norm of the gradient that made the newest version."""
+
+    gradient_norm: float
+
+
+class SearchEnded(NamedTuple):
+    """The optimizer has found the minimum, or cannot lower the loss any more."""
+
+    ending: Ending
+
+
+class PolicyChanged(NamedTuple):
+    """A client switches the policy; `train` is the new section, and `methods` are the objects that it names."""
+
+    train: TrainSection
+    methods: Methods
+
+
+class StopRequested(NamedTuple):
+    """A client ends the job."""
+
+    reason: str
+    cause: Cause = "request"
+
+
+class Broken(NamedTuple):
+    """The job cannot continue: the server itself failed, or the shards do not fit together."""
+
+    reason: str
+    #: As in `Failed`.
+    kind: str = ""
+
+
+class Unusable(NamedTuple):
+    """The final θ is unusable, so a job that was done fails instead. Its end has not been announced yet."""
+
+    reason: str
+    #: As in `Failed`.
+    kind: str = ""
+
+
+class Tick(NamedTuple):
+    """Time has passed."""
+
+
+Event = (
+    Joined
+    | Left
+    | Heartbeat
+    | Transferred
+    | Pulled
+    | StatsReceived
+    | Initialised
+    | Scored
+    | Pushed
+    | Replayed
+    | Misbehaved
+    | Failed
+    | Measured
+    | SearchEnded
+    | PolicyChanged
+    | StopRequested
+    | Broken
+    | Unusable
+    | Tick
+)
+
+
+class Accept(NamedTuple):
+    """The gradient of (shard, step) counts. Hold its values until an `Apply` names it."""
+
+    shard: int
+    step: int
+
+
+class Apply(NamedTuple):
+    """Add these gradients, which are in the order of their shards, and update θ to `version`.
+
+    `step` is the update's position in the learning-rate schedule, counted from 1. With backup workers, timing decides
+    which gradients take part, and this effect is the only record of that.
+    """
+
+    version: int
+    step: int
+    gradients: tuple[GradientHeader, ...]
+    #: Sum of squares of the whole gradient, if several servers share θ and the update needs its norm.
+    squares: float | None = None
+
+
+class Settle(NamedTuple):
+    """Restore the optimizer's best θ as `version`, because the last θ may have been a trial."""
+
+    version: int
+
+
+class Grant(NamedTuple):
+    """Answer a worker's pull with these assignments and θ at `version`."""
+
+    worker: str
+    version: int
+    assignments: tuple[Assignment, ...]
+    #: The new heartbeat interval; None if it is unchanged.
+    heartbeat_s: float | None = None
+    #: The worker may add the gradients before it sends them.
+    sums: bool = False
+
+
+class Refuse(NamedTuple):
+    """Tell a worker that its message about (shard, step) was refused."""
+
+    worker: str
+    shard: int
+    step: int
+    code: Code
+    reason: str
+    #: One word for what is wrong with an INVALID message.
+    fault: str = ""
+
+
+class Revoke(NamedTuple):
+    """A worker's lease on a shard has ended. Discard what it is sending for the shard."""
+
+    worker: str
+    shard: int
+    term: int
+    reason: str
+
+
+class Dealt(NamedTuple):
+    """Shards move to other workers, because that is faster."""
+
+    reason: str
+
+
+class Progress(NamedTuple):
+    """Every shard has completed `step` steps; `loss` is the sample-weighted mean of their last losses.
+
+    With a searching optimizer, `loss` is the lowest so far, because a trial step may raise it.
+    """
+
+    step: int
+    version: int
+    loss: float
+    samples: int
+    elapsed_s: float
+
+
+class Keep(NamedTuple):
+    """Keep a copy of θ: `version`, which was just scored, has the best validation score so far."""
+
+    version: int
+    #: θ was scored only because training has ended, see `ValidationState.before_extra`.
+    is_extra: bool = False
+
+
+class Validated(NamedTuple):
+    """θ was scored on the validation data after `epochs` epochs."""
+
+    scored: Scored
+    epochs: float
+    elapsed_s: float
+
+
+class SwitchPolicy(NamedTuple):
+    """The policy has changed. Discard all gradients that are not applied yet; their steps are computed again."""
+
+    train: TrainSection
+
+
+class CombineStats(NamedTuple):
+    """The statistics of all shards have arrived. Combine them in shard order."""
+
+
+class End(NamedTuple):
+    """The job is over: "done", "failed" or "stopped"."""
+
+    status: str
+    reason: str
+
+
+Effect = (
+    Accept
+    | Apply
+    | Settle
+    | Grant
+    | Refuse
+    | Revoke
+    | Dealt
+    | Progress
+    | Keep
+    | Validated
+    | SwitchPolicy
+    | CombineStats
+    | End
+)

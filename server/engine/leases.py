@@ -1,0 +1,338 @@
+"""Leases: which worker holds which data shard, in proportion to the weights of the workers that can read it.
+
+`deadlines` decides when a worker is dead, and `balance` sets the weights. This module imports no grpc, no threading, no
+time and no random, and knows nothing of steps and versions.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from paramserver.server.engine import events as ev
+from paramserver.server.engine.events import Effect
+from paramserver.server.engine.times import Seconds
+
+#: Number of departed workers kept by name; older ones are only counted.
+MAX_LEFT = 100
+
+#: The weight of a worker that gets a shard only if no other worker can take it.
+NO_SHARE = 1e-9
+
+#: A worker's speed is judged by the best of this many turns.
+TURNS = 3
+
+#: Loads within this factor count as equal, whatever the rounding of the weights.
+_EQUAL = 1 + 1e-9
+
+
+@dataclass(slots=True)
+class ShardState:
+    """State of one data shard."""
+
+    #: Name of the worker that holds the lease, or None.
+    holder: str | None = None
+    #: Increases with every new lease. A message with a lower term comes from a former holder.
+    term: int = 0
+    #: The holder has an assignment that it has neither pushed nor given up.
+    busy: bool = False
+    #: The holder has loaded the data: it has sent the shard's statistics or pushed a step.
+    is_loaded: bool = False
+    #: Its holder was chosen to send the first θ, and keeps it until then.
+    is_reserved: bool = False
+    #: Step of the last assignment. No other step may be pushed.
+    assigned_step: int = -1
+    #: 0 until its statistics have arrived.
+    rows: int = 0
+    #: The only worker that can read the shard, if one has claimed it.
+    pinned_to: str | None = None
+    #: Loss and samples of the last gradient; NaN and 0 before the first, and after a round without the shard.
+    loss: float = math.nan
+    samples: int = 0
+    #: The denominator of that loss, if it is not `samples`.
+    denominator: float | None = None
+    #: The policy has changed since the assignment, so its gradient will not count.
+    recalled: bool = False
+    #: Number of rounds that have closed without the shard since its last gradient.
+    missed: int = 0
+    #: When its clock last moved or its lease last changed hands.
+    since: float = 0.0
+    #: Number of consecutive workers that died while computing its current step.
+    deaths: int = 0
+
+
+@dataclass(slots=True)
+class WorkerState:
+    """State of one worker."""
+
+    #: Shards that it can read; None: all.
+    accepts: frozenset[int] | None
+    #: Position in the order of joining; breaks ties.
+    order: int
+    last_seen: float
+    #: Current interval of its heartbeats.
+    heartbeat_s: float
+    #: When it joined or was last given work. The wait for its next pull is measured from this time.
+    assigned_at: float
+    #: How many assignments it computes at the same time; at most the number of shards.
+    processes: int = 1
+    #: It gets shards in proportion to this.
+    weight: float = 1.0
+    #: The speed of its link, as it has reported it; 0 if it is unknown.
+    bytes_per_s: float = 0.0
+    #: When its tensors were last in transit. Time before this does not count as computing.
+    transferred_at: float = -math.inf
+    #: Connected and not silent.
+    alive: bool = True
+    #: It computed for too long and was replaced. Its next pull makes it usable again.
+    stuck: bool = False
+    #: Why it is barred from this job; empty if it is not.
+    failure: str = ""
+    #: It has asked for work and has no answer yet. This stays true if it goes silent.
+    parked: bool = False
+    #: When it last asked for work.
+    parked_at: float = 0.0
+    #: Number of assignments that it was last given, for each process; 0 before the first.
+    assigned: int = 0
+    #: Number of pushes in its current turn, and how long it waited before that turn.
+    sums: int = 0
+    waited_s: float = 0.0
+    #: Length of its last turn.
+    turn_s: float = 0.0
+    #: Its times in training: the totals, and a sum in which earlier turns weigh less.
+    seconds: Seconds = field(default_factory=Seconds)
+    recent: Seconds = field(default_factory=Seconds)
+    #: The parts of `dealing.Speed` in its last turns.
+    transfers: deque[float] = field(default_factory=lambda: deque(maxlen=TURNS))
+    computations: deque[float] = field(default_factory=lambda: deque(maxlen=TURNS))
+    #: Number of consecutive turns in which faster workers took its shards, and how long the last one had run.
+    overtaken: int = 0
+    overtaken_after_s: float = 0.0
+    #: When it gets shards again, if it `is_left_out`.
+    retry_at: float = 0.0
+    #: Its last assignments include a shard that it has to load first.
+    loads_data: bool = False
+    #: Its last assignments include a validation, which can take much longer than a step.
+    validates: bool = False
+    #: Seconds per assignment, measured until the next pull; 0 before the first measurement in a phase.
+    step_s: float = 0.0
+    #: Disjoint from the shards of every other worker.
+    shards: set[int] = field(default_factory=set)
+    pushes: int = 0
+    #: Refused messages, by reason.
+    rejected: Counter[str] = field(default_factory=Counter)
+    #: Number of its messages that have broken the protocol since it joined.
+    faults: int = 0
+    #: What it was computing when its process died or its connection broke; empty if that has not happened.
+    lost_at: str = ""
+    #: It left without sending `Leave`: its process died or its connection broke.
+    died: bool = False
+    #: When it left; 0 while it is connected.
+    left_at: float = 0.0
+
+    @property
+    def usable(self) -> bool:
+        """Whether it may be given work."""
+        return self.alive and not self.failure and not self.stuck
+
+    @property
+    def is_left_out(self) -> bool:
+        """Whether rounds are shorter without it."""
+        return self.weight == NO_SHARE
+
+
+class Leases:
+    """The shards and workers of a job; `term` is the last lease term that the server has issued for any job."""
+
+    def __init__(self, shards: int, term: int) -> None:
+        self.term = term
+        self.shards = [ShardState() for _ in range(shards)]
+        #: Connected workers, by name.
+        self.workers: dict[str, WorkerState] = {}
+        #: Departed workers, for the status: at most `MAX_LEFT`, the earliest first.
+        self.left: dict[str, WorkerState] = {}
+        #: Counts of refused messages, by reason, of the workers that were dropped from `left`.
+        self.forgotten: Counter[str] = Counter()
+        #: Number of workers that have joined so far.
+        self._joined = 0
+        #: `distribute` may have something to do: shards or workers have changed, or a busy shard has to move.
+        self.unbalanced = True
+        #: Shards that became free, and workers that became available, since `distribute` last ran. It tries only pairs
+        #: with one of these, because it has already ruled out the rest.
+        self._freed = set(range(shards))
+        self._arrived: set[str] = set()
+
+    def join(self, event: ev.Joined, heartbeat_s: float, effects: list[Effect], now: float) -> None:
+        """Add a worker. A returning worker keeps its counters. Shards pinned to it are taken from their holders."""
+        name = event.worker
+        self.revoke_all(name, "joined again", effects, now)
+        self._joined += 1
+        state = WorkerState(event.accepts, self._joined, now, heartbeat_s, assigned_at=now, failure=event.failure)
+        # Further processes would have nothing to compute.
+        state.weight = state.processes = max(1, min(event.processes, len(self.shards)))
+        # The comparison also rules out NaN.
+        state.bytes_per_s = event.bytes_per_s if event.bytes_per_s > 0 else 0.0
+        before = self.workers.pop(name, None) or self.left.pop(name, None)
+        if before is not None:
+            state.pushes, state.rejected = before.pushes, before.rejected
+        self.workers[name] = state
+        self.offer(name)
+        for shard in sorted(event.pinned):
+            if shard < len(self.shards):
+                self.shards[shard].pinned_to = name
+                if (holder := self.shards[shard].holder) is not None:
+                    # The holder may be adding this shard to its others, and a sum counts only as a whole.
+                    busy = [s for s in self.workers[holder].shards if self.shards[s].busy]
+                    for each in sorted(busy) if shard in busy else [shard]:
+                        self.revoke(each, f"shard {shard} is pinned to worker {name}", effects, now)
+
+    def mark_seen(self, name: str, now: float) -> None:
+        """Note that a worker has sent a message."""
+        state = self.workers.get(name)
+        if state is not None:
+            state.last_seen = now
+            if not state.alive:
+                # A worker that returns from silence has lost its shards, and may get new ones.
+                state.alive = True
+                self.offer(name)
+
+    def mark_transfer(self, name: str, until: float) -> None:
+        """Postpone the deadlines of a worker whose tensors were in transit. Only a message revives a silent worker."""
+        state = self.workers.get(name)
+        if state is not None and state.alive:
+            state.last_seen, state.transferred_at = max(state.last_seen, until), max(state.transferred_at, until)
+
+    def offer(self, name: str) -> None:
+        """Mark a worker as available, so that `distribute` can give it shards."""
+        self._arrived.add(name)
+        self.unbalanced = True
+
+    def leave(self, name: str, reason: str, effects: list[Effect], now: float, died: bool = False) -> None:
+        """Remove a worker, and end its leases."""
+        self.revoke_all(name, reason, effects, now)
+        if name in self.workers:
+            state = self.left[name] = self.workers.pop(name)
+            state.died, state.left_at = died, now
+        while len(self.left) > MAX_LEFT:
+            self.forgotten += self.left.pop(next(iter(self.left))).rejected
+
+    def rejected(self) -> Counter[str]:
+        """Return the number of refused messages of all workers, past and present, by reason."""
+        known = [*self.workers.values(), *self.left.values()]
+        return sum((worker.rejected for worker in known), Counter(self.forgotten))
+
+    def unreadable(self) -> list[int]:
+        """Return the shards whose possible readers, present or departed, have all failed."""
+        known = {**self.left, **self.workers}
+        found = []
+        for shard, state in enumerate(self.shards):
+            readers = [worker for name, worker in known.items() if self.may_read(name, shard)]
+            if readers and state.pinned_to in (None, *known) and all(worker.failure for worker in readers):
+                found.append(shard)
+        return found
+
+    def distribute(self, effects: list[Effect], now: float) -> None:
+        """Lease free shards to the least loaded workers, then rebalance. A busy shard moves only after its push."""
+        if not any(w.usable for w in self.workers.values()):
+            return
+        everything, offered = range(len(self.shards)), set(self._freed)
+        for worker in map(self.workers.get, self._arrived):
+            offered.update(everything if worker is None or worker.accepts is None else worker.accepts)
+        for shard in sorted(offered.intersection(everything)):
+            if self.shards[shard].holder is None:
+                names = self.workers if shard in self._freed else self._arrived
+                taker = min(self.candidates(shard, names), key=self._load, default=None)
+                if taker is not None:
+                    self._lease(shard, taker, now)
+        self._freed.clear()
+        self._arrived.clear()
+        while (move := self._next_move(busy=False)) is not None:
+            self.move(*move, "which has fewer shards", effects, now)
+        self.unbalanced = self._next_move(busy=True) is not None
+
+    def move(self, shard: int, taker: str, why: str, effects: list[Effect], now: float) -> None:
+        """Lease a shard to another worker; `why` completes the reason, as in "which has fewer shards"."""
+        self.revoke(shard, f"shard {shard} moves to worker {taker}, {why}", effects, now)
+        self._lease(shard, taker, now)
+        self._freed.discard(shard)
+
+    def revoke(self, shard: int, reason: str, effects: list[Effect], now: float) -> None:
+        """End the lease on a shard, if there is one."""
+        state = self.shards[shard]
+        if state.holder is not None:
+            self.workers[state.holder].shards.discard(shard)
+            effects.append(ev.Revoke(state.holder, shard, state.term, reason))
+        state.holder, state.busy, state.is_reserved, state.since = None, False, False, now
+        self._freed.add(shard)
+        self.unbalanced = True
+
+    def mean_loss(self) -> float:
+        """Return the mean of the last losses of all shards, weighted by their denominators; NaN if all are 0."""
+        total, summed = 0.0, 0.0
+        # Avoid `sum`: the last bits of its result depend on the Python version.
+        for shard in self.shards:
+            if shard.samples:
+                weight = shard.samples if shard.denominator is None else shard.denominator
+                total += weight
+                summed += weight * shard.loss
+        return summed / total if total else math.nan
+
+    def revoke_all(self, name: str, reason: str, effects: list[Effect], now: float) -> None:
+        """Mark a worker as dead and end all its leases. `distribute` gives its shards to other workers."""
+        state = self.workers.get(name)
+        if state is None:
+            return
+        state.alive = False
+        for shard in sorted(state.shards):
+            self.revoke(shard, reason, effects, now)
+
+    def candidates(self, shard: int, names: Iterable[str] | None = None) -> Iterable[str]:
+        """Yield the workers that could take a shard now. If `names` is given, only those are considered."""
+        for name in self.workers if names is None else names:
+            worker = self.workers.get(name)
+            if worker is not None and worker.usable and self.may_read(name, shard):
+                yield name
+
+    def may_read(self, name: str, shard: int) -> bool:
+        """Return whether a present or departed worker can read a shard."""
+        worker = self.workers.get(name) or self.left[name]
+        return self.shards[shard].pinned_to in (None, name) and (worker.accepts is None or shard in worker.accepts)
+
+    def _next_move(self, busy: bool) -> tuple[int, str] | None:
+        """Return a shard to move and the worker to take it, or None. `busy` selects busy shards instead of idle ones.
+
+        A worker's load is its number of shards divided by its weight. The taker can read the shard, and even with it
+        has a lower load than the holder has now. The most loaded holders are tried first.
+        """
+        usable = {name: worker for name, worker in self.workers.items() if worker.usable}
+        loads = {name: len(worker.shards) / worker.weight / _EQUAL for name, worker in usable.items()}
+        # Loads are usually about equal, and sorting takes ten times as long as this check.
+        if min((len(worker.shards) + 1) / worker.weight for worker in usable.values()) >= max(loads.values()):
+            return None
+        takers = sorted((self._load(name), name) for name in usable)
+        for holder in sorted(usable, key=lambda name: (loads[name], usable[name].order), reverse=True):
+            if takers[0][0][0] >= loads[holder]:
+                break
+            for shard in sorted(usable[holder].shards, reverse=True):
+                state = self.shards[shard]
+                if (state.busy or state.is_reserved) != busy or state.pinned_to is not None:
+                    continue
+                for (load, _), taker in takers:
+                    if load >= loads[holder]:
+                        break
+                    if self.may_read(taker, shard):
+                        return shard, taker
+        return None
+
+    def _load(self, worker: str) -> tuple[float, int]:
+        """Return a worker's load with one more shard, and its position for a tie."""
+        state = self.workers[worker]
+        return (len(state.shards) + 1) / state.weight, state.order
+
+    def _lease(self, shard: int, worker: str, now: float) -> None:
+        self.term += 1
+        state = self.shards[shard]
+        state.holder, state.term, state.busy, state.is_loaded, state.since = worker, self.term, False, False, now
+        self.workers[worker].shards.add(shard)

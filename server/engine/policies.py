@@ -1,0 +1,111 @@
+"""The consistency policies: when a shard may start its next step, which gradients count, and when a round closes.
+
+This module imports no grpc, no threading and no time. Its functions only decide; the engine acts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from paramserver.wire.job.methods import Consistency, Methods, lets_start
+from paramserver.wire.job.schema import TrainSection
+
+
+class Policy(NamedTuple):
+    """A consistency policy over the step counters, in which `clocks[s]` is the next step expected of shard `s`."""
+
+    name: str
+    #: `may_start(shard, clocks, slowest)` decides whether a shard gets θ for its next step; `slowest` is `min(clocks)`.
+    may_start: Callable[[int, Sequence[int], int], bool]
+    #: Whether the gradients of all shards for one step are applied together.
+    rounds: bool
+    #: Number of gradients that close a round; later ones are superseded. 0 means one from every shard.
+    enough: int = 0
+    #: A gradient is refused if it is more than this many versions old; 0 means no limit.
+    max_delay: int = 0
+    #: Describes the rule that makes a shard wait; empty if shards wait only for their round, or never.
+    bound: str = ""
+    #: Whether `may_start` depends on clocks other than the shard's own and the slowest.
+    compares_all: bool = False
+    #: Whether workers may send sums: every round adds all its gradients, and nothing looks at a single one.
+    sums: bool = False
+
+
+def make_policy(train: TrainSection, methods: Methods, shards: int) -> Policy:
+    """Return the policy that a job asks for.
+
+    sync: rounds of all shards (Valiant, "A Bridging Model for Parallel Computation", 1990). Warning: a round takes as
+    long as its slowest shard. A round does not wait for backup workers (Chen et al., "Revisiting Distributed
+    Synchronous SGD", 2016). Warning: timing decides which gradients count. A shard that is always late hardly ever
+    counts, which biases θ if the shards differ.
+
+    ssp: stale synchronous parallel (Ho et al., "More Effective Distributed ML via a Stale Synchronous Parallel
+    Parameter Server", 2013, section 2). Warning: a worker that stays slow slows all others down to its speed.
+
+    async: every gradient is applied when it arrives (Dean et al., "Large Scale Distributed Deep Networks", 2012,
+    section 4.1), unless it is older than `max_delay` (Maranjyan, Tyurin & Richtárik, "Ringmaster ASGD", 2025,
+    algorithm 4, with a threshold of max_delay + 1). Warning: old gradients need smaller learning rates. A bound below
+    a shard's usual delay excludes the shard.
+
+    A user-defined class decides when a shard may start, see `methods.Consistency`. Otherwise it behaves like async.
+    """
+    if methods.consistency is not None:
+        bound = f"mode = {train.mode!r} does not let it start"
+        return Policy(
+            train.mode,
+            _rule_of_user(methods.consistency, train),
+            rounds=False,
+            max_delay=train.max_delay,
+            bound=bound,
+            compares_all=True,
+        )
+    match train.mode:
+        case "sync":
+            enough = shards - train.backup_workers if train.backup_workers else 0
+            needs_single = enough or train.is_robust or train.refuse_norm or methods.compressor is not None
+            return Policy("sync", _within(0), rounds=True, enough=enough, sums=not needs_single)
+        case "ssp":
+            bound = f"staleness bound {train.staleness}"
+            return Policy("ssp", _within(train.staleness), rounds=False, max_delay=train.max_delay, bound=bound)
+        case "async":
+            return Policy("async", lambda _shard, _clocks, _slowest: True, rounds=False, max_delay=train.max_delay)
+
+
+def closes_round(policy: Policy, clocks: Sequence[int], step: int, gradients: int) -> bool:
+    """Return whether the round of `step` closes: no shard is missing, or enough gradients have arrived."""
+    return step not in clocks or 0 < policy.enough <= gradients
+
+
+def slowest_shards(clocks: Sequence[int]) -> list[int]:
+    """Return the shards that have completed the fewest steps."""
+    slowest = min(clocks)
+    return [s for s, clock in enumerate(clocks) if clock == slowest]
+
+
+def why_it_waits(policy: Policy, clocks: Sequence[int], shard: int, slowest: Sequence[int]) -> str:
+    """Explain in numbers why a shard may not pull yet; empty if it may. `slowest` comes from `slowest_shards`."""
+    step = clocks[slowest[0]]
+    if policy.may_start(shard, clocks, step):
+        return ""
+    if policy.rounds:
+        return f"shard {shard} at step {clocks[shard]} waits: round {step} misses {_shards(slowest)}"
+    return f"shard {shard} at step {clocks[shard]} waits: slowest shard {slowest[0]} is at {step}, {policy.bound}"
+
+
+def _within(lead: int) -> Callable[[int, Sequence[int], int], bool]:
+    """Return the rule that a shard is at most `lead` steps ahead of the slowest."""
+    return lambda shard, clocks, slowest: clocks[shard] - slowest <= lead
+
+
+def _rule_of_user(policy: Consistency, train: TrainSection) -> Callable[[int, Sequence[int], int], bool]:
+    def may_start(shard: int, clocks: Sequence[int], slowest: int) -> bool:
+        # The slowest shard may always start, or the job would never end.
+        return clocks[shard] == slowest or lets_start(policy, shard, clocks, train)
+
+    return may_start
+
+
+def _shards(shards: Sequence[int]) -> str:
+    named = ", ".join(map(str, shards[:8])) + (", …" if len(shards) > 8 else "")
+    return f"shard {named}" if len(shards) == 1 else f"shards {named}"

@@ -1,0 +1,123 @@
+"""When training ends: after the last step, at the target loss, or once it has converged.
+
+Early stopping is in `validation`. This module imports no grpc, no threading, no time and no random.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from paramserver.wire.errors import flag
+from paramserver.wire.job.schema import MAX_STEPS, Job, StopSection
+from paramserver.wire.job.states import Ending
+
+
+class StopRule:
+    """Counts consecutive updates and steps that changed little, and decides when training is over."""
+
+    def __init__(self, stop: StopSection, flat_losses: int = 0, small_gradients: int = 0) -> None:
+        self._stop = stop
+        #: Steps in a row whose loss changed by less than the tolerance.
+        self.flat_losses = flat_losses
+        #: Updates in a row whose gradient was below the tolerance.
+        self.small_gradients = small_gradients
+
+    def after_step(self, steps: int, total_steps: int, before: float, loss: float, searches: bool) -> Ending | None:
+        """Return why training is over after `steps` steps; None if it continues. `before` is the last step's loss."""
+        if tolerance := self._stop.tolerance:
+            change = abs(loss - before) / max(abs(before), abs(loss), math.ulp(0.0))
+            self.flat_losses = self.flat_losses + 1 if change < tolerance else 0
+        return self._why_loss_ends(loss) or (all_complete(total_steps, searches) if steps >= total_steps else None)
+
+    def why_over(self, loss: float) -> Ending | None:
+        """Return why training ends regardless of the steps left; None if it continues. `loss` is the last step's."""
+        stop = self._stop
+        if stop.tolerance and self.small_gradients >= stop.patience:
+            return Ending("converged", f"converged: gradient norm below {stop.tolerance:g} {stop.patience} times")
+        return self._why_loss_ends(loss)
+
+    def _why_loss_ends(self, loss: float) -> Ending | None:
+        stop = self._stop
+        if stop.target_loss is not None and loss <= stop.target_loss:
+            return Ending("target", f"loss {loss:.6g} reached the target {stop.target_loss:g}")
+        if stop.tolerance and self.flat_losses >= stop.patience:
+            return Ending(
+                "converged",
+                f"converged: the loss changed by less than {100 * stop.tolerance:g} % {stop.patience} times",
+            )
+        return None
+
+    def after_update(self, gradient_norm: float) -> Ending | None:
+        """Return why training is over after an update with a gradient of this norm; None if it continues."""
+        stop = self._stop
+        self.small_gradients = self.small_gradients + 1 if gradient_norm < stop.tolerance else 0
+        if not stop.tolerance or self.small_gradients < stop.patience:
+            return None
+        return Ending(
+            "converged", f"converged: gradient norm {gradient_norm:.3g} below {stop.tolerance:g} {stop.patience} times"
+        )
+
+
+def all_complete(total_steps: int, searches: bool) -> Ending:
+    """Return the ending of a job after its last step. `searches`: its optimizer should have stopped by itself."""
+    more = ", but the search for the minimum needs more" if searches else ""
+    return Ending("steps", f"all {total_steps} steps are complete{more}")
+
+
+def out_of_time(limit_s: float) -> Ending:
+    """Return the ending of a job that has reached `stop.max_seconds`."""
+    return Ending("time", f"the time limit of {limit_s:g} s is reached")
+
+
+#: If neither `train.epochs` nor `train.steps` is set, every shard trains for at least this many epochs and batches.
+DEFAULT_EPOCHS, DEFAULT_STEPS = 10, 200
+
+#: Step limit for an optimizer that stops by itself, if neither `train.epochs` nor `train.steps` is set.
+MOST_STEPS = 1000
+
+
+def total_steps(job: Job, rows: Sequence[int]) -> int:
+    """Return the number of steps per shard, given each shard's row count. A step is `local_steps` batches."""
+    if job.train.steps is not None:
+        return job.train.steps
+    if job.optimizer.searches and job.train.epochs is None:
+        return MOST_STEPS
+    epochs = DEFAULT_EPOCHS if job.train.epochs is None else job.train.epochs
+    steps = math.ceil(epochs * _batches_per_epoch(job, rows) / job.train.local_steps)
+    if job.train.epochs is None:
+        # On a small dataset, the default epochs give too few steps to learn anything.
+        steps = max(steps, math.ceil(DEFAULT_STEPS / job.train.local_steps))
+    return min(MAX_STEPS, steps)
+
+
+def steps_per_epoch(job: Job, rows: Sequence[int]) -> float:
+    """Return the number of steps per epoch, given each shard's row count. With local steps it may be a fraction."""
+    return _batches_per_epoch(job, rows) / job.train.local_steps
+
+
+def _batches_per_epoch(job: Job, rows: Sequence[int]) -> int:
+    """Return the number of batches per epoch. `batch_of` decides whether all rows count, or the largest shard."""
+    batch = job.data.batch_size
+    largest = sum(rows) if job.data.batch_of == "step" else max(rows)
+    return math.ceil(largest / batch) if batch else 1
+
+
+def explain_divergence(job: Job, version: int, reason: str) -> str:
+    """Explain values that are no longer finite, and name the settings that help."""
+    train, rate = job.train, f"learning_rate={job.optimizer.learning_rate:g}"
+    if train.local_learning_rate is not None:
+        rate = f"local_learning_rate={train.local_learning_rate:g}"
+    can_standardize = not (job.data.standardize or job.data.hash or job.privacy)
+    standardize = f", or set {flag('data.standardize', True)}" if can_standardize else ""
+    if job.optimizer.searches:
+        return f"{reason}; check the data and the model{standardize}"
+    # Local steps change a worker's copy of θ before the first update.
+    if not version and not train.uses_local_steps:
+        return (
+            f"{reason}; θ has had no update yet, so {rate} is not the cause: check the data and the model{standardize}"
+        )
+    lower = f"lower {rate}"
+    if train.mode != "sync" and job.data.shards > 1 and train.local_learning_rate is None:
+        lower += f" (in {train.mode} mode each of the {job.data.shards} shards makes an update of its own with it)"
+    return f"the run diverged: {lower}{standardize}; {reason}"

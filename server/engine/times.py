@@ -1,0 +1,87 @@
+"""Where the time of each worker goes, and what that says about the bottleneck of a job.
+
+A turn lasts from the answer to a worker's pull until its next pull. The worker reports how much of it was computing,
+and the rest counts as transfer. Between two turns the worker waits.
+
+This module imports no grpc, no threading, no time and no random.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from paramserver.server.engine.events import Timing
+
+#: Each turn reduces the weight of the earlier ones in `Times.recent` to this share.
+DECAY = 0.9
+
+#: A worker holds the others up if their share of waiting time exceeds its own by at least this much.
+HOLDS_UP = 0.25
+
+
+@dataclass(slots=True)
+class Seconds:
+    """A worker's time in seconds, by activity."""
+
+    computing: float = 0.0
+    sending: float = 0.0
+    receiving: float = 0.0
+    waiting: float = 0.0
+
+    @property
+    def transfer(self) -> float:
+        """Sending and receiving together."""
+        return self.sending + self.receiving
+
+    @property
+    def total(self) -> float:
+        """All seconds."""
+        return self.computing + self.transfer + self.waiting
+
+    def add(self, turn: Seconds, keep: float = 1.0) -> None:
+        """Multiply these seconds by `keep`, and add those of a turn."""
+        self.computing = keep * self.computing + turn.computing
+        self.sending = keep * self.sending + turn.sending
+        self.receiving = keep * self.receiving + turn.receiving
+        self.waiting = keep * self.waiting + turn.waiting
+
+
+def split_turn(waited_s: float, assigned_at: float, timing: Timing | None, now: float) -> Seconds:
+    """Return the parts of a turn that ends now, with the wait before it.
+
+    If the worker reports no computing time, the whole turn counts as computing.
+    """
+    turn_s = now - assigned_at
+    # The comparison also rules out NaN.
+    computing = min(timing.computing_s, turn_s) if timing is not None and timing.computing_s > 0 else turn_s
+    transfer = turn_s - computing
+    if timing is not None and timing.began_at >= assigned_at:
+        receiving = min(transfer, timing.began_at - assigned_at)
+    else:
+        # Small messages take the same time in both directions.
+        receiving = transfer / 2
+    return Seconds(computing, transfer - receiving, receiving, waited_s)
+
+
+def bottleneck(recent: Mapping[str, Seconds]) -> str:
+    """Describe the bottleneck of a job in a sentence, given its workers' times; empty if there are none yet."""
+    shares = {name: each.waiting / each.total for name, each in recent.items() if each.total > 0}
+    if not shares:
+        return ""
+    name = min(shares, key=shares.__getitem__)
+    slowest, others = recent[name], [share for other, share in shares.items() if other != name]
+    computing, transfer = slowest.computing / slowest.total, slowest.transfer / slowest.total
+    if shares[name] > 0.5:
+        return f"the server: every worker waits for at least {shares[name]:.0%} of the time"
+    if others and min(others) - shares[name] >= HOLDS_UP:
+        wait = f"the others wait for at least {min(others):.0%} of the time"
+        if transfer > computing:
+            return f"the link of worker {name}: it sends and receives for {transfer:.0%} of the time, and {wait}"
+        return f"worker {name}: it computes for {computing:.0%} of the time, and {wait}"
+    if transfer > computing:
+        return (
+            f"transfer: workers send and receive for up to {transfer:.0%} of the time. Larger batches, compression "
+            "or a server on every machine would help"
+        )
+    return f"computing: it takes {computing:.0%} of the slowest worker's time. More or faster workers would help"

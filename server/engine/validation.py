@@ -1,0 +1,115 @@
+"""When θ is scored on the validation data, which θ is the best, and when a lack of progress ends the training.
+
+The worker that holds shard 0 scores θ before it computes its step. In rounds, θ does not change meanwhile, so the
+scores are reproducible bit for bit. The last θ is scored before the job ends.
+
+This module imports no grpc, no threading, no time and no random.
+"""
+
+from __future__ import annotations
+
+import math
+
+from pydantic import BaseModel, ConfigDict
+
+from paramserver.server.engine.events import Scored
+from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import Ending
+from paramserver.wire.job.watched import Watched
+
+#: The worker that holds this shard scores θ.
+VALIDATING_SHARD = 0
+
+
+class ValidationState(BaseModel):
+    """What later decisions need to know about the validations so far."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="strings")
+
+    #: Next step of shard 0, and version of θ, at the last validation.
+    step: int = 0
+    version: int = 0
+    #: Version and epoch of the validation with the best score; version 0 if there is none.
+    best_version: int = 0
+    best_epoch: float = 0.0
+    #: Best value of the watched score, by default the loss. It is negated if higher is better.
+    best_loss: float = math.inf
+    #: Number of validations since the best one.
+    worse: int = 0
+    #: The state before the last θ was scored, if a longer job would not have scored it. Such a job continues from here.
+    before_extra: ValidationState | None = None
+
+
+class Validation:
+    """The validations of one job, which may have none; `steps_per_epoch` may be a fraction."""
+
+    def __init__(self, job: Job, steps_per_epoch: float, state: ValidationState | None = None) -> None:
+        self._is_wanted = bool(job.data.validation)
+        self._interval = job.data.validate_every * steps_per_epoch
+        self._patience = job.stop.early_stopping
+        self._steps_per_epoch = steps_per_epoch
+        self._watched = Watched.parse(job.stop.watch)
+        self.state = state or ValidationState()
+
+    def is_due(self, step: int) -> bool:
+        """Return whether θ is to be scored before `step`: an interval has ended since the last validation."""
+        return self._is_wanted and self._intervals(step) > self._intervals(self.state.step)
+
+    def expects(self, scored: Scored, version: int, is_finishing: bool) -> bool:
+        """Return whether these scores count; duplicates do not. `version` is the current version of θ."""
+        is_expected = is_finishing or self.is_due(scored.step)
+        return scored.shard == VALIDATING_SHARD and is_expected and self.state.version < scored.version <= version
+
+    def is_unscored(self, version: int) -> bool:
+        """Return whether the final θ, at `version`, still has to be scored."""
+        return self._is_wanted and version != self.state.version
+
+    def epochs(self, step: int) -> float:
+        """Return the number of epochs before a step."""
+        return step / self._steps_per_epoch
+
+    def why_incomplete(self, scored: Scored) -> str:
+        """Return an error that lists the available scores if the watched score is missing; empty otherwise."""
+        if self._watched.value(scored.loss, dict(scored.metrics)) is not None:
+            return ""
+        names = ", ".join(["loss", *dict(scored.metrics)])
+        return f"stop.watch = {self._watched.name!r}, but the validation has no such score. Allowed: {names}"
+
+    def record(self, scored: Scored, is_extra: bool = False) -> bool:
+        """Record scores; return whether they are the best so far. For `is_extra`, see `before_extra`."""
+        step, version, before = scored.step, scored.version, self.state
+        before_extra = before if is_extra else None
+        value = self._watched.value(scored.loss, dict(scored.metrics))
+        if value is not None and value < before.best_loss:
+            self.state = ValidationState(
+                step=step,
+                version=version,
+                best_version=version,
+                best_epoch=self.epochs(step),
+                best_loss=value,
+                before_extra=before_extra,
+            )
+            return True
+        changes = {"step": step, "version": version, "worse": before.worse + 1, "before_extra": before_extra}
+        self.state = before.model_copy(update=changes)
+        return False
+
+    def forget_best(self) -> None:
+        """Forget the best validation, because its θ is lost. The next one becomes the best."""
+        self.state = ValidationState(step=self.state.step, version=self.state.version)
+
+    def why_stop(self) -> Ending | None:
+        """Return why training is over after a validation; None if it continues."""
+        state = self.state
+        if not self._patience or state.worse < self._patience:
+            return None
+        times = "validation" if state.worse == 1 else f"{state.worse} validations"
+        name, is_higher_better = self._watched
+        better, best = ("higher", "highest") if is_higher_better else ("lower", "lowest")
+        value = -state.best_loss if is_higher_better else state.best_loss
+        found = f"{value:.6g} after epoch {state.best_epoch:.4g}" if state.best_version else "never finite"
+        return Ending("validation", f"early stopping: {times} without a {better} {name}; the {best} was {found}")
+
+    def _intervals(self, step: int) -> int:
+        # Allow for rounding: in floating point, an interval of 0.07 · 100 steps is slightly longer than 7.
+        return math.floor(step / self._interval + 1e-9)

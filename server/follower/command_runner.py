@@ -1,0 +1,304 @@
+"""The follower's end of the stream from the controller: commands reach the partition in order, and reports go back."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+
+from paramserver.server.controller.recovery import check_replayed
+from paramserver.server.engine import events as ev
+from paramserver.server.follower.follower_engine import Command, Effect, Fetch, FollowerEngine, Measure, SendParameters
+from paramserver.server.partition import delivery
+from paramserver.server.partition.intake import Received
+from paramserver.server.partition.partition import Partition, log_failure
+from paramserver.server.partition.store import Frozen, Store
+from paramserver.server.partition.worker_session import Session
+from paramserver.server.storage.snapshot import Parameters, Snapshot
+from paramserver.server.storage.snapshot_transfer import belongs_to
+from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.server.storage.wal import WriteAheadLog
+from paramserver.server.storage.wal_reader import records, segments
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import NotReady, StateError
+from paramserver.wire.job.methods import BUILT_IN
+from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.transport.framing import encode
+
+log = logging.getLogger(__name__)
+
+#: Seconds for which a copy of θ is kept for its readers.
+CAPTURED_S = 60.0
+
+#: Sends a message to the coordinator; never waits.
+Send = Callable[[pb.FollowResponse], None]
+
+
+class CommandRunner:
+    """Owns the `Partition` of one job on a follower, on behalf of the controller; `save` writes a snapshot.
+
+    A command may arrive before the gradients that it names, so `FollowerEngine` says when its turn has come. Every
+    command that asks for an answer gets one, even after a failure, because the controller waits for it.
+    """
+
+    def __init__(
+        self,
+        job_id: str,
+        job: Job,
+        sessions: Mapping[str, Session],
+        partition: int,
+        send: Send,
+        save: Callable[[Snapshot, int | None], None],
+        term: int,
+    ) -> None:
+        self.job_id = job_id
+        #: The job as submitted; `job` has the current policy.
+        self.submitted = job
+        self.partition = Partition(partition, job, BUILT_IN, sessions)
+        self.engine = FollowerEngine(job, term)
+        #: None if gradients are not logged.
+        self.wal: WriteAheadLog | None = None
+        self._sessions = sessions
+        #: Why a command has failed; empty if none has. θ may be partly updated then.
+        self._fault = ""
+        self._send = send
+        self._save = save
+        #: Copies of θ by capture number, and how many times each was handed out.
+        self._captures: dict[int, asyncio.Future[Frozen | Snapshot]] = {}
+        self._handed_out: Counter[int] = Counter()
+
+    @property
+    def job(self) -> Job:
+        """The job with its current policy."""
+        return self.partition.job
+
+    @property
+    def store(self) -> Store | None:
+        """This server's part of θ; None before the first parameters."""
+        return self.partition.store
+
+    def snapshot(self) -> Snapshot:
+        """Copy what a restart needs."""
+        parameters = None if self.store is None else Parameters.of(self.store)
+        train = None if self.job is self.submitted else self.job.train
+        return Snapshot(self.job_id, self.submitted, self.engine.state(), parameters, train=train)
+
+    def go_back(self, directory: StateDirectory | None, version: int, total_steps: int = 0) -> None:
+        """Restore a new run to a version, from a snapshot and the write-ahead log.
+
+        The job may have become longer since the snapshot; `total_steps` is its length now, or 0 if it is unknown.
+
+        Raises:
+            NotReady: if they do not lead to this version.
+            StateError: if they are those of another server or job.
+        """
+        snapshot = None if directory is None else directory.newest(version)
+        if directory is None or snapshot is None or snapshot.job_id != self.job_id:
+            raise NotReady(f"no snapshot leads to version {version} of job {self.job_id} any more")
+        self.restore(snapshot, total_steps)
+        for record, train in records(snapshot.version, segments(directory.path, directory.tag), version):
+            self.switch_policy(train)
+            self.partition.hold_logged(record.header.shard, record.values)
+            self.engine.replay(record.header)
+            self.command(ev.Apply(record.version, record.step, (record.header,), record.squares))
+            check_replayed(record, self.store, self.engine)
+        if not belongs_to(self.engine.version, version, self.job):
+            raise NotReady(f"the log leads to version {self.engine.version} of job {self.job_id}, not to {version}")
+
+    def restore(self, snapshot: Snapshot, total_steps: int) -> None:
+        """Restore a new run from a snapshot; for `total_steps` see `go_back`.
+
+        Raises:
+            StateError: if the snapshot belongs to another server or job.
+        """
+        if snapshot.train is not None:
+            self.switch_policy(snapshot.train)
+        if (state := snapshot.engine) is None or snapshot.parameters is None:
+            return
+        state = state.model_copy(update={"total_steps": total_steps or state.total_steps})
+        self.engine.restore(state)
+        try:
+            self.partition.store = snapshot.parameters.to_store(
+                self.job, BUILT_IN, self.partition.number, state.total_steps, state.version
+            )
+        except (KeyError, ValueError) as error:
+            raise StateError(f"the snapshot does not fit its job: {error!r}") from None
+
+    def return_to_best(self, version: int) -> None:
+        """Undo an extra validation of the last θ, if the previous best θ has this version; 0 means there was none."""
+        store = self.store
+        if store is not None and store.former_best is not None and store.former_best.version == version:
+            store.best, store.former_best = store.former_best, None
+        elif store is not None and not version:
+            store.best = None
+
+    async def captured(self, number: int) -> Frozen | Snapshot | None:
+        """Return a capture's copy of θ. It is handed out once for the flat vector and once for each table.
+
+        Returns None if the capture has expired or does not happen in time.
+        """
+        try:
+            async with asyncio.timeout(CAPTURED_S):
+                copied = await asyncio.shield(self._capture(number))
+        except TimeoutError:
+            return None
+        self._handed_out[number] += 1
+        if isinstance(copied, Snapshot) or self._handed_out[number] > len(copied.tables):
+            self._drop_capture(number)
+        return copied
+
+    def _capture(self, number: int) -> asyncio.Future[Frozen | Snapshot]:
+        """Return the future for a capture's copy of θ. The reader may arrive before the capture command."""
+        if number not in self._captures:
+            loop = asyncio.get_running_loop()
+            self._captures[number] = loop.create_future()
+            loop.call_later(CAPTURED_S, self._drop_capture, number)
+        return self._captures[number]
+
+    def _drop_capture(self, number: int) -> None:
+        self._captures.pop(number, None)
+        self._handed_out.pop(number, None)
+
+    def command(self, command: Command) -> None:
+        """Carry out a command of the coordinator when its turn has come."""
+        self._carry_out(self.engine.command(command))
+
+    def switch_policy(self, train: TrainSection) -> None:
+        """Switch the policy before any worker has joined."""
+        if train != self.job.train:
+            self.command(ev.SwitchPolicy(train))
+
+    def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
+        """Handle a message of a worker. Those about tensors go to the partition.
+
+        Raises:
+            ParamserverError: if it breaks the protocol so badly that the stream has to end.
+        """
+        kind = message.WhichOneof("kind")
+        if kind == "pull":
+            session.has_begun = message.pull.job_id in ("", self.job_id)
+        if not session.has_begun and kind != "initial":
+            # The message is about an earlier job.
+            answer_over(session, message)
+            return
+        if kind == "pull":
+            pull = message.pull
+            session.rows.clear()
+            self._fetch(session, pull.version, pull.number, pull.held if pull.HasField("held") else None)
+        elif kind != "heartbeat":
+            self.partition.take(session, kind, message, payload, self)
+        if kind == "initial" and self.engine.phase == "train":
+            # Report again if a new worker resends θ because the first died before the coordinator had its part.
+            self._send(pb.FollowResponse(initialised=pb.Initialised()))
+
+    def _fetch(self, session: Session, version: int, number: int, held: int | None) -> None:
+        if number >= session.number:
+            session.number, session.held = number, held
+        self._carry_out(self.engine.fetch(Fetch(session.name, version, number)))
+
+    def take_gradients(self, session: Session, received: Sequence[Received], last: pb.Push) -> None:
+        """Hold the gradients that a message has completed, and report them; see `Owner`."""
+        for each in received:
+            self._carry_out(self.engine.push(each.header), each)
+        if last.number:
+            # The push also asks for the next version.
+            self._fetch(session, last.version + 1, last.number, last.version)
+
+    def feed(self, event: ev.Event) -> None:
+        """Handle the outcome of a message that completed no gradient."""
+        match event:
+            case ev.Initialised():
+                self._carry_out(self.engine.start_training())
+            case ev.Pushed((header,)):
+                # A gradient that is refused before it is complete.
+                self._carry_out(self.engine.push(header))
+            case ev.Misbehaved(worker, shard, step, reason):
+                self._refuse(ev.Refuse(worker, shard, step, ev.Code.INVALID, reason))
+            case ev.Failed(worker, reason):
+                self._refuse(ev.Refuse(worker, 0, 0, ev.Code.INVALID, reason))
+            case ev.Broken(reason):
+                self._send(pb.FollowResponse(broken=pb.Failure(reason=reason)))
+
+    def _refuse(self, refusal: ev.Refuse) -> None:
+        if refusal.code is ev.Code.INVALID:
+            # The coordinator counts the fault and answers the worker.
+            bad = pb.Bad(worker=refusal.worker, shard=refusal.shard, step=refusal.step, reason=refusal.reason)
+            self._send(pb.FollowResponse(bad=bad))
+        elif (session := self._sessions.get(refusal.worker)) is not None:
+            delivery.send_refusal(session, refusal)
+
+    def _carry_out(self, effects: Sequence[Effect], received: Received | None = None) -> None:
+        """Carry out the engine's effects; `received` is the gradient to accept. Report errors, which end the job."""
+        for effect in effects:
+            try:
+                if not (self._fault and self._answer_with_fault(effect)):
+                    self._carry_out_one(effect, received)
+            except Exception as error:
+                self._fault = log_failure(error, self.engine.version)
+                self._send(pb.FollowResponse(broken=pb.Failure(reason=self._fault)))
+                self._answer_with_fault(effect)
+
+    def _answer_with_fault(self, effect: Effect) -> bool:
+        """Answer a command after a failure; return whether it is one that has an answer."""
+        match effect:
+            case Measure():
+                self._send(pb.FollowResponse(sums=pb.Sums(fault=self._fault)))
+            case pb.Check():
+                self._send(pb.FollowResponse(checked=pb.Checked(fault=self._fault)))
+            case pb.Save():
+                self._send(pb.FollowResponse(saved=pb.Saved(error=self._fault)))
+            case _:
+                return False
+        return True
+
+    def _carry_out_one(self, effect: Effect, received: Received | None) -> None:
+        partition, store = self.partition, self.store
+        match effect:
+            case ev.Refuse():
+                self._refuse(effect)
+            case ev.SwitchPolicy(train):
+                # Unlike on the coordinator, gradients that are held here may still be part of an update.
+                partition.switch_policy(train, keeps_gradients=True)
+                if self.wal is not None:
+                    self.wal.pause()
+            case ev.End(_, reason):
+                log.info("job %s is over: %s", self.job_id, reason)
+            case pb.Save():
+                self._save(self.snapshot(), effect.common if effect.HasField("common") else None)
+                if self.wal is not None:
+                    self.wal.snapshot_begun()
+            case _ if store is None:
+                raise AssertionError(f"{effect} came before the parameters")
+            case ev.Accept(shard, step):
+                assert received is not None
+                partition.hold(received)
+                c = received.header
+                held = pb.Held(shard=shard, term=c.term, step=step, version=c.version, rest=len(c.rest))
+                self._send(pb.FollowResponse(held=held))
+            case Measure(update):
+                part, rows = partition.measure(update)
+                self._send(pb.FollowResponse(sums=pb.Sums(values=part.tobytes(), rows=rows)))
+            case ev.Apply():
+                if self.wal is not None:
+                    self.wal.append(effect, 0.0, store)
+                partition.apply(effect)
+            case SendParameters(worker):
+                session = self._sessions.get(worker)
+                if session is not None:
+                    work = pb.Work(version=store.version, last=True, number=session.number)
+                    delivery.send_parameters(session, store, pb.TrainResponse(work=work))
+            case ev.Keep():
+                partition.keep_best(effect)
+            case pb.Check():
+                self._send(pb.FollowResponse(checked=pb.Checked(fault=partition.why_unusable())))
+            case pb.Capture(number=number, best=best):
+                captured = self._capture(number)
+                if not captured.done():
+                    captured.set_result(self.snapshot() if effect.snapshot else store.frozen(best))
+
+
+def answer_over(session: Session, message: pb.TrainRequest) -> None:
+    """If a worker waits for an answer about an earlier job, tell it that there is none."""
+    if message.WhichOneof("kind") in ("pull", "pull_rows"):
+        session.send(encode(pb.TrainResponse(ended=pb.JobEnded(job_id=message.pull.job_id))))

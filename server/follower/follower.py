@@ -1,0 +1,274 @@
+"""A server that follows a coordinator: it holds a part of θ and carries out the coordinator's commands."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+from paramserver.server.controller.checkpointer import why_no_snapshot
+from paramserver.server.engine import events as ev
+from paramserver.server.follower.command_runner import CommandRunner, Send, answer_over
+from paramserver.server.follower.follower_engine import Measure
+from paramserver.server.partition.worker_host import WorkerHost
+from paramserver.server.partition.worker_session import Session
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.server.storage.snapshot_transfer import SnapshotReceiver, belongs_to
+from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.server.storage.wal import WriteAheadLog
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import ParamserverError, ProtocolError, StateError, Unreachable
+from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.tensors.partitions import Place
+
+log = logging.getLogger(__name__)
+
+
+class Follower(WorkerHost):
+    """The state that a follower's services share. Belongs to the event loop.
+
+    Workers may join only while a coordinator leads this server. If the coordinator is lost, they reconnect, starting
+    with the coordinator.
+    """
+
+    def __init__(self, place: Place, directory: StateDirectory | None = None) -> None:
+        super().__init__(place)
+        self.run: CommandRunner | None = None
+        self._send: Send = lambda _: None
+        self._end_lead: Callable[[], None] = lambda: None
+        self._directory = directory
+        #: Collects a snapshot for the next `begin`.
+        self._receiver = SnapshotReceiver(1, place.partition)
+        #: None if gradients are not logged.
+        self._wal: WriteAheadLog | None = None
+        if directory is not None:
+            # The coordinator will say which snapshot is needed, so do not keep one in memory.
+            directory.take_newest()
+        # One thread, so that snapshots reach the disk in order.
+        self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="snapshot")
+
+    async def follow(self, lead: pb.Lead, send: Send, end: Callable[[], None]) -> pb.Following:
+        """Follow a coordinator, which replaces an earlier one.
+
+        Args:
+            send: sends a message to the coordinator.
+            end: called when the coordinator no longer leads this server.
+
+        Raises:
+            ProtocolError: if the coordinator expects another partition here.
+            StateError: if acknowledged gradients can no longer be read.
+        """
+        if Place(lead.partition, lead.partitions) != self.place:
+            raise ProtocolError(
+                f"this is {self.place}, the coordinator takes it for {Place(lead.partition, lead.partitions)}; "
+                "check the order and number of its --peers"
+            )
+        self.leave_lead(self.cluster)
+        self.cluster, self._send, self._end_lead = lead.cluster, send, end
+        self.run, self._receiver = None, SnapshotReceiver(1, self.place.partition)
+        await self._close_wal()
+        following = pb.Following()
+        if self._directory is not None:
+            # In a thread, since reading large snapshots takes seconds.
+            loop = asyncio.get_running_loop()
+            for found in await loop.run_in_executor(self._thread, self._directory.reaches):
+                following.job_id = found.job_id
+                following.versions.append(found.version)
+                following.reaches.append(found.last)
+        return following
+
+    async def _close_wal(self) -> None:
+        wal, self._wal = self._wal, None
+        if wal is not None:
+            await wal.close()
+
+    def leave_lead(self, cluster: bytes) -> None:
+        """Stop following the coordinator of `cluster`, if it still leads. Workers then have to reconnect."""
+        if self.cluster != cluster:
+            return
+        self._end_lead()
+        self.cluster, self._send, self._end_lead = b"", lambda _: None, lambda: None
+        self.end_streams()
+
+    async def begin(self, begin: pb.Begin) -> None:
+        """Begin a job. This is the only command that takes time, so later commands wait for it."""
+        error, best, send = "", 0, self._send
+        try:
+            best = await self._begin(begin)
+        except ParamserverError as failure:
+            error = str(failure)
+        # Reply to the coordinator that asked, even if another has taken over meanwhile.
+        send(pb.FollowResponse(begun=pb.Begun(error=error, best=best)))
+
+    def carry_out(self, command: pb.FollowRequest) -> None:
+        """Carry out any command except `begin`, in order of arrival.
+
+        Raises:
+            ProtocolError: if there is no job, or no such command.
+        """
+        kind = command.WhichOneof("kind")
+        if kind == "chunk":
+            self._receiver.take(command.chunk)
+            return
+        if self.run is None:
+            raise ProtocolError(f"the coordinator sent {kind or 'an empty command'} without a job")
+        match kind:
+            case "prepare":
+                self.run.engine.prepare(command.prepare.total_steps)
+                self._send(pb.FollowResponse(prepared=pb.Prepared()))
+            case "apply":
+                self.run.command(read_apply(command.apply))
+            case "sum_up":
+                self.run.command(Measure(read_apply(command.sum_up.apply)))
+            case "restage":
+                train = TrainSection.model_validate_json(command.restage.train_json)
+                self.run.command(ev.SwitchPolicy(train))
+            case "keep":
+                self.run.command(ev.Keep(command.keep.version, command.keep.is_extra))
+            case "save" | "capture" | "check":
+                self.run.command(getattr(command, kind))
+            case "over":
+                self.run.command(ev.End("done", command.over.reason))
+            case other:
+                raise ProtocolError(f"the coordinator sent {other or 'an empty command'}, which is not allowed here")
+
+    async def _begin(self, begin: pb.Begin) -> int:
+        """Begin a job, and return the version of its best θ that is kept here."""
+        given = self._take_given(begin)
+        # Free θ of the previous job first.
+        self.run = None
+        await self._close_wal()
+        job = Job.from_json(begin.job_json)
+        keeps = self._directory if job.server.durability != "none" else None
+        run = CommandRunner(begin.job_id, job, self.sessions, self.place.partition, self._send, self._save, begin.term)
+        loop, cluster = asyncio.get_running_loop(), self.cluster
+        if given is not None:
+            run.restore(given, begin.total_steps)
+        elif begin.HasField("version"):
+            run.go_back(self._directory, begin.version, begin.total_steps)
+        if begin.HasField("best"):
+            run.return_to_best(begin.best)
+        run.switch_policy(TrainSection.model_validate_json(begin.train_json))
+        if keeps is not None:
+            version = begin.version if begin.HasField("version") else None
+            if given is None:
+                await loop.run_in_executor(self._thread, keeps.continue_from, Snapshot(begin.job_id, job), version)
+            else:
+                # The new snapshot replaces all files of the job.
+                await loop.run_in_executor(self._thread, keeps.continue_from, run.snapshot(), None)
+            if job.server.durability == "log":
+                await self._start_wal(run, keeps)
+        elif self._directory is not None:
+            self._directory.clear()
+        if self.cluster != cluster:
+            raise Unreachable("the coordinator is gone")
+        self.run = run
+        for session in self.sessions.values():
+            session.start_job()
+        log.info("job %s begins at version %d", begin.job_id, run.engine.version)
+        return 0 if run.store is None or run.store.best is None else run.store.best.version
+
+    def _take_given(self, begin: pb.Begin) -> Snapshot | None:
+        """Return the snapshot at which a job begins, unless it is on disk or there is none."""
+        receiver, self._receiver = self._receiver, SnapshotReceiver(1, self.place.partition)
+        if begin.source == pb.Begin.SOURCE_SENT:
+            return receiver.snapshots()[0]
+        if begin.source != pb.Begin.SOURCE_MEMORY:
+            return None
+        run = self.run
+        if run is None or run.job_id != begin.job_id or not belongs_to(run.engine.version, begin.version, run.job):
+            raise StateError(f"it does not have version {begin.version} of job {begin.job_id} in memory")
+        return run.snapshot()
+
+    async def _start_wal(self, run: CommandRunner, directory: StateDirectory) -> None:
+        """Start the log. It writes without delay, because only the coordinator knows whether a worker is waiting."""
+        send, wal = self._send, WriteAheadLog(run, directory, linger_s=0.0)
+        self._wal = run.wal = wal
+        wal.on_progress = lambda: send(pb.FollowResponse(logged=pb.Logged(safe=wal.durable, error=wal.error)))
+        await wal.until_written()
+
+    def _save(self, snapshot: Snapshot, common: int | None) -> None:
+        send, wal = self._send, self._wal
+
+        def write() -> None:
+            if self._directory is None:
+                raise StateError("it has no state directory (--state)")
+            self._directory.save(snapshot, common)
+
+        def report(done: asyncio.Future[None]) -> None:
+            # The coordinator waits for the report, so send one whatever the error.
+            error = "" if (failure := done.exception()) is None else why_no_snapshot(failure)
+            if wal is not None and error:
+                wal.snapshot_failed(error)
+            elif wal is not None:
+                wal.snapshot_saved(snapshot.version)
+            send(pb.FollowResponse(saved=pb.Saved(version=snapshot.version, error=error)))
+
+        asyncio.get_running_loop().run_in_executor(self._thread, write).add_done_callback(report)
+
+    async def finished(self, job_id: str) -> Snapshot | None:
+        """Return this server's last snapshot of an earlier job; None if it has none."""
+        if self._directory is None:
+            return None
+        return await asyncio.get_running_loop().run_in_executor(None, self._directory.read_finished, job_id)
+
+    def beat(self) -> None:
+        """Report progress to the coordinator, for the status."""
+        run, sessions = self.run, self.sessions.values()
+        version = 0 if run is None else run.engine.version
+        received, sent = sum(s.received for s in sessions), sum(s.sent for s in sessions)
+        beat = pb.Beat(version=version, bytes_received=received, bytes_sent=sent, fallbacks=self.fallbacks())
+        if run is not None and run.store is not None and run.store.tables is not None:
+            beat.table_rows.extend(run.store.tables.counts.values())
+            beat.removed_rows = run.store.tables.removed
+        self._send(pb.FollowResponse(beat=beat))
+
+    def check(self, join: pb.Join) -> None:
+        """Refuse a worker that expects another partition here.
+
+        Raises:
+            ProtocolError: if it does.
+            Unreachable: while no coordinator leads this partition.
+        """
+        super().check(join)
+        if not self.cluster:
+            raise Unreachable(f"{self.place} waits for its coordinator")
+
+    def join(self, session: Session) -> None:
+        """Add a worker, and end an older stream under its name."""
+        older = self.sessions.pop(session.name, None)
+        if older is not None:
+            older.close()
+        self.sessions[session.name] = session
+        if self.run is not None:
+            session.start_job()
+
+    def leave(self, session: Session, reason: str) -> None:  # noqa: ARG002 (the coordinator is told)
+        """Forget a worker whose stream ended, unless a newer stream has its name."""
+        if self.sessions.get(session.name) is session:
+            del self.sessions[session.name]
+            if self.run is not None:
+                self.run.engine.leave(session.name)
+
+    def _pass_to_run(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
+        if self.run is not None:
+            self.run.take(session, message, payload)
+        else:
+            answer_over(session, message)
+
+    async def close(self) -> None:
+        """Finish writing before the process ends."""
+        await asyncio.get_running_loop().run_in_executor(None, self._thread.shutdown)
+        await self._close_wal()
+
+
+def read_apply(apply: pb.Apply) -> ev.Apply:
+    """Return the command to update θ. Only the coordinator knows workers and losses."""
+    gradients = tuple(map(_read_counted, apply.gradients))
+    return ev.Apply(apply.version, apply.step, gradients, apply.squares if apply.HasField("squares") else None)
+
+
+def _read_counted(c: pb.Counted) -> ev.GradientHeader:
+    denominator, rest = c.denominator if c.HasField("denominator") else None, tuple(map(_read_counted, c.rest))
+    return ev.GradientHeader("", c.shard, c.term, c.step, c.version, c.samples, 0.0, denominator, rest)

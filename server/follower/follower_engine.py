@@ -1,0 +1,197 @@
+"""The engine of a follower: holds gradients until the coordinator commands the update that they belong to.
+
+Only the coordinator's engine issues leases, counts gradients and makes decisions. A follower learns of a lease from the
+term that a worker sends, and a higher term fences off a lower one. A follower carries out commands in order, so every
+server goes through the same versions.
+
+This module imports no grpc, no threading, no time and no random.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import NamedTuple
+
+from paramserver.server.controller.arrivals import GradientId
+from paramserver.server.engine import events as ev
+from paramserver.server.engine.events import Code, GradientHeader
+from paramserver.server.engine.leases import ShardState
+from paramserver.server.engine.state import EngineState, ShardRecord
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.sum_tree import Node
+
+
+class Measure(NamedTuple):
+    """Report this server's share of the squared norm of an update's gradient. The update follows as `Apply`."""
+
+    update: ev.Apply
+
+
+#: A command of the coordinator. Commands are carried out in order. The `.proto` file describes the last three.
+Command = ev.Apply | Measure | ev.SwitchPolicy | ev.End | ev.Keep | pb.Save | pb.Capture | pb.Check
+
+
+class Fetch(NamedTuple):
+    """A worker waits for θ of `version`."""
+
+    worker: str
+    version: int
+    #: Increases with every fetch of the worker.
+    number: int = 0
+
+
+class SendParameters(NamedTuple):
+    """Send the current θ to a worker."""
+
+    worker: str
+
+
+Effect = Command | ev.Accept | ev.Refuse | SendParameters
+
+
+class FollowerEngine:
+    """The state machine of one job on a follower; its leases have terms above `term`."""
+
+    def __init__(self, job: Job, term: int = 0) -> None:
+        #: statistics, initialise, train or done.
+        self.phase = "statistics"
+        self.reason = ""
+        self.version = 0
+        self.total_steps = 0
+        self.clocks = [0] * job.data.shards
+        #: Lowest valid lease term of each shard.
+        self._fences = [term + 1] * job.data.shards
+        #: The newest unapplied gradient of each subtree. No update refers to an older one. Subtrees may overlap,
+        #: because only the coordinator knows which of them count.
+        self._held: dict[Node, GradientHeader] = {}
+        self._commands: deque[Command] = deque()
+        #: Workers that wait for a later version.
+        self._fetches: dict[str, Fetch] = {}
+
+    @property
+    def ended(self) -> bool:
+        """Whether the job is over."""
+        return self.phase == "done"
+
+    def state(self) -> EngineState | None:
+        """Return what a restart needs; None before the first θ. The coordinator knows the rest."""
+        if self.phase not in ("train", "done"):
+            return None
+        return EngineState(
+            phase="train" if self.phase == "train" else "done",
+            reason=self.reason,
+            version=self.version,
+            shards=tuple(ShardRecord.of(ShardState(), clock) for clock in self.clocks),
+            total_steps=self.total_steps,
+        )
+
+    def restore(self, state: EngineState) -> None:
+        """Continue training from `state`; the coordinator says whether the job is over."""
+        self.phase, self.version, self.total_steps = "train", state.version, state.total_steps
+        self.clocks = [shard.clock for shard in state.shards]
+
+    def prepare(self, total_steps: int) -> None:
+        """Expect the first parameters."""
+        self.total_steps, self.phase = total_steps, "initialise"
+
+    def start_training(self) -> list[Effect]:
+        """Accept gradients, since the first parameters have arrived."""
+        self.phase = "train"
+        return self._proceed()
+
+    def push(self, c: GradientHeader) -> list[Effect]:
+        """Hold a gradient that has arrived, or refuse it."""
+        refusal = self.check_gradient(c)
+        if refusal is not None:
+            return [refusal]
+        # A newer computation of the same step replaces the older one. In rounds both have the same bits; otherwise the
+        # coordinator names the newer one.
+        for each in (c, *c.rest):
+            self._fences[each.shard] = each.term
+        self._held[c.node] = c
+        return [ev.Accept(c.shard, c.step), *self._proceed()]
+
+    def fetch(self, fetch: Fetch) -> list[Effect]:
+        """Answer a worker once θ has the version that it waits for."""
+        waiting = self._fetches.get(fetch.worker)
+        # A duplicate of an earlier fetch may arrive later.
+        if waiting is None or waiting.number <= fetch.number:
+            self._fetches[fetch.worker] = fetch
+        return self._proceed()
+
+    def leave(self, worker: str) -> None:
+        """Forget a worker."""
+        self._fetches.pop(worker, None)
+
+    def command(self, command: Command) -> list[Effect]:
+        """Carry out a command once its turn has come and its gradients have arrived."""
+        self._commands.append(command)
+        return self._proceed()
+
+    def replay(self, c: GradientHeader) -> None:
+        """Hold a gradient of the write-ahead log, which is applied next."""
+        self._held[c.node] = c
+
+    def check(self, worker: str, shard: int, term: int, step: int) -> ev.Refuse | None:
+        """Return why a message about (shard, step) is refused; None if it is accepted. Changes nothing."""
+        if not 0 <= shard < len(self._fences):
+            reason = f"shard {shard} does not exist; the job has {len(self._fences)}"
+            return ev.Refuse(worker, shard, step, Code.INVALID, reason)
+        if self.phase == "done":
+            return ev.Refuse(worker, shard, step, Code.FENCED, f"the job is over: {self.reason}")
+        fence, clock = self._fences[shard], self.clocks[shard]
+        if term < fence:
+            reason = f"the lease on shard {shard} with term {term} has ended; term {fence} is the newest"
+            return ev.Refuse(worker, shard, step, Code.FENCED, reason)
+        if step < clock:
+            reason = f"step {step} of shard {shard} was already counted; step {clock} is expected"
+            return ev.Refuse(worker, shard, step, Code.DUPLICATE, reason)
+        return None
+
+    def check_gradient(self, c: GradientHeader) -> ev.Refuse | None:
+        """Return why a gradient is refused; None if it may be held. Changes nothing."""
+        for each in (c, *c.rest):
+            if (refusal := self.check(c.worker, each.shard, each.term, c.step)) is not None:
+                return refusal._replace(shard=c.shard)
+        if self.phase != "train":
+            reason = f"the job is in its {self.phase} phase, not training"
+        elif c.version > self.version:
+            reason = f"computed at version {c.version}, θ is at version {self.version}"
+        else:
+            return None
+        return ev.Refuse(c.worker, c.shard, c.step, Code.INVALID, reason)
+
+    def _proceed(self) -> list[Effect]:
+        """Carry out commands until one lacks a gradient, then answer the workers whose version is ready."""
+        effects: list[Effect] = []
+        while self._commands and self._is_complete(self._commands[0]):
+            command = self._commands.popleft()
+            effects.append(command)
+            match command:
+                case ev.Apply(version, _, gradients):
+                    self.version = version
+                    for c in (applied := ev.addends(gradients)):
+                        self.clocks[c.shard] = c.step + 1
+                    if len(applied) > 1:
+                        # No gradient outlives its round.
+                        self._held.clear()
+                    else:
+                        del self._held[applied[0].node]
+                case ev.End(_status, reason):
+                    self.phase, self.reason = "done", reason
+        if self.phase in ("train", "done"):
+            for worker in [name for name, fetch in self._fetches.items() if fetch.version <= self.version]:
+                del self._fetches[worker]
+                effects.append(SendParameters(worker))
+        return effects
+
+    def _is_complete(self, command: Command) -> bool:
+        """Return whether all gradients that a command names have arrived."""
+        if isinstance(command, Measure):
+            command = command.update
+        if not isinstance(command, ev.Apply):
+            return True
+        return all(
+            c.node in self._held and GradientId.of(c) == GradientId.of(self._held[c.node]) for c in command.gradients
+        )

@@ -1,1 +1,0 @@
-"""Several servers that share the parameters: one coordinates, the others follow."""

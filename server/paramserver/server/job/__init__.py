@@ -1,1 +1,0 @@
-"""One job from submission to result: pushes in, parameters out, checkpoints."""

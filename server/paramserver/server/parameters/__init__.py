@@ -1,1 +1,0 @@
-"""The parameters: storage, aggregation, optimizers and embedding tables."""

@@ -1,1 +1,0 @@
-"""Files of the state directory: snapshots, the write-ahead log and provenance."""

@@ -1,0 +1,1 @@
+"""One range of θ: the intake of pushes, storage, aggregation, optimizers and embedding tables."""

@@ -1,0 +1,81 @@
+"""Sends workers the messages that follow from the engine's decisions."""
+
+from __future__ import annotations
+
+from paramserver.server.engine import events as ev
+from paramserver.server.partition.store import Store
+from paramserver.server.partition.worker_session import Session
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import TensorError
+from paramserver.wire.job.states import to_enum
+from paramserver.wire.transport.framing import encode
+
+_REFUSAL_CODES = {code: getattr(pb.Refusal, f"CODE_{code.name}") for code in ev.Code}
+_KINDS = {kind: getattr(pb.Assignment, f"KIND_{kind.name}") for kind in ev.Kind}
+
+
+def send_refusal(session: Session, refusal: ev.Refuse) -> None:
+    """Tell a worker why its message was refused."""
+    code = _REFUSAL_CODES[refusal.code]
+    message = pb.Refusal(code=code, shard=refusal.shard, step=refusal.step, reason=refusal.reason)
+    session.send(encode(pb.TrainResponse(refusal=message)))
+
+
+def send_acknowledgement(session: Session, c: ev.GradientHeader) -> None:
+    """Tell a worker that its gradient was applied. The message waits until the update is durable."""
+    acknowledged = pb.Acknowledged(shard=c.shard, term=c.term, step=c.step)
+    session.send(encode(pb.TrainResponse(acknowledged=acknowledged)), durable=True)
+
+
+def send_end(session: Session, job_id: str, status: str, reason: str, durable: bool = False) -> None:
+    """Tell a worker that the job has ended, or that it is barred from the job."""
+    ended = pb.JobEnded(job_id=job_id, status=to_enum(pb.JobState, status), reason=reason)
+    session.send(encode(pb.TrainResponse(ended=ended)), durable=durable)
+
+
+def work_message(grant: ev.Grant, in_step: bool) -> pb.TrainResponse:
+    """Return the message with a worker's assignments. For `in_step`, see `pb.Work`."""
+    message = pb.TrainResponse()
+    work = message.work
+    work.version, work.last, work.in_step, work.sums = grant.version, True, in_step, grant.sums
+    if grant.heartbeat_s is not None:
+        work.heartbeat_s = grant.heartbeat_s
+    for kind, shard, term, step in grant.assignments:
+        assigned = work.assignments.add()
+        assigned.kind, assigned.shard, assigned.term, assigned.step = _KINDS[kind], shard, term, step
+    return message
+
+
+def send_parameters(session: Session, store: Store, message: pb.TrainResponse) -> None:
+    """Send θ and then a work message. θ is skipped if the worker has that version or reads it from shared memory."""
+    if not session.knows_layout:
+        session.knows_layout = True
+        session.send(encode(pb.TrainResponse(layout=store.describe(session.shares_memory))))
+    is_shared = session.shares_memory and store.shares_theta
+    if is_shared:
+        # The worker reads θ and writes at least one gradient.
+        session.shared += 2 * store.layout.whole.size * store.theta.itemsize
+    if is_shared or session.held == store.version:
+        session.send(encode(message))
+        return
+    change = store.change_for(session.held)
+    messages = store.messages(message, session.has_channel, change)
+    if session.is_full:
+        session.give_up()
+        return
+    session.sent += store.theta_nbytes if change is None else change.size
+    session.send(*messages)
+
+
+def send_rows(session: Session, pull: pb.PullRows, payload: memoryview, store: Store | None) -> ev.Event:
+    """Send the rows of an embedding table that a worker needs for its batch; return the event for the engine."""
+    try:
+        if store is None or store.tables is None:
+            raise TensorError("the job has no tables")
+        rows = store.tables.read(pull.table, payload)
+    except TensorError as error:
+        reason = f"rows for worker {session.name}, shard {pull.shard}, step {pull.step}: {error}"
+        return ev.Misbehaved(session.name, pull.shard, pull.step, reason, error.fault)
+    session.sent += rows.nbytes
+    session.send(encode(pb.TrainResponse(rows=pb.Rows(number=pull.number)), rows))
+    return ev.Heartbeat(session.name)

@@ -1,0 +1,67 @@
+"""An array that grows without copying, and takes memory only for rows that were written."""
+
+from __future__ import annotations
+
+import math
+import mmap
+from typing import Any
+
+import numpy as np
+
+from paramserver.wire.tensors.layout import Array
+
+#: From this size on, huge pages pay off: random reads miss the address cache (TLB) less often.
+HUGE_BYTES = 4 << 20
+
+
+class Column:
+    """Values of one dtype for each row of a table, shape (rows, *shape), in anonymous memory.
+
+    When the column grows, the kernel remaps its pages, so no value is copied. It allocates a page when it is first
+    written, so reserved rows cost nothing. `values` is a view that the next `reserve` replaces.
+    """
+
+    def __init__(self, dtype: np.dtype[Any], shape: tuple[int, ...] = ()) -> None:
+        self._dtype = dtype
+        self._shape = shape
+        self._row_bytes = dtype.itemsize * math.prod(shape)
+        self._memory = mmap.mmap(-1, max(mmap.PAGESIZE, self._row_bytes), flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+        self.values: Array = np.empty(0, dtype)
+        #: The same rows as opaque cells.
+        self._cells = self.values
+        self._map()
+
+    def reserve(self, rows: int) -> None:
+        """Make room for at least this many rows, and half as many again."""
+        if rows <= len(self.values):
+            return
+        # The memory cannot be resized while views refer to it.
+        self.values = self._cells = np.empty(0, self._dtype)
+        pages = -(-rows * 3 // 2 * self._row_bytes // mmap.PAGESIZE)
+        self._memory.resize(pages * mmap.PAGESIZE)
+        if len(self._memory) >= HUGE_BYTES and hasattr(mmap, "MADV_HUGEPAGE"):
+            self._memory.madvise(mmap.MADV_HUGEPAGE)
+        self._map()
+
+    def take(self, places: Array) -> Array:
+        """Return a copy of the rows at these places; an arbitrary row for a negative place."""
+        return self.values.take(places, axis=0, mode="clip")
+
+    def put(self, places: Array, rows: Array) -> None:
+        """Write contiguous rows to these places."""
+        # numpy copies a row as one opaque cell almost twice as fast as value by value.
+        self._cells[places] = rows.reshape(rows.shape[0], -1).view(self._cells.dtype)[:, 0]
+
+    def keep(self, places: Array) -> None:
+        """Move the rows at these ascending places to the front, in their order, a block at a time."""
+        block = max(1, HUGE_BYTES // self._row_bytes)
+        for start in range(0, places.size, block):
+            chosen = places[start : start + block]
+            # Places increase, so this never overwrites a row that is still to be moved.
+            self.values[start : start + chosen.size] = self.values[chosen]
+
+    def _map(self) -> None:
+        rows = len(self._memory) // self._row_bytes
+        flat = np.frombuffer(self._memory, self._dtype, rows * math.prod(self._shape))
+        self.values = flat.reshape(rows, *self._shape)
+        self._cells = flat.reshape(rows, -1).view(np.dtype((np.void, self._row_bytes)))[:, 0]

@@ -1,0 +1,233 @@
+"""The rows of one embedding table on one server.
+
+Nothing depends on the order in which keys arrive: a row depends only on its key and its updates, and where order
+matters, rows are sorted by key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import numpy as np
+
+from paramserver.server.partition.embeddings.column import Column
+from paramserver.server.partition.embeddings.index import KeyIndex
+from paramserver.server.partition.optimizers import Optimizer, StepInfo
+from paramserver.wire.tensors.embeddings import Keys, Table, TableRows, initial_rows
+from paramserver.wire.tensors.layout import Array, is_finite
+
+#: Values in a block of rows that is updated at once, so that gradient, θ and state stay in cache.
+BLOCK_VALUES = 1 << 15
+
+#: Number of sweeps for old rows per `max_age` versions. A full table also drops 1/`SWEEPS` of its rows.
+SWEEPS = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Bounds:
+    """Limits beyond which the oldest rows of a table are removed; 0 means no limit."""
+
+    #: Maximum number of rows after an update.
+    max_rows: int = 0
+    #: Versions without an update after which a row may be removed.
+    max_age: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Contents:
+    """A copy of a table: keys in any order, and for each its row, its state and the version of its last update."""
+
+    table: Table
+    keys: Keys
+    rows: Array
+    #: The optimizer's state by name, each of the shape of `rows`.
+    state: Mapping[str, Array]
+    #: int64; None if rows are never removed.
+    touched: Array | None
+    #: Number of rows that were removed so far.
+    removed: int = 0
+
+    def in_order(self) -> TableRows:
+        """Return the rows sorted by key."""
+        return TableRows(self.keys, self.rows, self.touched).in_order()
+
+
+class Rows:
+    """Rows by key. A row is stored from its first update on; before that it is computed from its key.
+
+    Args:
+        name, table, seed, dtype: determine the initial rows.
+        optimizer: updates rows elementwise.
+        bounds: when rows are removed.
+
+    Source: lazy updates as in torch.optim.SparseAdam, which leave rows without a gradient unchanged.
+
+    Warning: the momentum of such a row does not decay, and weight decay does not shrink it. After a long pause it moves
+    by an old velocity.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        table: Table,
+        seed: int,
+        dtype: np.dtype[np.generic],
+        optimizer: Optimizer,
+        bounds: Bounds = Bounds(),
+    ) -> None:
+        self.name, self.table, self.dtype = name, table, dtype
+        self._seed = seed
+        self._optimizer = optimizer
+        self._bounds = bounds
+        self._index = KeyIndex()
+        self.count = 0
+        #: Number of rows that were removed so far. A row counts each time it is removed.
+        self.removed = 0
+        self._keys = Column(np.dtype(np.int64))
+        self._rows = Column(dtype, (table.dim,))
+        self._state_type = type(optimizer.init(0, dtype))
+        self._state = [Column(dtype, (table.dim,)) for _ in self._state_type._fields]
+        forgets = bounds.max_rows > 0 or bounds.max_age > 0
+        #: The version of each row's last update; None if rows are never removed.
+        self._touched = Column(np.dtype(np.int64)) if forgets else None
+        self._columns = [self._keys, self._rows, *self._state, *([self._touched] if self._touched else [])]
+        self._block = max(1, BLOCK_VALUES // table.dim)
+        self._scratch = np.empty((optimizer.scratch_rows, self._block * table.dim), dtype)
+
+    @property
+    def is_finite(self) -> bool:
+        """Whether no row holds NaN or infinity."""
+        return is_finite(self._rows.values[: self.count].reshape(-1))
+
+    def read(self, keys: Keys) -> Array:
+        """Return the current rows of these keys, shape (n, dim)."""
+        places = self._index.find(self._keys.values, keys)
+        rows = self._rows.take(places)
+        absent = np.flatnonzero(places < 0)
+        if absent.size:
+            rows[absent] = self._initial(keys[absent])
+        return rows
+
+    def insert(self, keys: Keys, rows: Array, versions: Array | None = None) -> None:
+        """Store rows, shape (n, dim), before the first update. If there are too many, see `_forget`.
+
+        `versions`, shape (n,), are those of their last updates in an earlier job, whose last version counts as 0.
+        """
+        places = self._places(keys)
+        self._rows.put(places, rows)
+        if self._touched is not None:
+            self._touched.values[places] = 0 if versions is None else np.minimum(versions, 0)
+            self._forget(0)
+
+    def update(self, keys: Keys, gradient: Array, info: StepInfo) -> None:
+        """Update the rows of these keys, which must be unique.
+
+        `gradient`, shape (n, dim), is overwritten. `info.number` is the version that the update creates.
+        """
+        places = self._places(keys)
+        dim = self.table.dim
+        for start in range(0, keys.size, self._block):
+            chosen = places[start : start + self._block]
+            block = self._rows.take(chosen)
+            state = [column.take(chosen) for column in self._state]
+            theta, flat = block.reshape(-1), self._state_type(*(values.reshape(-1) for values in state))
+            gradients = gradient[start : start + chosen.size].reshape(-1)
+            self._optimizer.update(theta, gradients, flat, info, self._scratch[:, : chosen.size * dim])
+            self._rows.put(chosen, block)
+            for column, values in zip(self._state, state, strict=True):
+                column.put(chosen, values)
+        if self._touched is not None:
+            self._touched.values[places] = info.number
+            self._forget(info.number)
+
+    def contents(self) -> Contents:
+        """Return a copy of the whole table."""
+        state = dict(zip(self._state_type._fields, self._state, strict=True))
+        return Contents(
+            self.table,
+            self._keys.values[: self.count].copy(),
+            self._rows.values[: self.count].copy(),
+            {name: column.values[: self.count].copy() for name, column in state.items()},
+            None if self._touched is None else self._touched.values[: self.count].copy(),
+            self.removed,
+        )
+
+    def restore(self, contents: Contents) -> None:
+        """Fill the table, which must be empty, with a copy of `contents`."""
+        self._reserve(contents.keys.size)
+        stop = self.count = contents.keys.size
+        self.removed = contents.removed
+        self._keys.values[:stop] = contents.keys
+        self._rows.values[:stop] = contents.rows
+        for name, column in zip(self._state_type._fields, self._state, strict=True):
+            column.values[:stop] = contents.state[name]
+        if self._touched is not None and contents.touched is not None:
+            self._touched.values[:stop] = contents.touched
+        self._index.add(self._keys.values, 0, stop)
+
+    def _initial(self, keys: Keys) -> Array:
+        return initial_rows(self._seed, self.name, self.table, keys, self.dtype)
+
+    def _places(self, keys: Keys) -> Array:
+        """Return the places of these keys, and add rows for new keys."""
+        places = self._index.find(self._keys.values, keys)
+        absent = np.flatnonzero(places < 0)
+        if not absent.size:
+            return places
+        start, stop = self.count, self.count + absent.size
+        new = keys[absent]
+        self._reserve(stop)
+        self._keys.values[start:stop] = new
+        self._rows.values[start:stop] = self._initial(new)
+        fresh = self._optimizer.init(absent.size * self.table.dim, self.dtype)
+        for column, values in zip(self._state, fresh, strict=True):
+            column.values[start:stop] = values.reshape(-1, self.table.dim)
+        self._index.add(self._keys.values, start, stop)
+        self.count = stop
+        places[absent] = np.arange(start, stop)
+        return places
+
+    def _reserve(self, rows: int) -> None:
+        for column in self._columns:
+            column.reserve(rows)
+
+    def _forget(self, version: int) -> None:
+        """Remove expired rows, and the oldest rows if the table is too full.
+
+        One update can touch more rows than the table may hold. Among rows of the same age, those that have changed
+        least are removed first, and then those with lower keys.
+
+        Since this rebuilds the index, it happens rarely and for many rows. When it happens depends only on the version
+        and the number of rows.
+        """
+        assert self._touched is not None
+        max_rows, max_age = self._bounds.max_rows, self._bounds.max_age
+        is_full = 0 < max_rows < self.count
+        sweeps = max_age > 0 and version % -(-max_age // SWEEPS) == 0
+        if not is_full and not sweeps:
+            return
+        touched = self._touched.values[: self.count]
+        kept = np.flatnonzero(touched >= version - max_age) if sweeps else np.arange(self.count)
+        if max_rows and kept.size > max_rows:
+            room, versions = max_rows - max_rows // SWEEPS, touched[kept]
+            oldest_kept = np.partition(versions, -room)[-room]
+            newer, tied = kept[versions > oldest_kept], kept[versions == oldest_kept]
+            least_first = np.lexsort((self._keys.values[tied], self._changes(tied)))
+            kept = np.sort(np.concatenate([newer, tied[least_first[newer.size - room :]]]))
+        if kept.size == self.count:
+            return
+        for column in self._columns:
+            column.keep(kept)
+        self.removed += self.count - int(kept.size)
+        self.count = int(kept.size)
+        self._index.rebuild(self._keys.values, self.count)
+
+    def _changes(self, places: Array) -> Array:
+        """Return the L1 distance of each row from its initial value. Removing a row resets it to that value."""
+        changes = np.empty(places.size)
+        for start in range(0, places.size, self._block):
+            chosen = places[start : start + self._block]
+            difference = self._rows.take(chosen).astype(np.float64) - self._initial(self._keys.values[chosen])
+            changes[start : start + chosen.size] = np.abs(difference).sum(axis=1)
+        return changes

@@ -1,0 +1,219 @@
+"""The embedding tables of one job on one server, and their pending gradients."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+
+from paramserver.server.engine.events import GradientHeader
+from paramserver.server.partition.embeddings.rows import Bounds, Contents, Rows
+from paramserver.server.partition.norms import clip_factor, needs_norm
+from paramserver.server.partition.optimizers.groups import optimizer_of
+from paramserver.server.partition.update import CHUNK_BYTES, mean_scale, update_scalars
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import TensorError
+from paramserver.wire.job.optimizer_section import group_of
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.embeddings import Keys, Table, TableRows, check_job, read_keys, read_rows
+from paramserver.wire.tensors.layout import Array, is_finite
+from paramserver.wire.tensors.partitions import Place, partition_of
+
+#: The rows of one gradient by table number: strictly increasing keys (n,), and values (n, dim).
+Parts = dict[int, tuple[Keys, Array]]
+
+
+class TableStore:
+    """The counterpart of `Store` for tables.
+
+    With several servers, `partition` holds the rows whose keys `partition_of` assigns to it, up to its share of the
+    bound on rows.
+
+    Raises:
+        JobError: if the job has an option that tables do not support.
+    """
+
+    def __init__(self, job: Job, tables: Mapping[str, Table], total_steps: int, partition: int = 0) -> None:
+        check_job(job, tables)
+        self.tables = dict(tables)
+        self.dtype = np.dtype(job.train.dtype).newbyteorder("<")
+        self._job = job
+        self._total_steps = total_steps
+        self.place = Place(partition, job.server.partitions)
+        bounds = Bounds(-(-job.server.table_max_rows // job.server.partitions), job.server.table_max_age)
+        self._rows: list[Rows] = []
+        #: Each table's learning rate divided by the job's.
+        self._rates: list[float] = []
+        for name, table in tables.items():
+            optimizer, rate = optimizer_of(job.optimizer, group_of(job.optimizer.groups, name))
+            assert optimizer is not None
+            self._rows.append(Rows(name, table, job.train.seed, self.dtype, optimizer, bounds))
+            self._rates.append(rate)
+        #: Pending gradients, by shard.
+        self._held: dict[int, Parts] = {}
+        #: Sums of `sum_up` for the next `apply`, by table.
+        self._summed: list[tuple[Keys, Array]] | None = None
+
+    @property
+    def counts(self) -> dict[str, int]:
+        """Rows of each table, by name."""
+        return {rows.name: rows.count for rows in self._rows}
+
+    @property
+    def removed(self) -> int:
+        """Number of rows that were removed from all tables so far."""
+        return sum(rows.removed for rows in self._rows)
+
+    def read(self, number: int, payload: memoryview) -> Array:
+        """Return the rows of the keys in a payload; `number` is the table's index in the layout.
+
+        Raises:
+            TensorError: if there is no such table, or the keys are invalid.
+        """
+        rows = self._table(number)
+        count, rest = divmod(payload.nbytes, 8)
+        allowed = CHUNK_BYTES // max(8, rows.table.dim * self.dtype.itemsize)
+        if rest or count > allowed:
+            raise TensorError(f"{payload.nbytes} bytes of keys came; 8 for each of up to {allowed} keys are expected")
+        return rows.read(self._parse_keys(payload, count))
+
+    def parse_rows(self, message: pb.PushRows | pb.Initial, payload: memoryview, held: int) -> TableRows | None:
+        """Return the rows in a message that follows `held` rows; None if it is a duplicate.
+
+        Raises:
+            TensorError: if the rows are out of sequence or invalid.
+        """
+        number, count = message.table, message.count
+        dim = self._table(number).table.dim
+        if message.offset < held:
+            return None
+        if message.offset > held:
+            raise TensorError(f"rows of table {number} came with offset {message.offset}, {held} is expected")
+        _, values, versions = read_rows(message, payload, dim, self.dtype)
+        keys = self._parse_keys(payload, count)
+        if not is_finite(values):
+            row, column = np.argwhere(~np.isfinite(values))[0]
+            reason = f"table {number} holds {values[row, column]} in column {column} of the row of key {keys[row]}"
+            raise TensorError(reason, "not_finite")
+        return TableRows(keys, values, versions)
+
+    def _table(self, number: int) -> Rows:
+        if number >= len(self._rows):
+            raise TensorError(f"table {number} does not exist; the job has {len(self._rows)}")
+        return self._rows[number]
+
+    def _parse_keys(self, payload: memoryview, count: int) -> Keys:
+        """Return the keys of a payload, after checking that their rows are on this server."""
+        keys, place = read_keys(payload, count), self.place
+        if place.partitions > 1:
+            owners = partition_of(keys, place.partitions)
+            strange = np.flatnonzero(owners != place.partition)
+            if strange.size:
+                key, owner = keys[strange[0]], owners[strange[0]]
+                raise TensorError(
+                    f"the row of key {key} is on partition {owner} of {place.partitions}; this is {place}"
+                )
+        return keys
+
+    def rows_of(self, number: int, keys: Keys) -> Array:
+        """Return the current rows of keys, shape (n, dim); `number` is the table's index in the layout."""
+        return self._rows[number].read(keys)
+
+    def insert(self, number: int, keys: Keys, rows: Array, versions: Array | None = None) -> None:
+        """Store initial rows of a table, see `Rows.insert`; `number` is the table's index in the layout."""
+        self._rows[number].insert(keys, rows, versions)
+
+    def hold(self, shard: int, parts: Parts) -> None:
+        """Hold the rows of the shard's next gradient until `apply` takes them."""
+        self._held[shard] = parts
+
+    def switch_policy(self, job: Job, keeps_gradients: bool = False) -> None:
+        """See `Store.switch_policy`."""
+        self._job, self._summed = job, None
+        if not keeps_gradients:
+            self._held.clear()
+
+    def sum_up(self, headers: Sequence[GradientHeader]) -> list[float]:
+        """Sum the gradients of the next `apply`.
+
+        Returns:
+            Numbers that add up exactly to the gradient's sum of squares, or to 0 if the job needs no norm.
+        """
+        scale = mean_scale(self._job, headers)
+        held = [self._held.pop(c.shard) for c in headers]
+        self._summed, squares = [], [0.0]
+        for number, rows in enumerate(self._rows):
+            summed = sum_by_key([parts[number] for parts in held if number in parts], rows.table.dim, self.dtype)
+            self._summed.append(summed)
+            if needs_norm(self._job):
+                with np.errstate(over="ignore"):
+                    squares += np.square(np.multiply(summed[1], scale, dtype=np.float64)).sum(axis=1).tolist()
+        return exact_sum_terms(squares)
+
+    def apply(self, version: int, step: int, headers: Sequence[GradientHeader], norm: float | None = None) -> None:
+        """Update the rows that have gradients. `norm` is the norm of the whole gradient, if the job needs it.
+
+        Gradients are summed in the given order, so that the bits do not depend on the order of arrival. They are
+        weighted and clipped like those of the dense parameters.
+        """
+        if self._summed is None:
+            self.sum_up(headers)
+        assert self._summed is not None
+        info, scale, freshness = update_scalars(self._job, self._total_steps, version, step, headers)
+        factor = 1.0 if norm is None else clip_factor(norm, self._job.optimizer.clip_norm)
+        for rows, rate, (keys, gradient) in zip(self._rows, self._rates, self._summed, strict=True):
+            gradient *= scale * freshness
+            if factor != 1.0:
+                gradient *= factor
+            rows.update(keys, gradient, info._replace(learning_rate=info.learning_rate * rate))
+        self._summed = None
+
+    def first_not_finite(self) -> str:
+        """Return the name of the first table that holds NaN or infinity; empty if none does."""
+        return next((rows.name for rows in self._rows if not rows.is_finite), "")
+
+    def contents(self) -> dict[str, Contents]:
+        """Return copies of all tables, by name."""
+        return {rows.name: rows.contents() for rows in self._rows}
+
+    def restore(self, contents: Mapping[str, Contents]) -> None:
+        """Fill the tables, which must be empty."""
+        for rows in self._rows:
+            rows.restore(contents[rows.name])
+
+
+def exact_sum_terms(values: Sequence[float]) -> list[float]:
+    """Return the fewest numbers with the same exact sum as the values, the rounded sum first.
+
+    So the rounded sum of several such lists does not depend on how the values were spread over them.
+
+    Source: the expansions of Shewchuk, "Adaptive Precision Floating-Point Arithmetic and Fast Robust Geometric
+    Predicates", 1997.
+    """
+    if not all(map(math.isfinite, values)):
+        return [math.inf]
+    found = [math.fsum(values)]
+    while math.isfinite(found[-1]) and (rest := math.fsum([*values, *(-part for part in found)])):
+        found.append(rest)
+    return found
+
+
+def sum_by_key(parts: Sequence[tuple[Keys, Array]], dim: int, dtype: np.dtype[np.generic]) -> tuple[Keys, Array]:
+    """Return the sorted keys of all parts, and for each key the sum of its rows in the order of the parts.
+
+    No part has a key twice. The sum is a new array, shape (n, dim).
+    """
+    if len(parts) == 1:
+        keys, values = parts[0]
+        # Turns −0 into 0 like the sum below, so that the bits do not depend on the number of parts.
+        return keys, values + dtype.type(0)
+    # A stable sort detects the sorted runs and merges them, many times as fast as `np.unique`.
+    keys = np.sort(np.concatenate([np.empty(0, np.int64), *(keys for keys, _ in parts)]), kind="stable")
+    is_first = np.ones(keys.size, bool)
+    np.not_equal(keys[1:], keys[:-1], out=is_first[1:])
+    keys = keys[is_first]
+    total = np.zeros((keys.size, dim), dtype)
+    for own, values in parts:
+        total[np.searchsorted(keys, own)] += values
+    return keys, total

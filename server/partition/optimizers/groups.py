@@ -1,0 +1,69 @@
+"""Updates groups of tensors, or embedding tables, with settings of their own."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import groupby
+from typing import NamedTuple
+
+from paramserver.server.partition.optimizers import make_optimizer
+from paramserver.server.partition.optimizers.optimizer import Array, Optimizer, State, StepInfo, slice_state
+from paramserver.wire.job.optimizer_section import OptimizerSection, TensorGroup, group_of
+from paramserver.wire.tensors import kernels
+from paramserver.wire.tensors.layout import Layout
+
+
+class Part(NamedTuple):
+    """A part of a block whose tensors belong to the same group."""
+
+    #: Its range within the block.
+    place: slice
+    #: None: the tensors are averaged.
+    optimizer: Optimizer | None
+    #: The group's learning rate divided by the section's.
+    rate: float
+
+    def update(self, theta: Array, gradient: Array, state: State, info: StepInfo, scratch: Array) -> None:
+        """Update this part of a block of θ in place; `gradient` may be overwritten."""
+        values, change = theta[self.place], gradient[self.place]
+        if self.optimizer is None:
+            values -= change
+            return
+        own = slice_state(state, self.place.start, self.place.stop)
+        info = info._replace(learning_rate=info.learning_rate * self.rate)
+        self.optimizer.update(values, change, own, info, scratch)
+
+
+def optimizer_of(
+    section: OptimizerSection, group: TensorGroup | None, fuse: bool = kernels.AVAILABLE
+) -> tuple[Optimizer | None, float]:
+    """Return the optimizer of a group, and the ratio of its learning rate to the section's.
+
+    The optimizer is None if the tensors are averaged. Without a group, the section's settings apply.
+    """
+    if group is None:
+        return make_optimizer(section, fuse), 1.0
+    if group.average:
+        return None, 1.0
+    if group.weight_decay is not None:
+        section = section.model_copy(update={"weight_decay": group.weight_decay})
+    rate = 1.0 if group.learning_rate is None else group.learning_rate / section.learning_rate
+    return make_optimizer(section, fuse), rate
+
+
+def parts_of(section: OptimizerSection, layout: Layout, blocks: Sequence[slice], fuse: bool) -> list[list[Part]]:
+    """Return the parts of each block, or [] if all tensors have the same settings."""
+    if not section.groups:
+        return []
+    ranges = []
+    for group, tensors in groupby(layout.tensors, lambda tensor: group_of(section.groups, tensor.name)):
+        same = [*tensors]
+        ranges.append((same[0].place.start, same[-1].place.stop, optimizer_of(section, group, fuse)))
+    return [
+        [
+            Part(slice(max(start, block.start) - block.start, min(stop, block.stop) - block.start), *settings)
+            for start, stop, settings in ranges
+            if max(start, block.start) < min(stop, block.stop)
+        ]
+        for block in blocks
+    ]

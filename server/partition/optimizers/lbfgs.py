@@ -1,0 +1,273 @@
+"""Full-batch L-BFGS: each round supplies the loss and the gradient at θ, and the optimizer chooses the next θ.
+
+A trial of the line search is a round like any other, and costs as much. So every point that lowers the loss is accepted
+at once, and the search continues from there. All numbers are float64, whatever the dtype of θ.
+"""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.server.partition.optimizers.optimizer import Array, Optimizer, StepInfo
+from paramserver.wire.job.states import Ending
+
+#: Number of stored pairs (change of θ, change of the gradient). Together they take 320 bytes per element of θ.
+MEMORY = 20
+
+#: A search has converged after `PATIENCE` consecutive steps whose relative decrease of the loss is below `FLAT`.
+PATIENCE, FLAT = 3, 1e-8
+
+#: Relative norm of the gradient at which a search has converged, see `_small`.
+SMALL = 1e-8
+
+#: Curvatures that differ by less than this factor count as equal. Scaling by them would mix the directions that matter
+#: with directions that affect only the penalty, which converge slowly.
+ALIKE = 100
+
+#: The loss must fall by at least this fraction of the decrease that the slope predicts (Armijo's condition).
+PROMISED = 1e-4
+
+#: The next step keeps the direction if the slope is still steeper than this fraction of the slope before the step.
+STEEP = 0.5
+
+#: The rounding error of a mean loss, in units in the last place. It matters only where the loss hardly changes.
+ROUNDING = 8
+
+#: Maximum number of trials in one direction.
+TRIALS = 20
+
+
+class Progress(NamedTuple):
+    """The scalars of the state. All are floats, so that they fit in one array."""
+
+    #: Number of rounds so far, each with one loss and one gradient.
+    rounds: float = 0.0
+    #: The loss at `point`, and its slope in the search direction.
+    loss: float = 0.0
+    slope: float = 0.0
+    #: The present θ is `point + length · direction`; 0: the search is over.
+    length: float = 0.0
+    #: Trials from `point` that did not lower the loss.
+    failed: float = 0.0
+    #: 1 if the last step had the same direction.
+    continues: float = 0.0
+    #: Number of pairs written to the memory; beyond `MEMORY`, the oldest are overwritten.
+    pairs: float = 0.0
+    #: Steps in a row that hardly lowered the loss.
+    flat: float = 0.0
+    #: Absolute value of the first loss, and norm of the first gradient; 0 until there is one.
+    first_loss: float = 0.0
+    first_norm: float = 0.0
+    #: 1 if the minimum was found.
+    has_converged: float = 0.0
+
+
+class LbfgsState(NamedTuple):
+    """The state of a search: float64 vectors whose lengths are multiples of θ's, and the fields of `Progress`."""
+
+    #: The best θ so far, and the gradient there.
+    point: Array
+    gradient: Array
+    direction: Array
+    #: 1 / curvature of each parameter, or 1.
+    scale: Array
+    #: The latest changes of θ and of the gradient, both divided by the square root of their dot product.
+    steps: Array
+    changes: Array
+    progress: Array
+
+
+def lbfgs(has_curvature: bool) -> Optimizer:
+    """Return L-BFGS with a line search on the loss, for smooth losses over all rows.
+
+        d = −H·g                            H: the inverse curvature, from the last `MEMORY` changes
+        θ ← θ + t·d                         t = 1, and less if the loss does not fall
+
+    With `has_curvature`, the first round supplies the Hessian's diagonal instead of a gradient, to initialise H.
+
+    Source: Liu & Nocedal, "On the limited memory BFGS method for large scale optimization", 1989; Nocedal & Wright,
+    "Numerical Optimization", 2006, algorithm 7.4. Where the loss changes by rounding errors only, its slope decides, as
+    in Hager & Zhang, "A new conjugate gradient method with guaranteed descent and an efficient line search", 2005.
+
+    Warning: it needs the exact loss and gradient of all rows, and a loss without kinks. In float32 it stops before the
+    minimum if features are nearly dependent.
+    """
+    return Optimizer(_init, partial(_update, has_curvature), scratch_rows=0, takes_whole=True)
+
+
+def _init(size: int, _dtype: npt.DTypeLike) -> LbfgsState:
+    zeros = map(np.zeros, (size, size, size, size, MEMORY * size, MEMORY * size, len(Progress._fields)))
+    state = LbfgsState(*zeros)
+    state.scale[:] = 1
+    return state
+
+
+def outcome(state: LbfgsState) -> Ending | None:
+    """Return why the search has ended, or None if it continues. When it ends, θ is the best point found."""
+    now = Progress(*state.progress.tolist())
+    if now.length or not now.rounds:
+        return None
+    rounds = "1 round" if now.rounds == 1 else f"{now.rounds:.0f} rounds"
+    if now.has_converged:
+        return Ending("converged", f"converged after {rounds}")
+    return Ending(
+        "stalled",
+        f"stopped after {rounds}: the loss no longer falls along its gradient, which is wrong or not precise enough; "
+        "dtype='float64' is the most precise",
+    )
+
+
+def _update(
+    has_curvature: bool, theta: Array, gradient: Array, state: LbfgsState, step: StepInfo, _scratch: Array
+) -> None:
+    now = Progress(*state.progress.tolist())
+    now = now._replace(rounds=now.rounds + 1)
+    reached, slopes, loss = theta.astype(np.float64), gradient.astype(np.float64), step.loss
+    precision = ROUNDING * float(np.finfo(theta.dtype).eps)
+    # A trial step that overshot may give huge or non-finite values.
+    with np.errstate(over="ignore", invalid="ignore"):
+        slope = _dot(state.direction, slopes)
+        if has_curvature and now.rounds == 1:
+            state.point[:] = reached
+            _take_scale(state, slopes)
+            # The next round is at the same θ.
+            now = now._replace(length=1.0)
+        elif not now.first_norm:
+            state.point[:], state.gradient[:] = reached, slopes
+            now = now._replace(loss=loss, first_loss=abs(loss), first_norm=_norm(slopes))
+            now = _turn(state, now) if now.first_norm else now._replace(length=0.0, has_converged=1.0)
+        elif _falls(now, loss, slope, precision):
+            now = _accept(state, now, reached, loss, slopes, slope, precision)
+        else:
+            now = _shorten(state, now, loss, slope, precision)
+    state.progress[:] = now
+    with np.errstate(over="ignore"):
+        theta[:] = trial(state)
+
+
+def trial(state: LbfgsState) -> Array:
+    """Return the θ that the search tries next, in float64."""
+    with np.errstate(over="ignore", invalid="ignore"):
+        point: Array = state.point + Progress(*state.progress.tolist()).length * state.direction
+    return point
+
+
+def _take_scale(state: LbfgsState, curvature: Array) -> None:
+    """Scale each parameter by its inverse curvature. An all-zero feature may have none; its weight stays as it is."""
+    is_curved = curvature > 0
+    if is_curved.any() and curvature.max() > ALIKE * curvature[is_curved].min():
+        np.divide(1, curvature, out=state.scale, where=is_curved)
+
+
+def _error(now: Progress, loss: float, precision: float) -> float:
+    """Estimate the rounding error of a loss.
+
+    For a squared loss that has become tiny, the squared rounding errors of the labels dominate.
+    """
+    return precision * abs(loss) + precision**2 * now.first_loss
+
+
+def _falls(now: Progress, loss: float, slope: float, precision: float) -> bool:
+    """Return whether the loss has fallen by enough of the decrease that its slope predicted."""
+    if not loss <= now.loss + PROMISED * now.length * now.slope + _error(now, now.loss, precision):
+        return False
+    return loss < now.loss or slope <= -0.8 * now.slope
+
+
+def _shorten(state: LbfgsState, now: Progress, loss: float, slope: float, precision: float) -> Progress:
+    """Shorten a step that overshot, or abandon its direction."""
+    now = now._replace(failed=now.failed + 1)
+    if now.failed == TRIALS or -now.length * now.slope <= _error(now, now.loss, precision):
+        # The memory may be wrong. If the gradient itself leads nowhere, the search is over.
+        return _turn(state, now._replace(pairs=0.0)) if now.pairs else now._replace(length=0.0)
+    factor = 0.5
+    if not math.isfinite(loss):
+        factor = 0.1
+    elif slope > now.slope:
+        # Step to where the slope would be 0 if it changed linearly, as it does for a squared loss.
+        factor = min(max(now.slope / (now.slope - slope), 0.01), 0.5)
+    return now._replace(length=now.length * factor)
+
+
+def _accept(
+    state: LbfgsState, now: Progress, reached: Array, loss: float, gradient: Array, slope: float, precision: float
+) -> Progress:
+    """Accept a better point, and choose the next one."""
+    pairs = _remember(state, now, reached - state.point, gradient - state.gradient)
+    state.point[:], state.gradient[:] = reached, gradient
+    error = _error(now, loss, precision)
+    flat = now.flat + 1 if now.loss - loss <= max(FLAT * abs(loss), error / ROUNDING) else 0.0
+    before, now = now, now._replace(loss=loss, pairs=pairs, flat=flat)
+    if flat >= PATIENCE or abs(loss) <= error or _norm(gradient) <= _small(now):
+        return now._replace(length=0.0, has_converged=1.0)
+    if before.slope < slope < STEEP * before.slope:
+        # Continue to where the slope would be 0 if it changed linearly.
+        factor = min(slope / (before.slope - slope), 100.0)
+        return now._replace(length=now.length * factor, slope=slope, failed=0.0, continues=1.0)
+    return _turn(state, now)
+
+
+def _small(now: Progress) -> float:
+    """Return the gradient norm at which a search has converged.
+
+    The bound shrinks with the square root of the loss, as the gradient of a squared loss does. A fixed fraction of the
+    first gradient would stop too early if the labels are far from 0, because the intercept dominates that gradient.
+    """
+    share = min(1.0, abs(now.loss) / now.first_loss) if now.first_loss else 1.0
+    return SMALL * math.sqrt(share) * now.first_norm
+
+
+def _remember(state: LbfgsState, now: Progress, step: Array, change: Array) -> float:
+    """Store a change of θ and of the gradient, and return the new number of pairs."""
+    curvature = _dot(step, change)
+    if curvature <= 1e-14 * _norm(step) * _norm(change):
+        # The loss is not convex here.
+        return now.pairs
+    # A second step in the same direction is more informative than the first, and replaces it.
+    number = now.pairs - now.continues
+    place = _place(state, number)
+    state.steps[place] = step / math.sqrt(curvature)
+    state.changes[place] = change / math.sqrt(curvature)
+    return number + 1
+
+
+def _turn(state: LbfgsState, now: Progress) -> Progress:
+    """Choose the next direction, and the length of the first trial."""
+    direction, pairs = state.direction, int(now.pairs)
+    places = [_place(state, number) for number in range(max(0, pairs - MEMORY), pairs)]
+    factors = []
+    np.negative(state.gradient, out=direction)
+    for place in reversed(places):
+        factors.append(_dot(state.steps[place], direction))
+        direction -= factors[-1] * state.changes[place]
+    if places:
+        newest = state.changes[places[-1]]
+        direction *= state.scale / _dot(state.scale * newest, newest)
+    else:
+        direction *= state.scale
+    for place in places:
+        direction += (factors.pop() - _dot(state.changes[place], direction)) * state.steps[place]
+    slope = _dot(direction, state.gradient)
+    # Without stored pairs the scale is unknown, so try the step that would halve the loss at a constant slope.
+    length = 1.0 if places else 0.5 * (abs(now.loss) or 1.0) / -slope
+    return now._replace(slope=slope, length=length, failed=0.0, continues=0.0)
+
+
+def _place(state: LbfgsState, number: float) -> slice:
+    size = state.point.size
+    start = int(number) % MEMORY * size
+    return slice(start, start + size)
+
+
+def _dot(a: Array, b: Array) -> float:
+    # Not `np.dot`, whose last bits depend on the number of threads.
+    return float(np.add.reduce(a * b))
+
+
+def _norm(vector: Array) -> float:
+    return math.sqrt(_dot(vector, vector))

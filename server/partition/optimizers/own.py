@@ -1,0 +1,34 @@
+"""Optimizers that users have written, see `paramserver.wire.job.methods`."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from paramserver.server.partition.optimizers.optimizer import Array, Optimizer, State, StepInfo, state_with
+from paramserver.wire.job import methods
+from paramserver.wire.job.methods import Step, checked, explained, generator
+
+
+def own_optimizer(method: methods.Optimizer, name: str) -> Optimizer:
+    """Return the optimizer defined by a user's class."""
+    what = f"{name}.update"
+    init = state_with(**dict.fromkeys(getattr(method, "state", ()), 0))
+
+    def update(theta: Array, gradient: Array, state: State, step: StepInfo, _scratch: Array) -> None:
+        arrays = {key: array.copy() for key, array in state._asdict().items()}
+        with explained(what):
+            found = method.update(
+                theta.copy(),
+                gradient,
+                arrays,
+                Step(step.number, step.learning_rate, step.delay, step.tensors),
+                generator(step.seed, step.number),
+            )
+        # Check all values before changing θ or the state.
+        values = checked(found, theta.shape, theta.dtype, what)
+        kept = [checked(arrays.get(key), theta.shape, theta.dtype, f"{what}: state {key!r}") for key in state._fields]
+        np.copyto(theta, values)
+        for target, array in zip(state, kept, strict=True):
+            np.copyto(target, array)
+
+    return Optimizer(init, update, scratch_rows=0, takes_whole=True)

@@ -1,0 +1,356 @@
+"""θ on this server: the flat vector, embedding tables, and pending gradients."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+from weakref import ref
+
+import numpy as np
+
+from paramserver.server.engine.events import GradientHeader, addends
+from paramserver.server.partition.decoder import Decoder
+from paramserver.server.partition.embeddings.rows import Contents
+from paramserver.server.partition.embeddings.tablestore import Parts, TableStore
+from paramserver.server.partition.noise import Noise
+from paramserver.server.partition.norms import partial_squares
+from paramserver.server.partition.round_sum import Blocks, Held, PendingGradients
+from paramserver.server.partition.update import BLOCK_BYTES, CHUNK_BYTES, Updater
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import StateError
+from paramserver.wire.job.methods import Methods
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.codecs import Origin, chunk_elements, pull_codecs
+from paramserver.wire.tensors.embeddings import tables_to_proto
+from paramserver.wire.tensors.layout import Array, Layout
+from paramserver.wire.tensors.sum_tree import Node
+from paramserver.wire.transport.framing import Message, SplitMessage, frame
+from paramserver.wire.transport.shared_memory import SharedVectorWriter
+
+
+class Frozen(NamedTuple):
+    """This server's part of θ and of its tables at one version. It is never modified."""
+
+    #: For the best θ, the version that was validated. In modes async and ssp, θ may be a few updates newer.
+    version: int
+    theta: Array
+    #: By name, in the order of the layout.
+    tables: Mapping[str, Contents]
+
+    def copy(self) -> Frozen:
+        """Return a copy that shares no memory with this one."""
+        tables = {
+            name: replace(contents, keys=contents.keys.copy(), rows=contents.rows.copy())
+            for name, contents in self.tables.items()
+        }
+        return Frozen(self.version, self.theta.copy(), tables)
+
+
+class Store:
+    """The parameters of a job on this server. Decides nothing.
+
+    `theta` is one flat vector of the layout's dtype and is updated in place. Workers on this machine may read it in
+    shared memory. In `sync`, θ does not change before every worker has pushed, so they read it in place. Otherwise,
+    they use the sequence lock. Only `settle` changes θ early, and by then gradients are ignored.
+
+    Args:
+        theta: the initial parameters in consecutive pieces, or a writer that holds them all.
+        tables: the job's tables, if it has any.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        methods: Methods,
+        layout: Layout,
+        theta: Iterable[Array] | SharedVectorWriter,
+        total_steps: int,
+        tables: TableStore | None = None,
+    ) -> None:
+        self.layout = layout
+        self.tables = tables
+        if not isinstance(theta, SharedVectorWriter):
+            pieces, theta = theta, SharedVectorWriter(layout.size, layout.dtype)
+            for values in pieces:
+                theta.append(values)
+        self._shared = theta.finish(owner_writes_only=True)
+        self.theta = self._shared.values
+        self.version = 0
+        #: False if an update has failed halfway, so that θ is neither the old nor the new version.
+        self.is_whole = True
+        #: Elements per chunk on a gRPC stream. Chunks on a data channel are `_times` as long.
+        self.chunk = chunk_elements(job, CHUNK_BYTES)
+        self._times = _chunks_at_once(layout.whole.size * job.data.shards // self.chunk)
+        self.block = min(self.chunk, BLOCK_BYTES // layout.dtype.itemsize)
+        self.updater = Updater(job, methods, layout, self.block, total_steps)
+        #: Whether θ can change while a worker reads it in shared memory.
+        self.is_volatile = _is_volatile(job)
+        self.incoming = PendingGradients(job, layout, self.block)
+        self._is_robust = job.train.is_robust
+        #: By chunk size: the messages with all chunks of θ but the last, and the encoded last chunk.
+        self._encoded: dict[int, tuple[list[Message], Array]] = {}
+        #: Messages that refer to θ itself. They are copied if θ changes before they are sent.
+        self._lent: list[ref[SplitMessage]] = []
+        #: What `copy_theta` returned last, and its version.
+        self._copy: tuple[int, ref[Array]] | None = None
+        #: The θ with the best validation score; None before the first validation.
+        self.best: Frozen | None = None
+        #: The best θ before an extra validation of the last θ replaced it. A longer job restores it.
+        self.former_best: Frozen | None = None
+        #: Codecs of θ and of gradients; None: full precision.
+        self._pull_codec, self._changes = pull_codecs(job, layout)
+        self.decoder = None if job.wire.push == "full" else Decoder(job, methods, layout)
+        #: The encoded change that has led to this version; None if there is none.
+        self._change: Array | None = None
+        #: The gradient of the next update, if `measure` has computed it.
+        self._gradient: Array | None = None
+        #: Bytes of θ on the wire.
+        self.theta_nbytes = self.theta.nbytes
+        if self._pull_codec is not None:
+            self.theta_nbytes = self._pull_codec.nbytes(self.theta.size)
+
+    @property
+    def optimizer_state(self) -> dict[str, Array]:
+        """The optimizer's state by name: flat vectors, which the next update changes."""
+        return dict(self.updater.state._asdict())
+
+    def restore(self, version: int, optimizer_state: Mapping[str, Array]) -> None:
+        """Set the version of θ, and restore the optimizer's state from a copy of `optimizer_state`.
+
+        Raises:
+            StateError: if the state does not fit. Compiled updates do not check the sizes of arrays.
+        """
+        state = self.updater.state
+        for name, own in state._asdict().items():
+            found = optimizer_state.get(name)
+            if found is None or (found.shape, found.dtype) != (own.shape, own.dtype):
+                raise StateError(f"the optimizer's state {name!r} does not fit the parameters: the snapshot is damaged")
+        self.version = version
+        self.updater.state = type(state)(**{name: optimizer_state[name].copy() for name in state._fields})
+        self._shared.sequence[0] = 2 * version
+
+    def copy_theta(self) -> Array:
+        """Return a copy of θ. Readers of the same version share one copy, so slow readers cannot exhaust memory."""
+        shared = self._copy[1]() if self._copy is not None and self._copy[0] == self.version else None
+        if shared is None:
+            shared = self.theta.copy()
+            self._copy = self.version, ref(shared)
+        return shared
+
+    def copy_tables(self) -> dict[str, Contents]:
+        """Return copies of the tables, by name."""
+        return {} if self.tables is None else self.tables.contents()
+
+    def frozen(self, best: bool, is_final: bool = False) -> Frozen:
+        """Return the current or the best θ for a reader. With `is_final`, the flat vector is not copied."""
+        if best:
+            assert self.best is not None
+            return self.best
+        return Frozen(self.version, self.theta if is_final else self.copy_theta(), self.copy_tables())
+
+    def keep_best(self, version: int, is_extra: bool = False) -> None:
+        """Keep a copy of θ, which has the best validation score so far; `version` was validated."""
+        self.former_best = self.best if is_extra else None
+        bare = {name: replace(contents, state={}) for name, contents in self.copy_tables().items()}
+        self.best = Frozen(version, self.copy_theta(), bare)
+
+    def hold(self, node: Node, values: Held, rows: Sequence[Parts] = ()) -> None:
+        """Hold the next gradient of a shard, or a sum of several, until an update takes it.
+
+        Args:
+            rows: the gradients of table rows for each of the shards; empty if the job has no tables.
+        """
+        self.incoming.hold(node, values)
+        if self.tables is not None:
+            for shard, parts in enumerate(rows, node[0]):
+                self.tables.hold(shard, parts)
+
+    def hold_vector(self, shard: int, gradient: Array) -> None:
+        """Hold the next gradient of a shard, given as one vector."""
+        self.hold((shard, 1), Held(self.cut(gradient)), [{}])
+
+    def cut(self, vector: Array) -> list[Array]:
+        """Return a whole vector, or a chunk of one, in blocks."""
+        if 0 < vector.size <= self.block:
+            return [vector]
+        return [vector[start : start + self.block] for start in range(0, vector.size, self.block)]
+
+    def switch_policy(self, job: Job, keeps_gradients: bool = False) -> None:
+        """Continue under the policy of `job`; discard pending gradients unless `keeps_gradients` is set."""
+        self.is_volatile = _is_volatile(job)
+        if not keeps_gradients:
+            self.incoming.held.clear()
+        if self.tables is not None:
+            self.tables.switch_policy(job, keeps_gradients)
+
+    @property
+    def shares_theta(self) -> bool:
+        """Whether workers on this machine can read θ in shared memory."""
+        return self._shared.descriptor >= 0
+
+    def measure(self, headers: Sequence[GradientHeader]) -> tuple[Array, list[float]]:
+        """Return this server's share of the squared norm of the next update's gradient.
+
+        The result is a pair: the output of `partial_squares`, and numbers that add up to the share of the table rows.
+        """
+        blocks, headers = self._blocks(headers), addends(headers)
+        self._gradient = self.updater.gradient(blocks, headers)
+        rows = [] if self.tables is None else self.tables.sum_up(headers)
+        return partial_squares(self.layout, self._gradient, self.updater.averaged), rows
+
+    def apply(
+        self,
+        version: int,
+        step: int,
+        headers: Sequence[GradientHeader],
+        squares: float | None = None,
+        noise: Noise | None = None,
+    ) -> float | None:
+        """Update θ with gradients that are held here; return the gradient's norm if the job needs it.
+
+        Args:
+            step: number of the update in the learning-rate schedule.
+            squares: the gradient's sum of squares over all servers, after `measure`.
+            noise: required for a private job.
+        """
+        gradient, self._gradient = self._gradient, None
+        blocks: Blocks = self._blocks(headers) if gradient is None else []
+        self.incoming.release(headers)
+        headers = addends(headers)
+        if noise is not None:
+            gradient = noise.noisy_mean(self.updater.total(blocks), version)
+        rows = self.tables.sum_up(headers) if self.tables is not None and gradient is None else ()
+        self._copy_lent()
+        self.is_whole = False
+        self._shared.sequence[0] += 1
+        try:
+            base = None if self._changes is None else self._changes.base(self.theta)
+            norm = self.updater.apply(self.theta, blocks, version, step, headers, rows, gradient, squares)
+            if self._changes is not None and base is not None:
+                self._change = self._changes.round(self.theta, base, version)
+        finally:
+            # Readers would wait forever if the sequence number stayed odd.
+            self._shared.sequence[0] += 1
+        if self.tables is not None:
+            self.tables.apply(version, step, headers, norm)
+        self.is_whole = True
+        self.version = version
+        return norm
+
+    def _blocks(self, headers: Sequence[GradientHeader]) -> Blocks:
+        return self.incoming.separately(headers) if self._is_robust else self.incoming.summed(headers)
+
+    def settle(self, version: int) -> None:
+        """Return to the best θ that L-BFGS has found, as a new version."""
+        self._copy_lent()
+        self._shared.sequence[0] += 1
+        self.theta[:] = self.updater.state.point
+        self._shared.sequence[0] += 1
+        self.version = version
+
+    def find_not_finite(self, vector: Array) -> str:
+        """Name the first value that is not finite in this server's part of a vector; empty if there is none."""
+        return "" if self.updater.is_finite(vector) else self.layout.describe_not_finite(0, vector)
+
+    def why_unusable(self) -> str:
+        """Return why this part of θ cannot be the result of a job; empty if it can. Reads all of it once.
+
+        Workers notice non-finite values when they compute the next gradient, but no gradient follows the last update.
+        """
+        if not self.is_whole:
+            return "the last update failed halfway"
+        reason = self.find_not_finite(self.theta)
+        if not reason and self.tables is not None and (name := self.tables.first_not_finite()):
+            return f"table {name!r} holds values that are not finite"
+        return reason
+
+    def describe(self, shared: bool) -> pb.Layout:
+        """Return the layout for a worker that does or does not share memory with this process."""
+        layout = pb.Layout(tensors=self.layout.whole.to_proto(), chunk_bytes=self._times * CHUNK_BYTES)
+        if shared and self.shares_theta:
+            layout.theta.pid, layout.theta.descriptor = os.getpid(), self._shared.descriptor
+            layout.moves = self.is_volatile
+        if self.tables is not None:
+            layout.tables.extend(tables_to_proto(self.tables.tables))
+        return layout
+
+    def change_for(self, held: int | None) -> Array | None:
+        """Return the encoded change that brings a worker from version `held` to this one; None if it needs θ."""
+        return self._change if self._changes is not None and self._changes.fits(held, self.version) else None
+
+    def messages(self, last: pb.TrainResponse, on_channel: bool, change: Array | None = None) -> list[Message]:
+        """Return the messages that carry θ, or its `change`, on a data channel or a stream. `last` has the work."""
+        size = self.chunk_for(on_channel)
+        if change is not None:
+            return self._change_messages(last, change, size * self.theta.itemsize)
+        if size not in self._encoded:
+            *chunks, end = self._chunks(size)
+            starts = range(0, len(chunks) * size, size)
+            headers = (pb.TrainResponse(work=pb.Work(version=self.version, offset=start)) for start in starts)
+            self._encoded[size] = [self._lend(*each) for each in zip(headers, chunks, strict=True)], end
+        messages, end = self._encoded[size]
+        last.work.offset = len(messages) * size
+        return [*messages, self._lend(last, end)]
+
+    def _change_messages(self, last: pb.TrainResponse, change: Array, nbytes: int) -> list[Message]:
+        *starts, end = range(0, change.size, nbytes) or range(1)
+        headers = [pb.Work(version=self.version, offset=start, is_change=True) for start in starts]
+        last.work.offset, last.work.is_change = end, True
+        messages = [*(pb.TrainResponse(work=work) for work in headers), last]
+        return [frame(each, change[each.work.offset :][:nbytes]) for each in messages]
+
+    def release_messages(self) -> None:
+        """Free the encoded θ. Gradients need the memory, and most workers have received θ when they push."""
+        self._encoded.clear()
+
+    def chunk_for(self, on_channel: bool) -> int:
+        """Return the number of elements per chunk of θ or of a gradient, on a data channel or a stream."""
+        return self.chunk * self._times if on_channel else self.chunk
+
+    def _lend(self, header: pb.TrainResponse, values: Array) -> Message:
+        message = frame(header, values)
+        if isinstance(message, SplitMessage) and self._pull_codec is None:
+            self._lent.append(ref(message))
+        return message
+
+    def _copy_lent(self) -> None:
+        """Before θ changes, copy it into the messages that have not been sent yet."""
+        self._encoded.clear()
+        for reference in self._lent:
+            message = reference()
+            if message is not None:
+                message.whole()
+        self._lent.clear()
+
+    def _chunks(self, size: int) -> list[Array]:
+        """Return θ in its wire format, in one or more chunks of `size` elements."""
+        starts = range(0, self.theta.size, size) or range(1)
+        codec = self._pull_codec
+        if codec is None:
+            return [self.theta[start : start + size] for start in starts]
+        blocks = self.cut(self.theta)
+        # The codecs for θ encode each value independently.
+        coded = np.empty(codec.nbytes(self.theta.size), np.uint8)
+        coded_blocks = np.split(coded, [codec.nbytes(n * self.block) for n in range(1, len(blocks))])
+
+        def encode_share(number: int) -> None:
+            for index in self.updater.shares[number]:
+                codec.encode(blocks[index], coded_blocks[index], Origin(0, 0, 0, index * self.block))
+
+        self.updater.run_on_threads(encode_share)
+        return np.split(coded, [codec.nbytes(start) for start in starts[1:]])
+
+
+def _chunks_at_once(chunks_of_round: int) -> int:
+    """Return how many chunks make one message on a data channel.
+
+    A round keeps at least four messages, so that the server can check one while another is being sent.
+    """
+    return max(1, min(4, chunks_of_round // 4))
+
+
+def _is_volatile(job: Job) -> bool:
+    """Return whether an update can happen without the gradient of every shard."""
+    return job.train.mode != "sync" or job.train.backup_workers > 0

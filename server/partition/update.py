@@ -1,0 +1,266 @@
+"""One update of θ: sum the gradients, clip the result and run the optimizer, block by block in cache.
+
+Every operation is elementwise or sums in a fixed order, so the bits depend on neither block size nor threads.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from typing import TypeVar
+
+import numpy as np
+
+from paramserver.server.engine.events import GradientHeader
+from paramserver.server.partition.aggregation import aggregate
+from paramserver.server.partition.norms import clip_factor, needs_norm, squared_norm
+from paramserver.server.partition.optimizers import StepInfo, fused, lbfgs, make_optimizer, slice_state
+from paramserver.server.partition.optimizers.groups import parts_of
+from paramserver.server.partition.optimizers.optimizer import drop_subnormal
+from paramserver.server.partition.optimizers.own import own_optimizer
+from paramserver.server.partition.optimizers.replace import REPLACE
+from paramserver.server.partition.optimizers.schedule import learning_rate
+from paramserver.server.partition.round_sum import Blocks, Terms
+from paramserver.wire.job.methods import Methods
+from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import Ending
+from paramserver.wire.system.cores import usable_cores
+from paramserver.wire.tensors import kernels
+from paramserver.wire.tensors.layout import Array, Layout, is_finite
+
+T = TypeVar("T")
+
+#: Tensor bytes per message: enough to amortise its overhead, and below the usual limit of peers (4 MiB).
+CHUNK_BYTES = 1 << 21
+
+#: Bytes that are summed and applied while they are in cache. A power of two, so that it divides a chunk.
+BLOCK_BYTES = 1 << 20
+
+#: A thread is worth starting for this many blocks.
+BLOCKS_PER_THREAD = 2
+
+#: Up to this many blocks are checked for NaN on one thread, because waking a second thread would take longer.
+CHECKED_ALONE = 8
+
+#: Number of updates between sweeps of the optimizer's state for subnormal numbers, which slow arithmetic down.
+SWEEPS_EVERY = 16
+
+#: numpy releases the interpreter lock, so two threads use two memory channels. Further threads rarely help.
+MAX_THREADS = min(4, usable_cores())
+
+#: Minimum size of θ for using numba. At this size, its import time pays off after 5,000 updates.
+COMPILED_FROM = 100_000
+
+
+class Updater:
+    """Applies a job's optimizer to a flat θ in blocks of `block` elements; owns the optimizer's state."""
+
+    def __init__(
+        self, job: Job, methods: Methods, layout: Layout, block: int, total_steps: int, fuse: bool | None = None
+    ) -> None:
+        self._job = job
+        self._methods = methods
+        self._layout = layout
+        self._block = block
+        self._total_steps = total_steps
+        if fuse is None:
+            fuse = kernels.AVAILABLE and layout.size >= COMPILED_FROM
+        if job.is_loop:
+            self._optimizer = REPLACE
+        elif methods.optimizer is None:
+            self._optimizer = make_optimizer(job.optimizer, fuse)
+        else:
+            self._optimizer = own_optimizer(methods.optimizer, job.optimizer.name)
+        self.state = self._optimizer.init(layout.size, layout.dtype)
+        self._is_finite = fused.finite_check(layout.dtype) if self._optimizer.is_compiled else is_finite
+        starts = range(0, layout.size, block)
+        #: The range of each block in the flat vector.
+        self._places = [slice(start, min(start + block, layout.size)) for start in starts]
+        #: For each block, the parts with settings of their own; empty if there are none.
+        self._parts = parts_of(job.optimizer, layout, self._places, fuse)
+        self._searches = job.optimizer.searches
+        self._needs_norm = needs_norm(job)
+        #: Names of the averaged tensors on all servers.
+        self.averaged = job.optimizer.averaged(tensor.name for tensor in layout.whole.tensors)
+        #: The ranges of the other tensors, which `clip_norm` scales.
+        self._clipped = [tensor.place for tensor in layout.tensors if tensor.name not in self.averaged]
+        threads = max(1, min(MAX_THREADS, len(self._places) // BLOCKS_PER_THREAD))
+        #: The calling thread takes the first share.
+        self._pool = ThreadPoolExecutor(threads - 1, "update") if threads > 1 else None
+        # With several servers and a small θ, this server may hold no part of it.
+        count, share = len(self._places), max(1, -(-len(self._places) // threads))
+        #: Block numbers of each thread.
+        self.shares = [range(i, min(i + share, count)) for i in range(0, max(1, count), share)]
+        block = min(block, layout.size)
+        rows = self._optimizer.scratch_rows
+        #: A gradient block and scratch for each thread.
+        self._work = [(np.empty(block, layout.dtype), np.empty((rows, block), layout.dtype)) for _ in self.shares]
+
+    def gradient(self, blocks: Blocks, headers: Sequence[GradientHeader]) -> Array:
+        """Combine the shards' gradients into one vector. For robust aggregation, each gradient is a term."""
+        if self._job.train.is_robust:
+            samples, step = [c.samples for c in headers], headers[0].step
+            separate = [blocks[index] for index in range(len(self._places))]
+            return aggregate(self._job.train, self._methods, separate, samples, self._layout, step)
+        scale = mean_scale(self._job, headers)
+        whole = self.total(blocks, scale)
+        if self._averages_apart(headers):
+            for tensor in self._layout.tensors:
+                if tensor.name in self.averaged:
+                    whole[tensor.place] *= 1.0 / (scale * sum(c.samples for c in headers))
+        return whole
+
+    def _averages_apart(self, headers: Sequence[GradientHeader]) -> bool:
+        """Return whether averaged tensors need a separate scale. They are always means over samples."""
+        return bool(self.averaged) and any(c.denominator is not None for c in headers)
+
+    def total(self, blocks: Blocks, scale: float = 1.0) -> Array:
+        """Return `scale` times the sum of the terms as one vector."""
+        whole = np.empty(self._layout.size, self._layout.dtype)
+        for index, place in enumerate(self._places):
+            _add_up(blocks[index], scale, whole[place])
+        return whole
+
+    def apply(
+        self,
+        theta: Array,
+        blocks: Blocks,
+        version: int,
+        step: int,
+        headers: Sequence[GradientHeader],
+        rows: Sequence[float] = (),
+        gradient: Array | None = None,
+        squares: float | None = None,
+    ) -> float | None:
+        """Update `theta` in place; return the norm of the gradient if the job needs it.
+
+        The shards' gradients are summed, and divided by their weights if the job reduces by mean.
+
+        Args:
+            step: number of the update in the learning-rate schedule.
+            headers: one for each shard.
+            rows: see `sum_of_squares`.
+            gradient: the combined gradient, if it was computed before.
+            squares: the gradient's sum of squares over all servers, if this server holds only a part.
+        """
+        info, scale, freshness = update_scalars(self._job, self._total_steps, version, step, headers)
+        if self._searches:
+            info = info._replace(loss=mean_loss(headers))
+        gradient_norm, takes_whole = None, self._optimizer.takes_whole
+        needs_whole = self._needs_norm or takes_whole or self._job.train.is_robust or self._averages_apart(headers)
+        if gradient is None and needs_whole:
+            # Norms need the whole gradient before the first block is applied.
+            gradient = self.gradient(blocks, headers)
+        if gradient is not None:
+            if self._needs_norm:
+                if squares is None:
+                    squares = squared_norm(self._layout, gradient, rows, self.averaged)
+                gradient_norm = math.sqrt(squares)
+                factor = clip_factor(gradient_norm, self._job.optimizer.clip_norm)
+                for place in self._clipped if factor != 1.0 else ():
+                    gradient[place] *= factor
+            if takes_whole:
+                info = info._replace(tensors=tuple(tensor.place for tensor in self._layout.tensors))
+                self._optimizer.update(theta, gradient, self.state, info, self._work[0][1])
+                return gradient_norm
+            blocks, scale = [[gradient[place]] for place in self._places], 1.0
+        scale *= freshness
+        optimizer = self._optimizer
+        by_terms = optimizer.update_by_terms
+
+        def update_share(number: int) -> None:
+            summed_block, scratch = self._work[number]
+            for index in self.shares[number]:
+                place = self._places[index]
+                block, state = theta[place], slice_state(self.state, place.start, place.stop)
+                summed = summed_block[: block.size]
+                terms = blocks[index]
+                if self._parts:
+                    _add_up(terms, scale, summed)
+                    for part in self._parts[index]:
+                        part.update(block, summed, state, info, scratch)
+                elif by_terms is not None:
+                    by_terms(block, terms, scale, state, info)
+                else:
+                    _add_up(terms, scale, summed)
+                    optimizer.update(block, summed, state, info, scratch)
+                if version % SWEEPS_EVERY == 0:
+                    drop_subnormal(state, summed)
+
+        self.run_on_threads(update_share)
+        return gradient_norm
+
+    @property
+    def outcome(self) -> Ending | None:
+        """Why the optimizer has finished; None if it has not. Most optimizers never finish by themselves."""
+        return lbfgs.outcome(self.state) if self._searches else None
+
+    def is_finite(self, vector: Array) -> bool:
+        """Return whether a vector holds neither NaN nor infinity. A long one is checked by all threads."""
+        if vector.size <= CHECKED_ALONE * self._block:
+            return self._is_finite(vector)
+        parts = np.array_split(vector, len(self.shares))
+        return all(self.run_on_threads(lambda number: self._is_finite(parts[number])))
+
+    def run_on_threads(self, work: Callable[[int], T]) -> list[T]:
+        """Call `work` with the number of every share, each on its own thread, and return the results."""
+        if self._pool is None:
+            return [work(0)]
+        others = [self._pool.submit(work, n) for n in range(1, len(self.shares))]
+        try:
+            first = work(0)
+        finally:
+            # No thread may still write when the caller continues.
+            wait(others)
+        return [first, *(other.result() for other in others)]
+
+
+def update_scalars(
+    job: Job, total_steps: int, version: int, step: int, headers: Sequence[GradientHeader]
+) -> tuple[StepInfo, float, float]:
+    """Return the optimizer's step info, the `mean_scale`, and a factor for staleness.
+
+    With `staleness_scaling` the learning rate is divided by 1 + delay, after Zhang et al., "Staleness-aware Async-SGD
+    for Distributed Deep Learning", 2015. The last factor is 1 except for `ftrl`: its state assumes one learning rate
+    for all steps, so the gradient is scaled instead.
+
+    Warning: if all delays are equal, this is the same as a smaller learning rate.
+    """
+    rate = learning_rate(job.optimizer, step, total_steps)
+    scale = mean_scale(job, headers)
+    delay = version - 1 - min(c.version for c in headers)
+    freshness = 1.0 / (1 + delay) if job.train.staleness_scaling else 1.0
+    info = StepInfo(version, rate, delay=delay, seed=job.train.seed)
+    if job.optimizer.name == "ftrl":
+        return info, scale, freshness
+    return info._replace(learning_rate=rate * freshness), scale, 1.0
+
+
+def mean_scale(job: Job, headers: Sequence[GradientHeader]) -> float:
+    """Return the factor that turns a sum of gradients into their mean; 1 if the job reduces by sum."""
+    return 1.0 / _total_weight(headers) if job.train.reduce == "mean" else 1.0
+
+
+def mean_loss(headers: Sequence[GradientHeader]) -> float:
+    """Return the mean loss over the samples of all gradients; infinity if one is too large."""
+    total = 0.0
+    for c in headers:
+        total += c.weight * c.loss
+    return total / _total_weight(headers)
+
+
+def _total_weight(headers: Sequence[GradientHeader]) -> float:
+    """Return the sum of the weights; 1 if no target counts, since the gradients are then 0."""
+    return math.fsum([c.weight for c in headers]) or 1.0
+
+
+def _add_up(terms: Terms, scale: float, out: Array) -> None:
+    """Write `scale` times the sum of the terms to `out`."""
+    if len(terms) == 1:
+        np.multiply(terms[0], scale, out=out)
+        return
+    left, right = terms
+    np.add(left, right, out=out)
+    if scale != 1.0:
+        np.multiply(out, scale, out=out)

@@ -1,0 +1,94 @@
+"""What every server does for its workers, whether it runs the job or follows a coordinator."""
+
+from __future__ import annotations
+
+import logging
+from abc import ABC, abstractmethod
+
+from paramserver.server.partition.worker_session import Session
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import ProtocolError
+from paramserver.wire.tensors.partitions import Place
+from paramserver.wire.transport.features import PROTOCOL
+from paramserver.wire.transport.shared_memory import is_copied, make_probe
+
+log = logging.getLogger(__name__)
+
+#: Number of refused workers that the status shows.
+_MOST_REFUSALS = 8
+
+#: Maximum number and length of the fallback messages that the status shows.
+_MOST_FALLBACKS, _LONGEST_FALLBACK = 8, 500
+
+
+class WorkerHost(ABC):
+    """The server that workers join. Belongs to the event loop, so it needs no lock."""
+
+    def __init__(self, place: Place) -> None:
+        self.place = place
+        #: Random id of the current connection between the servers, see `Lead`; empty if there is none.
+        self.cluster = b""
+        self.sessions: dict[str, Session] = {}
+        #: Random bytes in shared memory. A worker proves that it can map this memory by sending them back.
+        self.probe = make_probe()
+        #: Why the last workers of another protocol version were refused, by name.
+        self.refusals: dict[str, str] = {}
+
+    def check_protocol(self, join: pb.Join) -> None:
+        """Refuse a worker of another protocol version, which would compute other gradients for the same job.
+
+        Raises:
+            ProtocolError: with the name of the worker and both versions.
+        """
+        name = join.worker[:256]
+        before = self.refusals.pop(name, "")
+        if join.protocol == PROTOCOL:
+            return
+        older = "worker" if join.protocol < PROTOCOL else "server"
+        reason = (
+            f"worker {name!r} is refused: it speaks protocol {join.protocol}, this server speaks {PROTOCOL}, so they "
+            f"would not compute the same. Upgrade the {older}"
+        )
+        self.refusals = dict([*self.refusals.items(), (name, reason)][-_MOST_REFUSALS:])
+        if reason != before:
+            log.warning("%s", reason)
+        raise ProtocolError(reason)
+
+    def check(self, join: pb.Join) -> None:
+        """Raise an error if the worker cannot join, for example because it expects another server."""
+        self.place.check(join)
+
+    def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
+        """Handle a message of a worker, unless a newer stream has its name."""
+        kind = message.WhichOneof("kind")
+        if kind == "share":
+            session.shares_memory = is_copied(self.probe, message.share.copy.pid, message.share.copy.descriptor)
+        elif kind == "heartbeat" and message.heartbeat.fallback:
+            session.fallback = message.heartbeat.fallback[:_LONGEST_FALLBACK]
+        elif self.sessions.get(session.name) is session:
+            if kind == "heartbeat" and message.heartbeat.transfers:
+                self._note_transfer(session, 0.0)
+            self._pass_to_run(session, message, payload)
+
+    def end_streams(self) -> None:
+        """End the streams of all workers, which then try to reconnect."""
+        for session in self.sessions.values():
+            session.close()
+
+    def fallbacks(self) -> list[str]:
+        """Return why connected workers have no data channel, each reason once."""
+        return sorted({session.fallback for session in self.sessions.values()} - {""})[:_MOST_FALLBACKS]
+
+    def _note_transfer(self, session: Session, idle_s: float) -> None:  # noqa: B027 (followers have no deadlines)
+        """Record that a worker's tensors were in transit until `idle_s` seconds ago."""
+
+    @abstractmethod
+    def join(self, session: Session) -> None:
+        """Add a worker."""
+
+    @abstractmethod
+    def leave(self, session: Session, reason: str) -> None:
+        """Forget a worker whose stream has ended."""
+
+    @abstractmethod
+    def _pass_to_run(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None: ...

@@ -1,0 +1,258 @@
+"""A worker's stream on the server: the push that is arriving, and the answers that wait to be sent."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from paramserver.server.engine.events import GradientHeader, Grant
+from paramserver.server.partition.embeddings.arriving import Arriving, ArrivingRows
+from paramserver.server.partition.embeddings.tablestore import TableStore
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import ParamserverError
+from paramserver.wire.tensors.layout import Array, Layout
+from paramserver.wire.transport.connection import Connection
+from paramserver.wire.transport.data_channel import DataChannel
+from paramserver.wire.transport.framing import Data, Message
+from paramserver.wire.transport.progress import Meter
+from paramserver.wire.transport.shared_memory import SharedVector, SharedVectorWriter
+
+#: Number of answers that may be queued for a worker, whatever their size.
+MAX_WAITING = 64
+
+#: Byte limit for a queue that is longer than `MAX_WAITING`. A worker that keeps reading stays far below it: an
+#: acknowledgement and a refusal for each of 65,536 shards take half of it.
+MAX_BACKLOG_BYTES = 48 << 20
+
+#: Memory overhead of a queued answer.
+_ANSWER_BYTES = 128
+
+#: Maximum number of queued answers that contain θ. A worker requests them one at a time.
+MAX_PARAMETERS_WAITING = 4
+
+#: Answers up to this size do not count as θ: they may be refusals, and a worker can get one per shard at once.
+SMALL = 4096
+
+
+class Log(Protocol):
+    """The write-ahead log, as a session needs it."""
+
+    def defer(
+        self, deliver: Callable[[Sequence[Message]], None], messages: Sequence[Message], is_promise: bool
+    ) -> bool:
+        """Queue the messages and return True, or return False if the caller may send them now."""
+
+
+@dataclass(slots=True)
+class PushInProgress:
+    """A push whose first chunk has arrived. It is discarded if the stream breaks or a chunk is invalid."""
+
+    header: GradientHeader
+    next_offset: int = 0
+    chunks: list[Array] = field(default_factory=list)
+    #: For each of its shards, the gradients of table rows that travelled ahead, and how many the push announces.
+    rows: list[tuple[Arriving, int]] = field(default_factory=list)
+
+    @property
+    def name(self) -> tuple[int, int, int]:
+        """Shard, term and step."""
+        c = self.header
+        return c.shard, c.term, c.step
+
+
+@dataclass(slots=True)
+class InitialInProgress:
+    """Initial parameters whose first chunk has arrived. They are written straight to their final location."""
+
+    #: This server's part of the vector.
+    layout: Layout
+    #: None if the job has no tables.
+    tables: TableStore | None
+    #: Total number of initial rows in the tables.
+    rows: int
+    #: None before the first valid values.
+    theta: SharedVectorWriter | None = None
+    #: Number of rows that have arrived, by table number.
+    arrived: Counter[int] = field(default_factory=Counter)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the vector and all rows have arrived."""
+        return self.theta is not None and self.theta.written == self.layout.size and self.arrived.total() == self.rows
+
+
+@dataclass(slots=True)
+class Session:
+    """A connected worker."""
+
+    join: pb.Join
+    #: The worker's name.
+    name: str = field(init=False)
+    #: None between two pushes.
+    push: PushInProgress | None = None
+    #: (shard, term, step) of a push that was refused at its first chunk. Its other chunks are discarded.
+    discarding: tuple[int, int, int] | None = None
+    #: None before the first chunk of the initial parameters.
+    initial: InitialInProgress | None = None
+    #: Gradients of table rows whose pushes have not begun.
+    rows: ArrivingRows = field(default_factory=ArrivingRows)
+    #: Version of θ that the worker has, as of its last pull.
+    held: int | None = None
+    #: Sequence number of the worker's last pull. Only used on followers.
+    number: int = 0
+    #: The seconds of computing that the worker reported with its last pull, and when it last said that θ had arrived.
+    computing_s: float = 0.0
+    began_at: float = -math.inf
+    #: The worker has proved that it can map this process's memory.
+    shares_memory: bool = False
+    #: Shared memory with the worker's gradients, by the number of the slot.
+    slots: dict[int, SharedVector] = field(default_factory=dict)
+    #: Its messages are about the current job: this is the stream's first job, or the worker has pulled with its id.
+    has_begun: bool = True
+    has_worked: bool = False
+    #: The worker is barred from the current job, and has been told so.
+    is_refused: bool = False
+    knows_stats: bool = False
+    knows_layout: bool = False
+    #: Tensor bytes received and sent.
+    received: int = 0
+    sent: int = 0
+    #: An estimate of the tensor bytes that were exchanged in shared memory.
+    shared: int = 0
+    #: Answers of one or more messages each. Sessions share the bytes of equal messages.
+    _outbox: deque[Sequence[Message]] = field(default_factory=deque)
+    #: Bytes that were queued behind others since `_outbox` was last empty.
+    _backlog: int = 0
+    #: Replaces the stream for answers. The channel then owns `_outbox`; answers queued earlier move to `_last`.
+    _channel: DataChannel | None = None
+    _last: deque[Sequence[Message]] = field(default_factory=deque)
+    #: Wakes the writer of the stream; None while it has something to send.
+    _waiting: asyncio.Future[None] | None = None
+    closed: bool = False
+    #: The worker has sent `Leave`. Otherwise the end of its stream counts as its death.
+    has_left: bool = False
+    #: Held while gRPC writes a message, because a stream cannot be ended during a write.
+    writing: asyncio.Lock = field(default_factory=asyncio.Lock)
+    #: Holds messages back until what they promise is durable; None if every message may be sent at once.
+    wal: Log | None = None
+    #: Lets a worker in the server's process take its work without messages; returns whether it has done so.
+    takes_directly: Callable[[Grant], bool] | None = None
+    #: Ends the stream even if its worker does not read.
+    cut: Callable[[], object] = lambda: None
+    #: Watches the connection on which the worker's messages arrive; None if they use no network.
+    meter: Meter | None = None
+    #: See `Heartbeat.fallback`.
+    fallback: str = ""
+
+    def __post_init__(self) -> None:
+        self.name = self.join.worker
+
+    def is_of_same_process(self, other: Session) -> bool:
+        """Return whether another stream belongs to the same worker process, which has reconnected."""
+        mine, others = self.join, other.join
+        return (mine.host, mine.pid, mine.instance) == (others.host, others.pid, others.instance)
+
+    @property
+    def has_answers(self) -> bool:
+        """Whether answers wait to be sent."""
+        return bool(self._outbox)
+
+    @property
+    def has_channel(self) -> bool:
+        """Whether messages travel on a data channel instead of the stream."""
+        return self._channel is not None
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the queue holds the maximum number of answers with θ."""
+        if len(self._outbox) < MAX_PARAMETERS_WAITING:
+            return False
+        return sum(len(answer[-1]) > SMALL for answer in self._outbox) >= MAX_PARAMETERS_WAITING
+
+    def send(self, *messages: Message, durable: bool = False) -> None:
+        """Queue an answer of encoded messages, unless the log defers it; never waits."""
+        if self.wal is None or not self.wal.defer(self.deliver, messages, durable):
+            self.deliver(messages)
+
+    def deliver(self, messages: Sequence[Message]) -> None:
+        """Queue an answer that no longer waits for the disk."""
+        if not self._outbox:
+            self._backlog = 0
+        else:
+            self._backlog += sum(map(len, messages)) + _ANSWER_BYTES
+            if len(self._outbox) >= MAX_WAITING and self._backlog > MAX_BACKLOG_BYTES:
+                self.give_up()
+        if not self.closed:
+            self._outbox.append(messages)
+            if self._channel is None:
+                self._wake_writer()
+            else:
+                self._channel.flush()
+
+    def move(
+        self,
+        connection: Connection,
+        take: Callable[[Data], None],
+        fail: Callable[[ParamserverError], None],
+    ) -> None:
+        """Send all further answers on a data channel over this connection. Queued answers stay on the stream.
+
+        Args:
+            take: called with every message that arrives there.
+            fail: called when the channel breaks.
+        """
+        self._channel = DataChannel(connection, take, self._after_flush, fail, reads_in_threads=True)
+        self.meter = Meter(lambda: [connection.socket.fileno()])
+        self._last, self._outbox = self._outbox, self._channel.outbox
+
+    def _after_flush(self) -> None:
+        # The stream carries nothing while the channel is open.
+        if self.closed:
+            self._wake_writer()
+
+    def close(self) -> None:
+        """End the stream after the queued answers."""
+        self.closed = True
+        self._wake_writer()
+
+    def _wake_writer(self) -> None:
+        if self._waiting is not None and not self._waiting.done():
+            self._waiting.set_result(None)
+
+    def give_up(self) -> None:
+        """End the stream of a worker that does not read, and discard its queued answers."""
+        self._outbox.clear()
+        self.close()
+        self.cut()
+
+    def end(self) -> None:
+        """Release shared memory and the stream now. A reference cycle would keep them until garbage collection."""
+        self.meter = None
+        self.slots, self.initial = {}, None
+        if self._channel is not None:
+            self._channel.close()
+        self.cut = lambda: None
+
+    async def next_answer(self) -> Sequence[Message] | None:
+        """Wait for the next messages to send on the stream; return None when the stream should end."""
+        while not (queue := self._outbox if self._channel is None else self._last):
+            if self.closed and (self._channel is None or self._channel.is_drained):
+                return None
+            self._waiting = asyncio.get_running_loop().create_future()
+            await self._waiting
+        return queue.popleft()
+
+    def start_job(self) -> None:
+        """Forget what belonged to an earlier job."""
+        self.push = self.discarding = self.held = None
+        self.initial = None
+        self.rows = ArrivingRows()
+        self.slots = {}
+        self.knows_stats = self.knows_layout = False
+        self.has_begun, self.has_worked = not self.has_worked, True
+        self.is_refused = False
+        self.received = self.sent = self.shared = 0

@@ -1,0 +1,63 @@
+"""Prepares the state of a local run for another number of servers, while none of them runs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from paramserver.server.controller.recovery import newest_common, read_version
+from paramserver.server.follower.command_runner import CommandRunner
+from paramserver.server.storage.repartition import repartition
+from paramserver.server.storage.run_state import replace_state, stored_partitions
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.server.storage.state_directory import StateDirectory, folders_of
+from paramserver.wire.errors import StateError
+from paramserver.wire.job.methods import Loader
+
+
+def resize(state: Path, partitions: int, load: Loader) -> None:
+    """Divide the job in `state` over `partitions` servers; see `run_state` for the folders.
+
+    The new servers begin at the version at which the old ones would have continued, so no acknowledged gradient is
+    lost. After an error, nothing has changed.
+
+    Args:
+        load: loads the user's methods, which a replay of the write-ahead log may need.
+
+    Raises:
+        StateError: if a server uses the state, a part of it is missing or damaged, or the new state cannot be written.
+        JobError: if the job needs a single server.
+    """
+    if not state.exists() or (before := stored_partitions(state)) == partitions:
+        return
+    with ExitStack() as stack:
+        directories = [stack.enter_context(closing(StateDirectory(folder))) for folder in folders_of(state, before)]
+        snapshots = _recover(directories, load)
+        replace_state(state, repartition(snapshots, partitions) if snapshots else [])
+
+
+def _recover(directories: Sequence[StateDirectory], load: Loader) -> list[Snapshot]:
+    """Return the newest version that all servers can restore; empty if the job has saved no parameters yet."""
+    newest = directories[0].take_newest()
+    reaches = [[(reach.version, reach.last) for reach in directory.reaches()] for directory in directories]
+    # The first server writes last, so parameters count as saved only once it has them.
+    if not reaches[0] and (newest is not None or not any(reaches)):
+        return []
+    if newest is not None and newest.job.optimizer.searches:
+        # See `belongs_to`.
+        reaches[1:] = [[(first, last + 1) for first, last in ranges] for ranges in reaches[1:]]
+    if (version := newest_common(reaches)) is None:
+        versions = (f"version {max(each)[1]}" if each else "no parameters" for each in reaches)
+        held = ", ".join(f"{directory.path} has {each}" for directory, each in zip(directories, versions, strict=True))
+        raise StateError(
+            f"the job cannot move to another number of servers, because its parts have no version in common: {held}; "
+            "nothing was deleted: restore the missing part from a backup, or train again in a new run directory"
+        )
+    snapshots = [first := read_version(directories[0], version, load)]
+    assert first.engine is not None
+    for partition, directory in enumerate(directories[1:], start=1):
+        follower = CommandRunner(first.job_id, first.job, {}, partition, lambda _: None, lambda *_: None, 0)
+        follower.go_back(directory, version, first.engine.total_steps)
+        snapshots.append(follower.snapshot())
+    return snapshots

@@ -1,0 +1,254 @@
+"""The clients' service: submit, status, watch, pull, stop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable
+from typing import Any
+
+import numpy as np
+
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.rpc.caller import LONGEST_USER, AbortOnError, Context, caller, meter_of
+from paramserver.server.rpc.status import SharedStatus, add_data, describe
+from paramserver.server.storage.snapshot import Snapshot as JobSnapshot
+from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1 import paramserver_pb2_grpc as rpc
+from paramserver.wire.errors import Busy, RequestError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.transport.progress import Meter, silence_limit
+
+#: Seconds between two messages to a client that watches a job.
+WATCH_EVERY_S = 0.2
+
+#: Maximum number of clients that read a snapshot at the same time.
+MOST_COPIES = 2
+
+#: An upload is aborted if the client sends nothing for this many seconds.
+UPLOAD_SILENCE_S = 60.0
+
+SERVICE = pb.DESCRIPTOR.services_by_name["ControlService"].full_name
+
+log = logging.getLogger(__name__)
+
+
+class ControlService(rpc.ControlServiceServicer):
+    """Answers clients."""
+
+    def __init__(self, jobs: JobManager) -> None:
+        self._jobs = jobs
+        self._shared = SharedStatus(jobs, WATCH_EVERY_S)
+        # These limit the memory for snapshots in transit.
+        self._uploading = asyncio.Lock()
+        self._copying = asyncio.Semaphore(MOST_COPIES)
+
+    async def Submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
+        """Start a job."""
+        async with AbortOnError(context):
+            before, job = self._jobs.run, _job_of(request)
+            await self._jobs.submit(request.job_id, job, request.user[:LONGEST_USER])
+            # Do not log a repeated request.
+            if self._jobs.run is not before:
+                log.info("job %s (%s) was submitted by %s", request.job_id, job.task.use, caller(context, request.user))
+        return pb.SubmitResponse(job_id=request.job_id)
+
+    async def Resume(self, requests: AsyncIterator[pb.ResumeRequest], context: Context) -> pb.ResumeResponse:
+        """Continue a job, from the server's own state or from the client's snapshot."""
+        async with AbortOnError(context):
+            messages, meter = aiter(requests), meter_of(context)
+            first = await _next(messages, meter) or pb.ResumeRequest()
+            request, before, job = first.job, self._jobs.run, _job_of(first.job)
+            steps, sent = first.finished_steps if first.HasField("finished_steps") else -1, []
+            if (second := await _next(messages, meter)) is not None:
+                async with self._uploading:
+                    sent = await self._receive(second, messages, meter)
+                    steps = sent[0].finished_steps
+            # A client that disconnects must not leave the job half replaced.
+            resuming = self._jobs.resume(request.job_id, job, request.user[:LONGEST_USER], steps, sent)
+            resumed = await asyncio.shield(resuming)
+            if (run := self._jobs.run) is not before and run is not None:
+                who = caller(context, request.user)
+                log.info("job %s was resumed at version %d by %s", run.job_id, run.engine.version, who)
+        return pb.ResumeResponse(resumed=resumed)
+
+    async def _receive(
+        self, first: pb.ResumeRequest, others: AsyncIterator[pb.ResumeRequest], meter: Meter
+    ) -> list[JobSnapshot]:
+        receiver = SnapshotReceiver(self._jobs.place.partitions)
+        receiver.take(first.chunk)
+        while (message := await _next(others, meter)) is not None:
+            receiver.take(message.chunk)
+        return await asyncio.get_running_loop().run_in_executor(None, receiver.snapshots)
+
+    async def ReadSnapshot(
+        self, request: pb.ReadSnapshotRequest, context: Context
+    ) -> AsyncIterator[pb.ReadSnapshotResponse]:
+        """Stream a snapshot of a job that is not private."""
+        async with AbortOnError(context):
+            run = await self._jobs.find(request.job_id)
+            if run.job.privacy is not None:
+                raise RequestError(
+                    "the server does not give out snapshots of a private job, because they hold the secret of its "
+                    "noise: back up its state directory instead"
+                )
+            if self._copying.locked():
+                raise Busy(f"{MOST_COPIES} clients are reading snapshots; try again later")
+            async with self._copying:
+                async for chunk in run.snapshot_chunks():
+                    yield pb.ReadSnapshotResponse(chunk=chunk)
+
+    async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:
+        """Return the status of the server and of a job."""
+        async with AbortOnError(context):
+            return describe(self._jobs, await self._jobs.find(request.job_id) if request.job_id else None)
+
+    async def Watch(self, request: pb.WatchRequest, context: Context) -> AsyncIterator[pb.WatchResponse]:
+        """Stream the status and the new points until the job has ended."""
+        async with AbortOnError(context):
+            run = await self._jobs.find(request.job_id)
+            step, validated = request.after_step, request.after_validation
+            #: What the client knows about the data.
+            stats: pb.DatasetStats | None = None
+            with self._jobs.readers.watching() as sent:
+                while True:
+                    run = self._continued(run)
+                    if run.engine.ended or self._jobs.run is not run:
+                        # The end of a job must survive a restart once it is announced. If the disk is full, the client
+                        # still gets its result, and the status says that the server has not saved it.
+                        while not await _ends_within(WATCH_EVERY_S, self._jobs.until_idle()):
+                            # A client gives up if the server is silent.
+                            yield pb.WatchResponse(status=_as_running(describe(self._jobs, run, with_data=False)))
+                            sent()
+                    # The run may have been replaced during the wait.
+                    run = self._continued(run)
+                    ended = run.engine.ended or self._jobs.run is not run
+                    changed = self._jobs.changed
+                    points, validations = run.history.after(step), run.history.validations_after(validated)
+                    if run.wal is not None and not run.engine.ended:
+                        points = [point for point in points if point.version <= run.wal.visible_version]
+                        validations = [each for each in validations if each.version <= run.wal.visible_version]
+                    step = points[-1].step if points else step
+                    validated = validations[-1].version if validations else validated
+                    status = describe(self._jobs, run, with_data=False) if ended else self._shared.get(run)
+                    reply = pb.WatchResponse(status=status, points=points, validations=validations)
+                    if run.stats is not stats:
+                        # The statistics change when workers add warnings.
+                        stats = run.stats
+                        add_data(reply.status, run)
+                    yield reply
+                    sent()
+                    if ended and not points and not validations:
+                        return
+                    if not ended:
+                        await _ends_within(WATCH_EVERY_S, changed.wait())
+
+    def _continued(self, run: Controller) -> Controller:
+        """Return the current run of a job. When a follower is lost, a new run takes over the job."""
+        current = self._jobs.run
+        return current if current is not None and current.job_id == run.job_id else run
+
+    async def Pull(self, request: pb.PullRequest, context: Context) -> AsyncIterator[pb.PullResponse]:
+        """Stream θ of one version."""
+        async with AbortOnError(context):
+            run = await self._jobs.find(request.job_id)
+            if run.job.is_loop:
+                raise RequestError(
+                    f"job {run.job_id} is a training loop of the user, so the server has no parameters: save the model "
+                    "in your script, with `if run.is_main: torch.save(…)`"
+                )
+            start, itemsize = 0, np.dtype(run.job.train.dtype).itemsize
+            with self._jobs.readers.pulling() as sent:
+                captured = await run.capture(request.best)
+                async for piece in captured.theta:
+                    yield pb.PullResponse(
+                        job_id=run.job_id,
+                        layout=captured.layout if start == 0 else None,
+                        dtype=run.job.train.dtype,
+                        version=captured.version,
+                        offset=start // itemsize,
+                        payload=bytes(piece),
+                    )
+                    sent()
+                    start += len(piece)
+                for number, table in enumerate(captured.tables):
+                    async for rows in table:
+                        chunk, payload = rows.to_proto(number)
+                        yield pb.PullResponse(rows=chunk, payload=payload)
+                        sent()
+
+    async def SetPolicy(self, request: pb.SetPolicyRequest, context: Context) -> pb.SetPolicyResponse:
+        """Change the policy of the running job."""
+        changes = {field.name: value for field, value in request.ListFields() if field.name not in ("job_id", "user")}
+        async with AbortOnError(context):
+            self._jobs.current_job(request.job_id)
+            run = await self._jobs.set_policy(changes)
+            values = ", ".join(f"{name} = {value}" for name, value in changes.items())
+            log.info("job %s: %s was set by %s", run.job_id, values, caller(context, request.user))
+            # The answer must stay true after a restart.
+            await self._jobs.until_saved("the mode has changed")
+        return pb.SetPolicyResponse(version=run.engine.version, job_json=run.job.to_json())
+
+    async def Stop(self, request: pb.StopRequest, context: Context) -> pb.StopResponse:
+        """End the running job."""
+        async with AbortOnError(context):
+            run = self._jobs.current_job(request.job_id)
+            version = await self._jobs.stop(request.reason, request.user[:LONGEST_USER], request.interrupt)
+            if run is not None:
+                log.info("job %s was stopped by %s", run.job_id, caller(context, request.user))
+            # The answer must stay true after a restart.
+            await self._jobs.until_saved(f"the job is stopped at version {version}")
+        return pb.StopResponse(version=version)
+
+    async def Snapshot(self, request: pb.SnapshotRequest, context: Context) -> pb.SnapshotResponse:
+        """Take a snapshot now."""
+        async with AbortOnError(context):
+            self._jobs.current_job(request.job_id)
+            saved = await self._jobs.save()
+        return pb.SnapshotResponse(version=saved.version, theta_sha256=saved.theta_sha256, file=str(saved.file))
+
+    async def Timeline(self, request: pb.TimelineRequest, context: Context) -> pb.TimelineResponse:
+        """Return which worker computed which step, and when."""
+        async with AbortOnError(context):
+            run = await self._jobs.find(request.job_id)
+        numbers: dict[str, int] = {}
+        spans = []
+        for span in run.timeline.since(run.engine.train_started):
+            number = numbers.setdefault(span.worker, len(numbers))
+            spans.append(pb.Span(worker=number, shard=span.shard, step=span.step, start=span.start, end=span.end))
+            spans[-1].lost = span.lost
+        return pb.TimelineResponse(spans=spans, workers=numbers)
+
+
+def _job_of(request: pb.SubmitRequest) -> Job:
+    if not 1 <= len(request.job_id) <= 256:
+        raise RequestError(f"a job_id has 1 to 256 characters, this one {len(request.job_id)}")
+    return Job.from_json(request.job_json)
+
+
+async def _next(messages: AsyncIterator[pb.ResumeRequest], meter: Meter) -> pb.ResumeRequest | None:
+    try:
+        async with silence_limit(UPLOAD_SILENCE_S, meter):
+            return await anext(messages, None)
+    except TimeoutError:
+        raise RequestError(f"the client has sent nothing for {UPLOAD_SILENCE_S:g} s") from None
+
+
+def _as_running(status: pb.StatusResponse) -> pb.StatusResponse:
+    """Make a job look as if it is still running, while its end is being written to disk."""
+    for name in ("reason", "cause", "failure", "stats", "moments"):
+        status.ClearField(name)
+    status.state = pb.JOB_STATE_TRAIN
+    return status
+
+
+async def _ends_within(timeout_s: float, action: Awaitable[Any]) -> bool:
+    """Wait for an action, but no longer than `timeout_s`; return whether it has ended."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            await action
+    except TimeoutError:
+        return False
+    return True

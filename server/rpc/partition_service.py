@@ -1,0 +1,175 @@
+"""The gRPC services of a follower: for its coordinator, and the few requests that clients may send here."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from typing import Any
+
+import grpc
+
+from paramserver.server.controller.outbox import Outbox
+from paramserver.server.follower.follower import Follower
+from paramserver.server.partition.export import in_chunks, stream
+from paramserver.server.rpc.caller import AbortOnError, Context
+from paramserver.server.rpc.data_port import DataPort
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.server.storage.snapshot_transfer import chunks
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1 import paramserver_pb2_grpc as rpc
+from paramserver.wire.errors import NotReady, ParamserverError, ProtocolError, RequestError, status_code
+from paramserver.wire.transport.data_channel import DataChannel
+from paramserver.wire.transport.features import PROTOCOL
+from paramserver.wire.transport.framing import Data
+
+#: Seconds between two progress reports to the coordinator.
+BEAT_EVERY_S = 0.3
+
+SERVICE = pb.DESCRIPTOR.services_by_name["PartitionService"].full_name
+
+
+class PartitionService(rpc.PartitionServiceServicer):
+    """Carries the coordinator's commands to the follower and its reports back."""
+
+    def __init__(self, follower: Follower, data_port: DataPort | None = None) -> None:
+        self._follower = follower
+        self._data_port = data_port
+
+    async def Follow(self, _requests: Any, context: Context) -> None:
+        """Follow a coordinator until its stream ends."""
+        try:
+            first = await context.read()
+            if first is grpc.aio.EOF:
+                return
+            if first.WhichOneof("kind") != "lead" or first.lead.protocol != PROTOCOL:
+                raise ProtocolError(f"the first command must be lead, with protocol {PROTOCOL}")
+            await self._follow(first.lead, context)
+        except ParamserverError as error:
+            await context.abort(status_code(error), str(error))
+
+    async def _follow(self, lead: pb.Lead, context: Context) -> None:
+        # Distinguishes this coordinator from any other that tries to lead at the same time.
+        lead.cluster = cluster = lead.cluster or os.urandom(8)
+        #: None in this queue means: stop following.
+        commands: asyncio.Queue[pb.FollowRequest | None] = asyncio.Queue()
+        reports = Outbox(context.write)
+        try:
+            following = await self._follower.follow(lead, reports.send, lambda: commands.put_nowait(None))
+        except BaseException:
+            # The coordinator may disconnect while this server still reads its snapshots.
+            self._follower.leave_lead(cluster)
+            raise
+        channel: DataChannel | None = None
+        if self._data_port is not None:
+            following.port, following.token = self._data_port.port, self._data_port.issue()
+        reports.send(pb.FollowResponse(following=following))
+        tasks = [asyncio.create_task(_read(context, commands)), asyncio.create_task(self._beat())]
+        writer = asyncio.create_task(reports.write())
+        try:
+            while (command := await commands.get()) is not None and self._follower.cluster == cluster:
+                if command.HasField("move"):
+                    channel = await self._open_channel(following.token, commands, reports)
+                elif command.HasField("begin"):
+                    await self._follower.begin(command.begin)
+                else:
+                    self._follower.carry_out(command)
+        finally:
+            self._follower.leave_lead(cluster)
+            for task in tasks:
+                task.cancel()
+            try:
+                # A gRPC stream must not end during a write.
+                reports.end()
+                await writer
+            finally:
+                # Runs even if the server stops and cancels the wait.
+                if channel is not None:
+                    channel.close()
+                if self._data_port is not None:
+                    self._data_port.revoke(following.token)
+
+    async def _open_channel(
+        self, token: bytes, commands: asyncio.Queue[pb.FollowRequest | None], reports: Outbox
+    ) -> DataChannel | None:
+        """Move the messages to the coordinator's connection on the data port, if there is one."""
+        connection = None if self._data_port is None else await self._data_port.admit(token)
+        reports.send(pb.FollowResponse(moved=pb.Moved(done=connection is not None, pings=True)))
+        if connection is None:
+            return None
+
+        def take(data: Data) -> None:
+            assert not isinstance(data, tuple)
+            commands.put_nowait(pb.FollowRequest.FromString(bytes(data)))
+
+        channel = DataChannel(connection, take, lambda: None, lambda _: commands.put_nowait(None))
+        reports.use(channel)
+        return channel
+
+    async def Read(self, request: pb.ReadRequest, context: Context) -> AsyncIterator[pb.ReadResponse]:
+        """Stream the flat vector or a table as of a capture, or a snapshot."""
+        if request.finished_job_id:
+            async with AbortOnError(context):
+                snapshot = await self._follower.finished(request.finished_job_id)
+            for part in () if snapshot is None else chunks(snapshot, self._follower.place.partition):
+                yield pb.ReadResponse(chunk=part)
+            return
+        run = self._follower.run
+        copied = None if run is None else await run.captured(request.number)
+        table = request.table if request.HasField("table") else -1
+        if isinstance(copied, Snapshot):
+            for part in chunks(copied, self._follower.place.partition):
+                yield pb.ReadResponse(chunk=part)
+            return
+        if copied is None or table >= len(copied.tables):
+            error = NotReady(f"there is no capture {request.number} of θ here any more")
+            await context.abort(status_code(error), str(error))
+            return
+        if table < 0:
+            async for piece in in_chunks(copied.theta):
+                yield pb.ReadResponse(payload=bytes(piece))
+            return
+        async for rows in stream(list(copied.tables.values())[table]):
+            chunk, payload = rows.to_proto(table)
+            yield pb.ReadResponse(rows=chunk, payload=payload)
+
+    async def _beat(self) -> None:
+        while True:
+            self._follower.beat()
+            await asyncio.sleep(BEAT_EVERY_S)
+
+
+class FollowerControl(rpc.ControlServiceServicer):
+    """Refers clients to the coordinator."""
+
+    def __init__(self, follower: Follower) -> None:
+        self._follower = follower
+
+    async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:  # noqa: ARG002
+        """Return which server this is."""
+        run = self._follower.run
+        return pb.StatusResponse(
+            state=pb.JOB_STATE_FOLLOWING if self._follower.cluster else pb.JOB_STATE_IDLE,
+            reason=f"this is {self._follower.place}; ask the coordinator, partition 0, for the job",
+            version=0 if run is None else run.engine.version,
+        )
+
+    async def _refuse(self, _request: Any, context: Context) -> Any:
+        error = RequestError(f"this is {self._follower.place}: name the coordinator, partition 0, instead")
+        await context.abort(status_code(error), str(error))
+
+    async def _refuse_stream(self, request: Any, context: Context) -> AsyncIterator[Any]:
+        await self._refuse(request, context)
+        yield
+
+    Submit = Resume = Stop = SetPolicy = Snapshot = Timeline = _refuse
+    Watch = Pull = ReadSnapshot = _refuse_stream
+
+
+async def _read(context: Context, commands: asyncio.Queue[pb.FollowRequest | None]) -> None:
+    """Queue the coordinator's commands until its stream ends."""
+    try:
+        while (command := await context.read()) is not grpc.aio.EOF:
+            commands.put_nowait(command)
+    finally:
+        commands.put_nowait(None)

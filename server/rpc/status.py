@@ -1,0 +1,199 @@
+"""The status of a server and its job."""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.controller.loop_controller import LoopController
+from paramserver.server.engine.activities import Activity, activities, why_they_wait
+from paramserver.server.engine.leases import WorkerState
+from paramserver.server.engine.times import bottleneck
+from paramserver.server.partition.worker_session import Session
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.states import to_enum
+
+
+class SharedStatus:
+    """The status for all clients that watch a job. With many workers, building it takes milliseconds."""
+
+    def __init__(self, jobs: JobManager, every_s: float) -> None:
+        self._jobs = jobs
+        self._every_s = every_s
+        #: Cache key of the last status. It holds no reference to the job, which would keep the parameters in memory.
+        self._key: object = None
+        self._built_at = -math.inf
+        self._status = pb.StatusResponse()
+
+    def get(self, run: Controller) -> pb.StatusResponse:
+        """Return the status, at most `every_s` old and without the dataset statistics. Do not modify it."""
+        key, now = (run.job_id, run.phase, self._jobs.changed), time.monotonic()
+        if key != self._key or now >= self._built_at + self._every_s:
+            self._key, self._built_at = key, now
+            self._status = describe(self._jobs, run, with_data=False)
+        return self._status
+
+
+def add_data(status: pb.StatusResponse, run: Controller) -> None:
+    """Add the dataset statistics and moments. With many features, they take megabytes."""
+    if run.job.is_loop:
+        return
+    if run.stats is not None:
+        status.stats.CopyFrom(run.stats)
+    if run.moments is not None:
+        status.moments = run.moments.to_flat().tobytes()
+
+
+def describe(jobs: JobManager, run: Controller | None = None, with_data: bool = True) -> pb.StatusResponse:
+    """Return the status of the server, its workers and its job; `run` is the job if it is not the current one."""
+    run = run or jobs.run
+    if run is None:
+        workers = [_idle_worker(session) for session in jobs.sessions.values()]
+        return pb.StatusResponse(
+            state=pb.JOB_STATE_IDLE,
+            reason=jobs.waits_for or "no job was submitted",
+            workers=workers,
+            partitions=jobs.partitions(),
+            refusals=jobs.refusals.values(),
+            fallbacks=jobs.fallbacks(),
+        )
+    reply = describe_job(run, with_data)
+    reply.reason = reply.reason or jobs.waits_for
+    reply.partitions.extend(jobs.partitions())
+    reply.refusals.extend(jobs.refusals.values())
+    reply.fallbacks.extend(jobs.fallbacks())
+    if run is jobs.run:
+        reply.waiting_for.extend(jobs.waits())
+        reply.lacks_state, reply.durability = jobs.lacks_state, jobs.durability
+    if isinstance(run, LoopController):
+        _describe_loop(reply, run)
+    return reply
+
+
+def _describe_loop(reply: pb.StatusResponse, run: LoopController) -> None:
+    """Count rounds from the beginning of the run, and remove the numbers that only the script knows."""
+    offset = run.round - run.engine.version
+
+    def renumbered(text: str) -> str:
+        return re.sub(r"(?<=step )\d+|(?<=round )\d+", lambda number: str(max(0, int(number[0]) + offset)), text)
+
+    reply.version, reply.total_steps, reply.steps_per_epoch = run.round, 0, 0.0
+    # Each push counts one sample more than its rows.
+    reply.samples = max(0, reply.samples - run.engine.version * len(reply.clock))
+    reply.clock[:] = [max(0, clock + offset) for clock in reply.clock]
+    for shard, clock in zip(reply.shards, reply.clock, strict=True):
+        shard.clock, shard.rows = clock, 0
+    for worker in (*reply.workers, *reply.left):
+        worker.work, worker.waits = renumbered(worker.work), renumbered(worker.waits)
+    for wait in reply.waiting_for:
+        wait.reason = renumbered(wait.reason)
+
+
+def describe_job(run: Controller, with_data: bool = True) -> pb.StatusResponse:
+    """Return the status of a job and its workers, on a server or in the user's process."""
+    engine, sessions, now = run.engine, run.sessions.values(), run.clock()
+    until = engine.ended_at if engine.ended else now
+    reply = pb.StatusResponse(
+        job_id=run.job_id,
+        job_json=run.job.to_json(),
+        state=to_enum(pb.JobState, run.phase),
+        reason=engine.reason,
+        cause=to_enum(pb.Cause, engine.cause if engine.ended else ""),
+        failure=to_enum(pb.FailureKind, engine.failure),
+        version=engine.version,
+        clock=engine.clocks,
+        total_steps=engine.total_steps,
+        steps_per_epoch=engine.steps_per_epoch,
+        validation=run.last_validation,
+        best=run.best_validation,
+        workers=_workers(run, now),
+        shards=[
+            pb.ShardStatus(shard=i, clock=clock, worker=shard.holder or "", term=shard.term, rows=shard.rows)
+            for i, (clock, shard) in enumerate(zip(engine.clocks, engine.shards, strict=True))
+        ],
+        left=[_left(name, worker, now) for name, worker in engine.leases.left.items()],
+        rejected=engine.leases.rejected(),
+        staleness=engine.staleness,
+        bytes_received=sum(session.received for session in sessions),
+        bytes_sent=sum(session.sent for session in sessions),
+        bytes_shared=sum(session.shared for session in sessions),
+        snapshot_bytes=run.snapshot_bytes,
+        seconds=0.0 if math.isnan(engine.train_started) else until - engine.train_started,
+        samples=engine.samples,
+        table_rows=run.table_rows,
+        removed_rows=run.removed_rows,
+        submitted_by=run.submitted_by,
+        bottleneck=bottleneck({name: worker.recent for name, worker in engine.workers.items() if worker.shards}),
+    )
+    if with_data:
+        add_data(reply, run)
+    if not math.isnan(engine.loss):
+        reply.loss = engine.loss
+    return reply
+
+
+def _workers(run: Controller, now: float) -> list[pb.WorkerStatus]:
+    engine = run.engine
+    furthest, waits, doing = max(engine.clocks), why_they_wait(engine), activities(engine)
+    nothing = Activity("", since=now)
+    found = []
+    for name, worker in engine.workers.items():
+        session = run.sessions.get(name)
+        if session is None:
+            continue
+        activity = doing.get(name, nothing)
+        found.append(
+            pb.WorkerStatus(
+                name=name,
+                host=session.join.host,
+                pid=session.join.pid,
+                shards=sorted(worker.shards),
+                silent_s=now - worker.last_seen,
+                pushes=worker.pushes,
+                rejected=worker.rejected.total(),
+                lag=max((furthest - engine.clocks[s] for s in worker.shards), default=0),
+                state=_state(worker),
+                failure=worker.failure,
+                reasons=worker.rejected,
+                waits=waits.get(name),
+                activity=to_enum(pb.WorkerActivity, activity.name),
+                activity_s=now - activity.since,
+                work=activity.work,
+                waits_for=activity.waits_for,
+                processes=worker.processes,
+                computing_s=worker.seconds.computing,
+                sending_s=worker.seconds.sending,
+                receiving_s=worker.seconds.receiving,
+                waiting_s=worker.seconds.waiting,
+            )
+        )
+    return found + [_idle_worker(s) for name, s in run.sessions.items() if name not in engine.workers]
+
+
+def _state(worker: WorkerState) -> pb.WorkerState:
+    if worker.failure:
+        return pb.WORKER_STATE_FAILED
+    if worker.alive and not worker.shards and (worker.is_left_out or (worker.stuck and worker.overtaken)):
+        return pb.WORKER_STATE_SLOW
+    if worker.stuck:
+        return pb.WORKER_STATE_STUCK
+    return pb.WORKER_STATE_READY if worker.alive else pb.WORKER_STATE_SILENT
+
+
+def _left(name: str, worker: WorkerState, now: float) -> pb.WorkerStatus:
+    return pb.WorkerStatus(
+        name=name,
+        pushes=worker.pushes,
+        rejected=worker.rejected.total(),
+        reasons=worker.rejected,
+        state=pb.WORKER_STATE_DIED if worker.died else pb.WORKER_STATE_LEFT,
+        activity_s=now - worker.left_at,
+        work=worker.lost_at,
+    )
+
+
+def _idle_worker(session: Session) -> pb.WorkerStatus:
+    return pb.WorkerStatus(name=session.name, host=session.join.host, pid=session.join.pid, state=pb.WORKER_STATE_READY)

@@ -1,0 +1,217 @@
+"""The workers' service: one bidirectional stream each."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import logging
+import os
+from typing import Any
+
+import grpc
+
+from paramserver.server.partition.update import CHUNK_BYTES
+from paramserver.server.partition.worker_host import WorkerHost
+from paramserver.server.partition.worker_session import Session
+from paramserver.server.rpc.caller import Context, caller, meter_of
+from paramserver.server.rpc.data_port import DataPort
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import ParamserverError, ProtocolError, Unreachable, status_code
+from paramserver.wire.transport.connection import Connection
+from paramserver.wire.transport.features import PROTOCOL
+from paramserver.wire.transport.framing import Data, decode_worker_message, encode, whole
+from paramserver.wire.transport.progress import silence_limit
+from paramserver.wire.transport.tcp import identity_of
+
+#: How long a new stream has to send its first message.
+FIRST_MESSAGE_S = 10.0
+
+
+#: Seconds for a worker that has left to read the message that is being written.
+WRITE_S = 1.0
+
+log = logging.getLogger(__name__)
+
+SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"].full_name
+
+
+class TrainingService:
+    """Carries messages between workers and their host."""
+
+    def __init__(self, jobs: WorkerHost, data_port: DataPort | None = None) -> None:
+        self._jobs = jobs
+        self._data_port = data_port
+
+    def handler(self) -> grpc.GenericRpcHandler:
+        """Return the handler to register. Messages stay bytes, see `wire.transport.framing`."""
+        methods: dict[str, Any] = {
+            "Train": grpc.stream_stream_rpc_method_handler(self._train),
+            "Probe": grpc.unary_unary_rpc_method_handler(_probe),
+        }
+        return grpc.method_handlers_generic_handler(SERVICE, methods)
+
+    async def _train(self, _requests: Any, context: Context) -> None:
+        token = b"" if self._data_port is None else self._data_port.issue()
+        try:
+            session = await self._join(context, token)
+            if session is None:
+                return
+            await self._serve(session, context, token)
+        except ParamserverError as error:
+            # If the server is stopping, the writer has aborted the stream already.
+            with contextlib.suppress(grpc.aio.UsageError):
+                await context.abort(status_code(error), str(error))
+        finally:
+            if self._data_port is not None:
+                self._data_port.revoke(token)
+
+    async def _join(self, context: Context, token: bytes) -> Session | None:
+        meter = meter_of(context)
+        try:
+            async with silence_limit(FIRST_MESSAGE_S, meter):
+                data = await context.read()
+        except TimeoutError:
+            # A worker that was only frozen will reconnect.
+            raise Unreachable(f"no message came within {FIRST_MESSAGE_S:g} s") from None
+        if data is grpc.aio.EOF:
+            return None
+        message, _ = decode_worker_message(data)
+        if message.WhichOneof("kind") != "join":
+            raise ProtocolError(f"the first message must be join, not {message.WhichOneof('kind') or 'empty'}")
+        join = message.join
+        self._jobs.check_protocol(join)
+        if not 1 <= len(join.worker) <= 256:
+            raise ProtocolError(f"a worker name has 1 to 256 characters, this one {len(join.worker)}")
+        self._jobs.check(join)
+        session = Session(join, meter=meter)
+        welcome = pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES, cluster=self._jobs.cluster)
+        if self._jobs.probe is not None:
+            welcome.probe.pid, welcome.probe.descriptor = os.getpid(), self._jobs.probe.descriptor
+            welcome.probe_sha256 = hashlib.sha256(self._jobs.probe.values.data).digest()
+        if self._data_port is not None:
+            welcome.port, welcome.token = self._data_port.port, token
+        session.send(encode(pb.TrainResponse(welcome=welcome)))
+        return session
+
+    async def _serve(self, session: Session, context: Context, token: bytes) -> None:
+        """Read until the worker leaves. A second task writes, so that neither direction waits for the other."""
+        writer = asyncio.create_task(_write(session, context))
+        writer.add_done_callback(_retrieve)
+        reason, has_joined = "its connection broke", False
+        serving = asyncio.current_task()
+        assert serving is not None
+        session.cut = serving.cancel
+        try:
+            self._jobs.join(session)
+            has_joined, host, pid = True, session.join.host, session.join.pid
+            log.info("worker %s joined from %s (host %s, process %d)", session.name, caller(context), host, pid)
+            while (data := await context.read()) is not grpc.aio.EOF:
+                message, payload = decode_worker_message(data)
+                kind = message.WhichOneof("kind")
+                if kind == "leave":
+                    reason = _note_leave(session, message.leave)
+                    break
+                if kind == "move":
+                    left = await self._move(session, token, message.move.connection)
+                    if left is not None:
+                        reason = await _until_gone(left, context) or reason
+                        break
+                    continue
+                self._jobs.take(session, message, payload)
+            self._jobs.leave(session, reason)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(WRITE_S), session.writing:
+                    writer.cancel()
+        finally:
+            self._jobs.leave(session, reason)
+            if has_joined:
+                log.info("worker %s is gone: %s", session.name, reason)
+            writer.cancel()
+            session.end()
+
+    async def _move(self, session: Session, token: bytes, identity: str) -> asyncio.Future[str] | None:
+        """Switch to a data channel if the worker has connected; return a future for the reason why the worker leaves.
+
+        `identity` is the worker's view of the connection.
+        """
+        connection = None if self._data_port is None else await self._data_port.admit(token)
+        is_local = False
+        if connection is not None and session.shares_memory:
+            # Both processes are on this machine, but the connection may still pass through a proxy elsewhere.
+            is_local = identity != "" and identity == identity_of(connection.socket, is_server=True)
+            if is_local:
+                # Encryption would slow small steps down.
+                connection = Connection(connection.socket)
+        moved = pb.Moved(done=connection is not None, plain=is_local, pings=True)
+        session.send(encode(pb.TrainResponse(moved=moved)))
+        if connection is None:
+            return None
+        left: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+
+        def take(data: Data) -> None:
+            if left.done():
+                return
+            try:
+                message, payload = decode_worker_message(data)
+                if message.HasField("leave"):
+                    left.set_result(_note_leave(session, message.leave))
+                else:
+                    self._jobs.take(session, message, payload)
+            except Exception as error:
+                left.set_exception(error)
+
+        def fail(error: ParamserverError) -> None:
+            if not left.done():
+                left.set_exception(error)
+
+        session.move(connection, take, fail)
+        return left
+
+
+async def _probe(_request: bytes, _context: Context) -> bytes:
+    return pb.ProbeResponse().SerializeToString()
+
+
+def _note_leave(session: Session, leave: pb.Leave) -> str:
+    """Note that a worker has sent `Leave`, and return its reason."""
+    session.has_left = True
+    return f"it left: {leave.reason or 'no reason given'}"
+
+
+async def _until_gone(left: asyncio.Future[str], context: Context) -> str | None:
+    """Wait until the worker leaves, and return why; None if its stream ends first."""
+    reading = asyncio.ensure_future(context.read())
+    try:
+        await asyncio.wait((left, reading), return_when=asyncio.FIRST_COMPLETED)
+        if left.done():
+            return left.result()
+        if reading.result() is not grpc.aio.EOF:
+            raise ProtocolError("a message came on the stream after the worker had moved to another channel")
+        return None
+    finally:
+        reading.cancel()
+
+
+async def _write(session: Session, context: Context) -> None:
+    """Send the session's answers until it closes. Then end the stream, which also stops the reader."""
+    while await _write_answer(session, context):
+        # Keep no reference to the last answer while waiting: it can be as large as θ.
+        pass
+    await context.abort(grpc.StatusCode.UNAVAILABLE, "the server has ended the stream")
+
+
+async def _write_answer(session: Session, context: Context) -> bool:
+    answer = await session.next_answer()
+    if answer is None:
+        return False
+    for message in answer:
+        async with session.writing:
+            await context.write(whole(message))
+    return True
+
+
+def _retrieve(writer: asyncio.Task[None]) -> None:
+    """Retrieve the writer's error. If the stream broke or was aborted, the reader reports it."""
+    if not writer.cancelled():
+        writer.exception()

@@ -1,0 +1,1 @@
+"""Files of the state directory: snapshots and the write-ahead log."""

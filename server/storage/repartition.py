@@ -1,0 +1,164 @@
+"""Turns the snapshots of a job on m servers into the snapshots that n servers would have taken at the same version.
+
+This is possible because no bit of a job depends on the number of servers. θ and the optimizer's state are cut at other
+places, and the rows of embedding tables are dealt by their keys again. This module reads and writes no files.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from paramserver.server.engine.state import EngineState
+from paramserver.server.engine.validation import ValidationState
+from paramserver.server.partition.embeddings.rows import Contents
+from paramserver.server.partition.optimizers.lbfgs import lbfgs
+from paramserver.server.partition.store import Frozen
+from paramserver.server.storage.snapshot import Parameters, Snapshot
+from paramserver.wire.errors import JobError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.layout import Array, Layout
+from paramserver.wire.tensors.partitions import partition_of, parts_of
+
+
+def with_partitions(job: Job, partitions: int) -> Job:
+    """Return the same job for another number of servers.
+
+    Raises:
+        JobError: if the job needs whole gradients, which only a single server has.
+    """
+    if partitions == job.server.partitions:
+        return job
+    sections = json.loads(job.to_json())
+    return Job.from_dict(sections | {"server": sections.get("server", {}) | {"partitions": partitions}})
+
+
+def check_divisible(job: Job, option: str) -> None:
+    """Check that a job can run on several servers, as `option` asks.
+
+    Raises:
+        JobError: if it needs a single server.
+    """
+    try:
+        with_partitions(job, max(job.server.partitions, 2))
+    except JobError as error:
+        raise JobError(f"this job cannot use several servers, so leave out {option}. {error}") from None
+
+
+def repartition(snapshots: Sequence[Snapshot], partitions: int) -> list[Snapshot]:
+    """Return one snapshot for each of `partitions` servers.
+
+    Args:
+        snapshots: one version of a job with parameters, one snapshot for each server, in the order of the partitions.
+
+    Raises:
+        JobError: see `with_partitions`.
+    """
+    if len(snapshots) == partitions:
+        return list(snapshots)
+    first, stored = snapshots[0], [each.parameters for each in snapshots if each.parameters is not None]
+    assert first.engine is not None
+    assert len(stored) == first.job.server.partitions
+    job, state = with_partitions(first.job, partitions), first.engine
+    whole = _joined(stored)
+    if whole.best is None and state.validation.best_version:
+        # As after a restart at which the servers' parts of the best θ do not match, see `Validation.forget_best`.
+        validation = ValidationState(step=state.validation.step, version=state.validation.version)
+        state = state.model_copy(update={"validation": validation})
+    own, *others = (_part(whole, job, number, layout) for number, layout in enumerate(parts_of(whole.layout, job)))
+    followers = (Snapshot(first.job_id, job, _follower_state(state, job), each, train=first.train) for each in others)
+    return [replace(first, job=job, engine=state, parameters=own), *followers]
+
+
+def _follower_state(state: EngineState, job: Job) -> EngineState:
+    return EngineState(
+        phase="train" if state.phase == "train" else "done",
+        reason=state.reason,
+        # See `belongs_to`.
+        version=min(state.version, state.finished_steps) if job.optimizer.searches else state.version,
+        shards=state.shards,
+        total_steps=state.total_steps,
+    )
+
+
+def _joined(parts: Sequence[Parameters]) -> Parameters:
+    """Return the parameters that a single server would hold."""
+    first = parts[0]
+    # A server without a range may still have scalars in its state.
+    states = [part.optimizer_state for part in parts if part.layout.size] or [first.optimizer_state]
+    return Parameters(
+        first.layout.whole,
+        np.concatenate([part.theta for part in parts]),
+        _concatenated(states),
+        _joined_tables([part.tables for part in parts]),
+        _joined_best(first.best, parts),
+        _joined_best(first.former_best, parts),
+    )
+
+
+def _joined_best(first: Frozen | None, parts: Sequence[Parameters]) -> Frozen | None:
+    """Return all of the θ of which the first server keeps `first`; None if another server lacks its part.
+
+    When a job becomes longer, only the first server's snapshot returns to its former best θ, so parts go by version.
+    """
+    if first is None:
+        return None
+    kept = [{each.version: each for each in (part.former_best, part.best) if each is not None} for part in parts]
+    if not all(first.version in each for each in kept):
+        return None
+    same = [each[first.version] for each in kept]
+    theta = np.concatenate([each.theta for each in same])
+    return Frozen(first.version, theta, _joined_tables([each.tables for each in same]))
+
+
+def _joined_tables(parts: Sequence[Mapping[str, Contents]]) -> dict[str, Contents]:
+    def joined(shares: list[Contents]) -> Contents:
+        touched = [share.touched for share in shares if share.touched is not None]
+        return Contents(
+            shares[0].table,
+            np.concatenate([share.keys for share in shares]),
+            np.concatenate([share.rows for share in shares]),
+            _concatenated([share.state for share in shares]),
+            np.concatenate(touched) if touched else None,
+            sum(share.removed for share in shares),
+        )
+
+    return {name: joined([part[name] for part in parts]) for name in parts[0]}
+
+
+def _concatenated(states: Sequence[Mapping[str, Array]]) -> dict[str, Array]:
+    return {name: np.concatenate([state[name] for state in states]) for name in states[0]}
+
+
+def _part(whole: Parameters, job: Job, partition: int, layout: Layout) -> Parameters:
+    """Return the parameters of one server, whose range of θ is `layout`."""
+
+    def tables(of: Mapping[str, Contents]) -> dict[str, Contents]:
+        return {name: _share(contents, partition, job.server.partitions) for name, contents in of.items()}
+
+    def best(of: Frozen | None) -> Frozen | None:
+        return None if of is None else Frozen(of.version, layout.part_of(of.theta), tables(of.tables))
+
+    if not job.optimizer.searches:
+        state = {name: layout.part_of(values) for name, values in whole.optimizer_state.items()}
+    else:
+        # The state of a line search is not elementwise, and all on the first server.
+        state = lbfgs(False).init(0, layout.dtype)._asdict() if partition else dict(whole.optimizer_state)
+    theta = layout.part_of(whole.theta)
+    return Parameters(layout, theta, state, tables(whole.tables), best(whole.best), best(whole.former_best))
+
+
+def _share(contents: Contents, partition: int, partitions: int) -> Contents:
+    """Return the rows of a table that belong to one server. The first server counts all that were removed so far."""
+    mine = np.flatnonzero(partition_of(contents.keys, partitions) == partition)
+    return Contents(
+        contents.table,
+        contents.keys[mine],
+        contents.rows[mine],
+        {name: values[mine] for name, values in contents.state.items()},
+        None if contents.touched is None else contents.touched[mine],
+        0 if partition else contents.removed,
+    )

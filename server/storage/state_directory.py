@@ -1,0 +1,577 @@
+"""The state directory of a server: its last two snapshots, each written atomically.
+
+    server.json                          how many times a server has started here
+    <serial>-<tag>-<sha256>.safetensors  a snapshot; its name holds the hash of its bytes, so that one rename puts
+                                         content and checksum in place together
+    snapshot.partial                     an unfinished snapshot, which is ignored
+    finished/                            the last snapshot of earlier jobs
+    *.log                                gradients after the snapshots, see `wal_format`
+
+All files of a job share a tag, which is chosen when the job is submitted. It is read from the file names and never
+computed again, so a later release of this program finds the same files.
+
+A file is synced before it is renamed, and the directory is synced afterwards. So anything announced as saved survives
+a killed process or a power failure. Only one server can use a directory at a time. The kernel releases the lock when
+the process ends.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import json
+import logging
+import os
+import re
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from itertools import islice
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from paramserver.server.storage.fresh_start import check_fresh_start
+from paramserver.server.storage.snapshot import FORMAT, Snapshot, parse, read_metadata
+from paramserver.server.storage.snapshot_transfer import belongs_to
+from paramserver.server.storage.wal_reader import policy_of, reach, remove_segments, segments, with_policy
+from paramserver.wire.errors import StateError
+from paramserver.wire.job.schema import TrainSection
+from paramserver.wire.system.new_files import PRIVATE, create
+
+log = logging.getLogger(__name__)
+
+#: Number of snapshots kept per job.
+KEPT = 2
+
+#: Number of lease terms reserved for each server start. Each range lies above all earlier ones.
+TERMS_PER_START = 1 << 32
+
+#: How many earlier jobs leave their last parameters in `finished/`.
+KEPT_JOBS = 5
+
+FINISHED = "finished"
+_MARK = "server.json"
+_PARTIAL = "snapshot.partial"
+_NAME = re.compile(r"\d{10}-[0-9a-f]{8}-[0-9a-f]{64}\.safetensors")
+
+
+class Saved(NamedTuple):
+    """A snapshot on disk."""
+
+    file: Path
+    version: int
+    #: Hash of θ; empty before the first θ.
+    theta_sha256: str
+
+
+class Reach(NamedTuple):
+    """A snapshot that can be restored, and the last version that replaying the write-ahead log reaches from it."""
+
+    job_id: str
+    #: Phase of the job in the snapshot, see `EngineState`.
+    phase: str
+    #: Version of θ in the snapshot.
+    version: int
+    #: The last version that the log reaches; without a log, the version of the snapshot.
+    last: int
+
+
+class StateDirectory:
+    """A state directory that this process holds until it ends or calls `close`.
+
+    The directory must be new, empty or a state directory. If anything is wrong with it, opening it changes nothing.
+
+    Raises:
+        StateError: if the directory is in use, not a state directory, damaged, of a newer format, or not writable.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        with self._as_state_error():
+            _make(path)
+            self._lock = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        # Held while a file is written: by a thread for snapshots, by the event loop when a job is submitted.
+        self._writing = threading.Lock()
+        #: Undamaged snapshots, oldest first.
+        self._good: list[Path] = []
+        #: Versions of θ in the files that this process has read or written.
+        self._versions: dict[Path, int] = {}
+        self._serial = 0
+        #: The job that the files belong to, and their tag.
+        self._job_id = ""
+        self.tag = _new_tag("", 0)
+        #: The cached result of `reaches`, and the names and sizes of all files when it was computed.
+        self._reaches: list[Reach] = []
+        self._seen: list[tuple[str, int]] | None = None
+        #: Snapshots that `reaches` could not read, and why.
+        self._damaged: dict[Path, str] = {}
+        self._newest: Snapshot | None = None
+        try:
+            with self._as_state_error():
+                #: The lease terms of this process are above this number; those of earlier ones are not.
+                self.first_term = self._open() * TERMS_PER_START
+        except StateError:
+            os.close(self._lock)
+            raise
+
+    def close(self) -> None:
+        """Release the directory for another server."""
+        os.close(self._lock)
+
+    def begin(self, snapshot: Snapshot) -> Saved:
+        """Write the first snapshot of a job. Earlier files never count as part of it, even if the job id is the same.
+
+        Raises:
+            StateError: see `save`.
+        """
+        # A job that continues has not finished.
+        if snapshot.job_id != self._job_id or snapshot.parameters is None:
+            self._archive()
+        return self._begin(snapshot)
+
+    def _begin(self, snapshot: Snapshot) -> Saved:
+        before, self._job_id = self._job_id, ""
+        try:
+            return self.save(snapshot)
+        except StateError:
+            # The files still belong to the previous job.
+            self._job_id = before
+            raise
+
+    def save(self, snapshot: Snapshot, common: int | None = None) -> Saved:
+        """Write a snapshot, which is durable once this returns.
+
+        Only the newest of the older snapshots is kept. With several servers, it is the newest up to version `common`,
+        from which all servers can continue.
+
+        Raises:
+            StateError: if it cannot be written. Earlier snapshots stay.
+        """
+        partial = self.path / _PARTIAL
+        theta = snapshot.theta_sha256
+        with self._writing:
+            try:
+                sha256 = self._write(partial, snapshot.pieces(theta))
+                # Never reuse a serial: if the sync fails after the rename, a file with this number remains.
+                self._serial += 1
+                tag = self.tag if snapshot.job_id == self._job_id else _new_tag(snapshot.job_id, self._serial)
+                file = self.path / f"{self._serial:010d}-{tag}-{sha256}.safetensors"
+                partial.rename(file)
+                os.fsync(self._lock)
+            except OSError as error:
+                with suppress(OSError):
+                    partial.unlink()
+                raise StateError(f"snapshot in {self.path}: {error.strerror}") from None
+            self._job_id, self.tag = snapshot.job_id, tag
+            older = [f for f in self._good if _tag_of(f) == tag]
+            if common is not None:
+                older = [f for f in older if self._versions.get(f, common + 1) <= common][-1:]
+            self._good = [*older, file][-KEPT:]
+            self._versions = {f: v for f, v in self._versions.items() if f in self._good}
+            self._versions[file] = snapshot.version
+            self._remove_others()
+            self._erase_secret(snapshot)
+        return Saved(file, snapshot.version, theta)
+
+    def clear(self) -> None:
+        """Remove the last job's snapshots, so that they are not attributed to a new job that saves none.
+
+        Raises:
+            StateError: if a snapshot could reappear after a crash.
+        """
+        self._archive()
+        self._remove(lambda _file: True)
+
+    def _archive(self) -> None:
+        """Keep the last parameters of the job that is being replaced."""
+        with self._writing:
+            newest = self._good[-1] if self._good else None
+            if newest is None or not self._versions.get(newest):
+                return
+            folder = self.path / FINISHED
+            try:
+                folder.mkdir(mode=0o700, exist_ok=True)
+                # Link instead of moving, because the file must stay in place until the new job has a snapshot. The link
+                # already exists if an earlier attempt to begin a job has failed.
+                with suppress(FileExistsError):
+                    (folder / newest.name).hardlink_to(newest)
+                for old in sorted(folder.iterdir())[:-KEPT_JOBS]:
+                    old.unlink()
+            except OSError as error:
+                log.warning("the last parameters of job %s are not kept: %s", self._job_id, error.strerror)
+            else:
+                log.info("the last parameters of job %s are kept in %s", self._job_id, folder / newest.name)
+
+    def finished(self) -> Iterator[tuple[Path, dict[str, Any]]]:
+        """Yield the last snapshot of each earlier job, the oldest first, with the result of `read_metadata`."""
+        folder = self.path / FINISHED
+        for file in _snapshots(folder) if folder.is_dir() else ():
+            try:
+                yield file, read_metadata(file)
+            except StateError as error:
+                log.warning("%s", error)
+
+    def read_finished(self, job_id: str) -> Snapshot | None:
+        """Return the last snapshot of an earlier job; None if there is none, or it is damaged.
+
+        Raises:
+            StateError: if a newer program has written it.
+        """
+        # A job that was continued can have finished several times.
+        files = [file for file, found in self.finished() if found["job_id"] == job_id]
+        for snapshot, fault in map(_read, reversed(files)):
+            if snapshot is not None:
+                return snapshot
+            log.error("%s", fault)
+        return None
+
+    def check_partitions(self, partitions: int) -> None:
+        """Check that the job found on opening is divided over this many servers. Call this before `take_newest`.
+
+        Raises:
+            StateError: if it is not. One server cannot divide the job again, since that takes the state of all.
+        """
+        if self._newest is not None and (before := self._newest.job.server.partitions) != partitions:
+            raise StateError(
+                f"state directory {self.path}: job {self._newest.job_id} was saved with server.partitions = {before}, "
+                f"but this server is one of {partitions}; nothing was deleted. Start the servers as before. Or start "
+                f"them with empty directories and repeat the `train` command with --servers {partitions}: it continues "
+                "from the copy in its run directory"
+            )
+
+    def take_newest(self) -> Snapshot | None:
+        """Return the newest undamaged snapshot found on opening; None if there is none or it was already taken."""
+        newest, self._newest = self._newest, None
+        return newest
+
+    def reaches(self) -> list[Reach]:
+        """Return the versions that can be restored, the newest snapshot first.
+
+        Files are read one at a time. They are read again only if one of them has changed.
+
+        Raises:
+            StateError: if an acknowledged gradient cannot be read, or every snapshot with parameters is damaged.
+        """
+        with self._as_state_error():
+            files = sorted((file.name, file.stat().st_size) for file in self.path.iterdir())
+        if files != self._seen:
+            found: list[Reach] = []
+            self._damaged = {}
+            for file in reversed(self._good):
+                self._add_reach(file, found)
+            self._reaches, self._seen = found, files
+        if not self._reaches:
+            # If no server has parameters, the job starts from scratch everywhere, which would delete the others' files.
+            check_fresh_start(self.path, self.tag, self._damaged)
+        return self._reaches
+
+    def _add_reach(self, file: Path, found: list[Reach]) -> None:
+        # A separate function, so that each snapshot is freed before the next one is read.
+        snapshot, fault = _read(file)
+        if snapshot is None:
+            log.error("%s", fault)
+            self._damaged[file] = fault
+        elif snapshot.engine is not None:
+            self._versions[file] = version = snapshot.version
+            last = reach(version, segments(self.path, self.tag), is_newest=not found)
+            found.append(Reach(snapshot.job_id, snapshot.engine.phase, version, last))
+
+    def newest(self, until: int) -> Snapshot | None:
+        """Return the newest undamaged snapshot up to a version of θ; None if there is none."""
+        for file in reversed(self._good):
+            if self._versions.get(file, until) <= until:
+                snapshot, _ = _read(file)
+                if snapshot is not None and snapshot.engine is not None and snapshot.version <= until:
+                    return snapshot
+        return None
+
+    def continue_from(self, beginning: Snapshot, version: int | None) -> None:
+        """Remove the snapshots after `version`, whose version numbers will be reused. For None, remove all snapshots.
+
+        The next segment of the write-ahead log invalidates the logged gradients after `version`.
+
+        Args:
+            beginning: the first snapshot of the job, which is saved if `version` is None.
+
+        Raises:
+            StateError: if a snapshot could reappear after a crash.
+        """
+        if version is not None:
+            self._remove(lambda file: self._versions.get(file, version) > version)
+            return
+        if beginning.job_id != self._job_id:
+            self._archive()
+        self._begin(beginning)
+        with self._as_state_error():
+            remove_segments(self.path)
+            self.sync()
+
+    def _remove(self, is_obsolete: Callable[[Path], bool]) -> None:
+        """Remove snapshots durably."""
+        with self._writing, self._as_state_error():
+            self._good = [file for file in self._good if not is_obsolete(file)]
+            for file in filter(is_obsolete, _snapshots(self.path)):
+                file.unlink()
+            self.sync()
+
+    @property
+    def oldest_version(self) -> int | None:
+        """The version of the oldest snapshot; None if it is unknown."""
+        versions = [self._versions.get(file) for file in self._good]
+        return None if not versions or None in versions else min(v for v in versions if v is not None)
+
+    @property
+    def newest_version(self) -> int | None:
+        """The version of the newest snapshot; None if there is none or its version is unknown."""
+        return self._versions.get(self._good[-1]) if self._good else None
+
+    def sync(self) -> None:
+        """Sync the directory, so that the names of new files are durable.
+
+        Raises:
+            OSError: if that fails.
+        """
+        os.fsync(self._lock)
+
+    def _load(self) -> Snapshot | None:
+        """Read the newest undamaged snapshot, and log damaged ones."""
+        files = _snapshots(self.path)
+        if not files:
+            return None
+        # Snapshots of an earlier job remain if the server died before it removed them.
+        self.tag = _tag_of(files[-1])
+        files = [file for file in files if _tag_of(file) == self.tag]
+        damaged: dict[Path, str] = {}
+        while files:
+            snapshot, fault = _read(files[-1])
+            if snapshot is not None:
+                # Lost parameters and a damaged log must be found before any file here changes.
+                if snapshot.engine is None:
+                    check_fresh_start(self.path, self.tag, damaged)
+                try:
+                    reach(snapshot.version, segments(self.path, self.tag))
+                except StateError as error:
+                    # The log may be intact, with a damaged snapshot causing the gap before it.
+                    raise StateError("\n".join([str(error), *damaged.values()])) from None
+                for reason in damaged.values():
+                    log.error("%s; continuing from the one before it", reason)
+                self._good = files
+                self._versions[files[-1]] = snapshot.version
+                self._job_id = snapshot.job_id
+                log.info("found %s of version %d", files[-1], snapshot.version)
+                return snapshot
+            damaged[files.pop()] = fault
+        raise StateError(
+            f"state directory {self.path}: every snapshot is damaged; move the directory away to start again\n  "
+            + "\n  ".join(damaged.values())
+        )
+
+    def _open(self) -> int:
+        """Lock and read the directory, and record this start; return the number of earlier starts."""
+        _lock(self._lock, self.path)
+        mark = self.path / _MARK
+        # A server that died during its first start leaves a partial file.
+        found = {entry.name for entry in self.path.iterdir()} - {f"{_MARK}.partial"}
+        if found and _MARK not in found:
+            raise StateError(
+                f"state directory {self.path}: holds {min(found)!r} and no {_MARK}, so it is not a state "
+                "directory; name one that is empty or does not exist"
+            )
+        starts = _read_mark(mark) if found else 0
+        self._serial = max((int(file.name[:10]) for file in _snapshots(self.path)), default=0)
+        self._newest = self._load()
+        text = _mark_text(starts + 1)
+        partial = self.path / f"{_MARK}.partial"
+        self._write(partial, [memoryview(text.encode())])
+        partial.rename(mark)
+        os.fsync(self._lock)
+        if self._newest is not None:
+            # The last server may have died before it had done so.
+            self._erase_secret(self._newest)
+        return starts
+
+    @contextmanager
+    def _as_state_error(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise StateError(f"state directory {self.path}: {error.strerror}") from None
+
+    def _erase_secret(self, newest: Snapshot) -> None:
+        """Remove the earlier snapshots of a private job that is done, because they hold the secret of its noise."""
+        if not newest.erases_secret:
+            return
+        del self._good[:-1]
+        try:
+            archived = [file for file, about in self.finished() if about["job_id"] == newest.job_id]
+            for file in [*_snapshots(self.path), *archived]:
+                if file.name != self._good[0].name:
+                    file.unlink()
+            self.sync()
+        except OSError as error:
+            log.warning("%s may still hold the secret of job %s: %s", self.path, newest.job_id, error.strerror)
+
+    def _remove_others(self) -> None:
+        # Leftover files do no harm: the next save tries again, and a restart uses the newest.
+        with suppress(OSError):
+            for file in _snapshots(self.path):
+                if file not in self._good:
+                    with suppress(OSError):
+                        file.unlink()
+
+    @staticmethod
+    def _write(partial: Path, pieces: Iterable[memoryview]) -> str:
+        digest = hashlib.sha256()
+        # A killed server may have left a partial file.
+        partial.unlink(missing_ok=True)
+        with create(partial, PRIVATE) as file:
+            for piece in pieces:
+                digest.update(piece)
+                file.write(piece)
+            file.flush()
+            os.fsync(file.fileno())
+        return digest.hexdigest()
+
+
+def _make(path: Path) -> None:
+    """Make a directory and its parents durably."""
+    missing = [directory for directory in (path, *path.parents) if not directory.exists()]
+    # Other users of the machine must not read parameters or gradients.
+    path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for directory in missing:
+        with opened_folder(directory.parent) as above:
+            os.fsync(above)
+
+
+def _read(file: Path) -> tuple[Snapshot | None, str]:
+    """Return the snapshot, or None and what is wrong with the file."""
+    try:
+        data = file.read_bytes()
+    except OSError as error:
+        return None, f"snapshot {file}: {error.strerror}"
+    found = hashlib.sha256(data).hexdigest()
+    promised = file.name.split("-")[2].removesuffix(".safetensors")
+    if found != promised:
+        return None, f"snapshot {file} is damaged: {len(data)} bytes with SHA-256 {found}, its name says {promised}"
+    try:
+        return parse(memoryview(data)), ""
+    except StateError as error:
+        # The file is undamaged, so falling back to an older snapshot would only hide the error.
+        raise StateError(f"snapshot {file}: {error}") from None
+
+
+def _snapshots(folder: Path) -> list[Path]:
+    """Return the snapshot files of a folder, oldest first."""
+    return sorted(file for file in folder.iterdir() if _NAME.fullmatch(file.name))
+
+
+def _tag_of(file: Path) -> str:
+    return file.name.split("-")[1]
+
+
+def _new_tag(job_id: str, serial: int) -> str:
+    return hashlib.sha256(f"{serial} {job_id}".encode()).hexdigest()[:8]
+
+
+def _mark_text(starts: int, written: int = FORMAT) -> str:
+    body = {"format": written, "starts": starts}
+    return json.dumps({**body, "sha256": hashlib.sha256(json.dumps(body).encode()).hexdigest()}) + "\n"
+
+
+def _read_mark(mark: Path) -> int:
+    text = mark.read_bytes()
+    try:
+        found = json.loads(text)
+        written, starts = found["format"], found["starts"]
+        whole = text == _mark_text(starts, written).encode()
+    except (ValueError, KeyError, TypeError):
+        whole = False
+    if not whole:
+        raise StateError(f"{mark} is damaged: {text[:100]!r}; move the directory away to start again")
+    if written > FORMAT:
+        raise StateError(f"{mark} has format {written}, this program reads up to format {FORMAT}; use a newer one")
+    return int(starts)
+
+
+def rewrite(
+    path: Path, change: Callable[[Snapshot], Snapshot], change_policy: Callable[[TrainSection], TrainSection]
+) -> None:
+    """Change the snapshots of the last job in a state directory, and the policies in its log.
+
+    Files that stay the same are not written. Each of the others is replaced atomically, and the log comes first. So a
+    killed call can be repeated, provided that both functions are idempotent.
+
+    Raises:
+        StateError: if a server uses the directory, or it cannot be read or written.
+    """
+    if not (files := _snapshots(path) if path.is_dir() else []):
+        return
+    tag, partial = _tag_of(files[-1]), path / _PARTIAL
+    try:
+        with opened_folder(path) as folder:
+            _lock(folder, path)
+            found = {file: snapshot for file in files if _tag_of(file) == tag and (snapshot := _read(file)[0])}
+            # The newest comes first, so that an error describes it. Nothing is written until all are accepted.
+            changed = {file: new for file, old in reversed(found.items()) if (new := change(old)) is not old}
+            for name, file in segments(path, tag):
+                if (train := policy_of(name, file)) is not None and (policy := change_policy(train)) != train:
+                    StateDirectory._write(partial, with_policy(name, file, policy))
+                    partial.rename(file)
+                    os.fsync(folder)
+            for file, snapshot in changed.items():
+                sha256 = StateDirectory._write(partial, snapshot.pieces(snapshot.theta_sha256))
+                partial.rename(path / f"{file.name[:10]}-{tag}-{sha256}.safetensors")
+                os.fsync(folder)
+                file.unlink()
+                os.fsync(folder)
+    except OSError as error:
+        raise StateError(f"state directory {path}: {error.strerror}") from None
+
+
+@contextmanager
+def opened_folder(path: Path) -> Iterator[int]:
+    """Yield the descriptor of a folder, to sync or to lock it."""
+    folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        yield folder
+    finally:
+        os.close(folder)
+
+
+def _lock(folder: int, path: Path) -> None:
+    try:
+        fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise StateError(f"state directory {path}: another server uses it") from None
+
+
+def folders_of(path: Path, partitions: int) -> list[Path]:
+    """Return the state directory of each server of a local run that keeps its state in `path`."""
+    return [path] if partitions == 1 else [path / f"server-{partition}" for partition in range(partitions)]
+
+
+def newest_state(path: Path, partitions: int) -> list[Snapshot]:
+    """Return the newest state with parameters in `folders_of`, one snapshot for each server; empty if there is none.
+
+    Raises:
+        StateError: if a snapshot was written by a newer program.
+    """
+    first, *others = folders_of(path, partitions)
+    for snapshot in _newest_first(first):
+        found = [snapshot]
+        for folder in others:
+            parts = (part for part in _newest_first(folder) if part.job_id == snapshot.job_id)
+            found += islice((part for part in parts if belongs_to(part.version, snapshot.version, snapshot.job)), 1)
+        if len(found) == partitions:
+            return found
+    return []
+
+
+def _newest_first(folder: Path) -> Iterator[Snapshot]:
+    """Yield the undamaged snapshots with parameters of the last job."""
+    files = _snapshots(folder) if folder.is_dir() else []
+    for snapshot, fault in (_read(file) for file in reversed(files) if _tag_of(file) == _tag_of(files[-1])):
+        if snapshot is None:
+            log.warning("%s", fault)
+        elif snapshot.parameters is not None:
+            yield snapshot

@@ -1,0 +1,354 @@
+"""The write-ahead log of a job in async or ssp mode: gradients are on disk before they are acknowledged.
+
+Gradients are written in groups, with one disk flush each. Those that arrive during a flush form the next group.
+
+Acknowledgements and the end of the job wait for the disk, see `defer`. New work need not wait: if a crash loses a
+version of θ, gradients computed from it are refused. Work waits only if the disk is far behind or cannot be written.
+
+The log starts from a snapshot. Every snapshot begins a new segment, and segments older than the oldest snapshot are
+removed. If the log cannot be written, nothing is acknowledged and no work is given out. The server then tries
+snapshots; the first that succeeds makes everything before it durable and begins a new segment.
+
+With several servers, each logs its part of every gradient. A version is durable when it is on all disks. Followers
+report their progress to the coordinator, so only the coordinator knows when that is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Protocol
+
+from paramserver.server.engine.events import Apply
+from paramserver.server.partition.store import Store
+from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.server.storage.wal_format import SEGMENT_ID_BYTES, Record, encode
+from paramserver.server.storage.wal_writer import Entry, Frames, NewSegment, SnapshotSaved, WalWriter
+from paramserver.v1.paramserver_pb2 import Wait
+from paramserver.wire.errors import StateError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.transport.framing import Message
+
+log = logging.getLogger(__name__)
+
+#: A snapshot is requested when a segment exceeds both this size and `SEGMENT_SNAPSHOTS` times the size of θ. This
+#: bounds the restart time and the disk space.
+SEGMENT_BYTES = 256 << 20
+SEGMENT_SNAPSHOTS = 8
+
+#: Workers wait if the disk is this many versions behind.
+AHEAD_VERSIONS = 1024
+#: Workers wait if the disk is this many bytes behind.
+AHEAD_BYTES = 64 << 20
+
+#: If no message is waiting, a group is written this long after its first gradient. A sync costs as much processor
+#: time as writing six gradients of 40 kB.
+LINGER_S = 0.005
+#: A group of this size is written at once.
+LINGER_BYTES = 1 << 20
+
+#: Sends messages to a worker.
+Deliver = Callable[[Sequence[Message]], None]
+
+
+class LoggedEngine(Protocol):
+    """The engine of a run, see `Engine`."""
+
+    version: int
+    phase: str
+    reason: str
+
+
+class LoggedRun(Protocol):
+    """The run whose gradients are logged."""
+
+    @property
+    def job(self) -> Job: ...
+    @property
+    def engine(self) -> LoggedEngine: ...
+
+
+class WriteAheadLog:
+    """The log of one run. Belongs to the event loop; a thread writes.
+
+    Args:
+        others: number of other servers that log their part of the same run.
+    """
+
+    def __init__(self, run: LoggedRun, directory: StateDirectory, others: int = 0, linger_s: float = LINGER_S) -> None:
+        self._run = run
+        self._directory = directory
+        self._linger_s = linger_s
+        #: Called when a snapshot should be taken as soon as possible.
+        self.request_snapshot: Callable[[], None] = lambda: None
+        #: Called when the durable version advances or a write fails.
+        self.on_progress: Callable[[], None] = lambda: None
+        self._writer = WalWriter(directory, run.engine.version)
+        self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="log")
+        #: Deferred messages in order, each with the version that it waits for. Work may overtake promises, see `defer`.
+        self._work: deque[tuple[int, Deliver, Sequence[Message]]] = deque()
+        self._promises: deque[tuple[int, Deliver, Sequence[Message]]] = deque()
+        self._pending: list[Entry] = []
+        #: Triggers the write of the pending entries; None if there are none, or while the previous group is written.
+        self._timer: asyncio.Handle | None = None
+        #: The timer fires in this turn of the event loop.
+        self._is_due = False
+        self._writing = False
+        #: Number of callers that wait until everything pending is written.
+        self._waiting = 0
+        #: Version that is durable on each server, this one first.
+        self._on_disk = [run.engine.version] * (1 + others)
+        #: Why each server cannot write; empty if it can.
+        self._errors = [""] * (1 + others)
+        #: While training waits for a disk: the reason, the loop time when it began, and the durable version then.
+        self._trouble: tuple[str, float, int] | None = None
+        #: The newest version that must be durable before it is announced. Versions made in rounds are exempt.
+        self._promised = run.engine.version
+        #: Number of versions that θ may be ahead of the disk while work is given out.
+        self._ahead = AHEAD_VERSIONS
+        #: No version from this one onwards is durable until it has a snapshot; None if no snapshot is missing.
+        self._missing_base: int | None = None
+        #: Gradients are being logged; False in sync mode, before the first θ, and after a failure.
+        self._active = False
+        self._closed = False
+        self._segment_id = b""
+        #: Bytes of gradients in the newest segment.
+        self._bytes = 0
+        self._changed = asyncio.Event()
+        if self._logs:
+            # The recovered state is already on disk.
+            self._begin_segment(continues=True)
+
+    @property
+    def durable(self) -> int:
+        """The newest version that survives a crash of any process and a power failure."""
+        return min(self._on_disk)
+
+    @property
+    def visible_version(self) -> float:
+        """Clients may see the history up to this version."""
+        # Rounds are never logged: after a crash they are computed again.
+        return math.inf if self.durable >= self._promised else self.durable
+
+    @property
+    def error(self) -> str:
+        """Why nothing can be made durable at the moment; empty if all is well."""
+        return next(filter(None, self._errors), "")
+
+    @property
+    def wait(self) -> Wait | None:
+        """Describes the wait for a disk, from the first failure until the disk works again; otherwise None."""
+        if self._trouble is None:
+            return None
+        reason, since, _ = self._trouble
+        then = "training continues by itself once it can be written"
+        since_s = asyncio.get_running_loop().time() - since
+        return Wait(since_s=since_s, reason=f"the job waits for the disk: {reason}; {then}", then=then)
+
+    @property
+    def _in_rounds(self) -> bool:
+        """Whether gradients need no log, because their rounds are computed again after a crash."""
+        return self._run.job.train.mode == "sync"
+
+    @property
+    def _logs(self) -> bool:
+        return self._run.engine.phase == "train" and not self._in_rounds
+
+    def append(self, update: Apply, elapsed_s: float, store: Store) -> None:
+        """Log the gradient of an update. Its values must not change until they are on disk."""
+        if self._in_rounds:
+            return
+        self._promised = update.version
+        if not self._active:
+            return
+        (header,) = update.gradients
+        pieces = [piece.data.cast("B") for piece in store.incoming.held[header.node].blocks if piece.size]
+        record = Record(update.version, update.step, elapsed_s, header, pieces, update.squares)
+        size = record.nbytes
+        # The log is useless without the snapshot from which the segment starts.
+        durable = self._on_disk[0] if self._missing_base is None else 0
+        # Encode here, because the writer thread would compete for the GIL.
+        self._add_frame(record.version, encode(self._segment_id, record, durable), size)
+        self._ahead = min(AHEAD_VERSIONS, AHEAD_BYTES // max(1, size))
+        before = self._bytes
+        self._bytes += size
+        limit = max(SEGMENT_BYTES, SEGMENT_SNAPSHOTS * store.theta.nbytes)
+        if before <= limit < self._bytes:
+            self.request_snapshot()
+
+    def defer(self, deliver: Deliver, messages: Sequence[Message], is_promise: bool) -> bool:
+        """Queue the messages and return True, or return False if the caller may send them now.
+
+        A promise must stay true after a crash. Any other message waits only if the disk is far behind.
+        """
+        needed = self._promised - (0 if is_promise or self.error else self._ahead)
+        held = self._promises if is_promise else self._work
+        if not held and needed <= self.durable:
+            return False
+        held.append((needed, deliver, messages))
+        self._schedule()
+        return True
+
+    async def until_durable(self) -> None:
+        """Wait until every gradient accepted so far is durable.
+
+        Raises:
+            StateError: if a disk cannot be written.
+        """
+        version = self._promised
+        await self._write_while(lambda: self.durable < version and not self.error)
+        if self.durable < version:
+            raise StateError(f"version {version} of θ is not safe: {self.error}")
+
+    def reported(self, partition: int, durable: int, error: str) -> None:
+        """Record the state of another server's log."""
+        if error and error != self._errors[partition]:
+            log.error("partition %d: %s; training waits for the disk", partition, error)
+        self._on_disk[partition], self._errors[partition] = durable, error
+        if error:
+            self._note_trouble(f"server {partition}: {error}")
+            self.request_snapshot()
+        self._release()
+
+    def pause(self) -> None:
+        """Log nothing until the next snapshot, which makes everything before it durable."""
+        self._active = False
+
+    async def until_written(self) -> None:
+        """Wait until everything pending is on disk.
+
+        Raises:
+            StateError: if it cannot be written.
+        """
+        await self._write_while(lambda: self._writing or bool(self._pending))
+        if self._errors[0]:
+            raise StateError(self._errors[0])
+
+    def snapshot_begun(self) -> None:
+        """Begin a new segment, since a snapshot of the current version is being written."""
+        if self._logs:
+            self._begin_segment(continues=self._active)
+        else:
+            self._active, self._errors[0] = False, ""
+
+    def snapshot_saved(self, version: int) -> None:
+        """Note that the snapshot of this version is on disk."""
+        if self._missing_base is not None and version >= self._missing_base:
+            self._missing_base = None
+        self._add(SnapshotSaved(version))
+
+    def snapshot_failed(self, reason: str) -> None:
+        """Note that a snapshot could not be written, and request another if the log depends on it."""
+        if self._missing_base is not None or self._errors[0]:
+            self._active, self._errors[0] = False, reason
+            self._note_trouble(reason)
+            self.request_snapshot()
+            self._release()
+
+    async def close(self) -> None:
+        """Write the pending entries and close the log. Callers that wait for later versions get an error."""
+        with suppress(StateError):
+            await self.until_written()
+        self._active, self._closed, self._errors[0] = False, True, self._errors[0] or "the log was closed"
+        self._wake()
+        self._thread.shutdown()
+        self._writer.close()
+
+    def _begin_segment(self, continues: bool) -> None:
+        version = self._run.engine.version
+        self._active, self._bytes, self._errors[0] = True, 0, ""
+        self._segment_id = os.urandom(SEGMENT_ID_BYTES)
+        if not continues:
+            self._missing_base, self._promised = version, max(self._promised, version)
+        self._add(NewSegment(version, self._run.job.train, continues, self._segment_id))
+
+    async def _write_while(self, condition: Callable[[], bool]) -> None:
+        """Wait while a condition holds, and write pending entries without delay meanwhile."""
+        self._waiting += 1
+        self._schedule()
+        try:
+            while condition():
+                await self._changed.wait()
+        finally:
+            self._waiting -= 1
+
+    def _add_frame(self, version: int, pieces: list[bytes | memoryview], nbytes: int) -> None:
+        """Append a gradient to the pending ones, so that the thread has one entry for all of them."""
+        frames = self._pending[-1] if self._pending else None
+        if not isinstance(frames, Frames):
+            frames = Frames()
+            self._pending.append(frames)
+        frames.pieces += pieces
+        frames.version = version
+        frames.nbytes += nbytes
+        self._schedule()
+
+    def _add(self, entry: Entry) -> None:
+        # A snapshot begun before `close` may end after it.
+        if not self._closed:
+            self._pending.append(entry)
+            self._schedule()
+
+    def _schedule(self) -> None:
+        """Schedule a write of the pending entries, without delay if a message is waiting for it."""
+        if self._writing or not self._pending or self._is_due:
+            return
+        last, is_awaited = self._pending[-1], self._waiting or self._work or self._promises
+        if is_awaited or not isinstance(last, Frames) or last.nbytes >= LINGER_BYTES:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer, self._is_due = asyncio.get_running_loop().call_soon(self._write), True
+        elif self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(self._linger_s, self._write)
+
+    def _write(self) -> None:
+        group, self._pending = self._pending, []
+        self._timer, self._is_due, self._writing = None, False, True
+        done = asyncio.get_running_loop().run_in_executor(self._thread, self._writer.write, group)
+        done.add_done_callback(self._returned)
+
+    def _returned(self, done: asyncio.Future[int]) -> None:
+        self._writing = False
+        try:
+            self._on_disk[0] = done.result()
+        except OSError as error:
+            self._failed(error)
+        self._schedule()
+        self._release()
+
+    def _release(self) -> None:
+        """Deliver the deferred messages that may now be sent."""
+        durable = self.durable
+        if self._trouble is not None and not self.error and (durable > self._trouble[2] or durable >= self._promised):
+            self._trouble = None
+        for held in (self._work, self._promises):
+            while held and held[0][0] <= durable:
+                _, deliver, messages = held.popleft()
+                deliver(messages)
+        self.on_progress()
+        self._wake()
+
+    def _wake(self) -> None:
+        changed, self._changed = self._changed, asyncio.Event()
+        changed.set()
+
+    def _failed(self, error: OSError) -> None:
+        # It is unknown what a failed sync has left on disk, so this segment is not written again.
+        self._active, self._errors[0] = False, f"the log cannot be written: {error.strerror}"
+        self._pending = [entry for entry in self._pending if isinstance(entry, SnapshotSaved)]
+        reason = f"the log in {self._directory.path} cannot be written: {error.strerror}"
+        # The status shows how long training has waited. A line for every attempt would flood stderr.
+        if self._trouble is None:
+            log.error("%s; training waits for the disk", reason)
+        self._note_trouble(reason)
+        self.request_snapshot()
+
+    def _note_trouble(self, reason: str) -> None:
+        _, since, durable = self._trouble or ("", asyncio.get_running_loop().time(), self.durable)
+        self._trouble = reason, since, durable

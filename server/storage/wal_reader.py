@@ -1,0 +1,132 @@
+"""Reads the write-ahead log: every acknowledged gradient, in the order in which it was applied."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from paramserver.server.storage.wal_format import (
+    FORMAT,
+    Frame,
+    Record,
+    SegmentName,
+    encode_frame,
+    frames,
+    opening,
+    read_record,
+)
+from paramserver.wire.errors import StateError
+from paramserver.wire.job.schema import TrainSection
+
+
+def segments(folder: Path, job: str) -> list[tuple[SegmentName, Path]]:
+    """Return a job's segments in order."""
+    names = ((SegmentName.parse(file.name), file) for file in folder.iterdir())
+    return sorted((name, file) for name, file in names if name is not None and name.job == job)
+
+
+def remove_segments(folder: Path, but_of: str = "") -> None:
+    """Remove all logs except that of the job `but_of`. A leftover file does no harm, since no job has its tag."""
+    with suppress(OSError):
+        for file in folder.iterdir():
+            name = SegmentName.parse(file.name)
+            if name is not None and name.job != but_of:
+                with suppress(OSError):
+                    file.unlink()
+
+
+def records(
+    version: int, files: Sequence[tuple[SegmentName, Path]], until: int | None = None, is_newest: bool = True
+) -> Iterator[tuple[Record, TrainSection]]:
+    """Yield the gradients after a version in order, each with the policy under which it was applied.
+
+    The files are synced first, because the process that wrote them may have been killed before it synced them.
+
+    Args:
+        until: the last version to yield.
+        is_newest: whether `version` is the newest snapshot. After an older snapshot the log may have gaps, because
+            rounds are not logged.
+
+    Raises:
+        StateError: if an acknowledged gradient cannot be read, or a newer program wrote the log.
+    """
+    # A server that rolls back begins a new segment, which supersedes all versions after its base in older segments.
+    durable = 0
+    for index, (name, file) in enumerate(files):
+        limit = min((newer.base for newer, _ in files[index + 1 :]), default=sys.maxsize)
+        train: TrainSection | None = None
+        try:
+            for frame in _frames(file, name.segment_id):
+                durable = max(durable, min(frame.durable, limit))
+                if train is None:
+                    train = _read_policy(frame, file)
+                elif frame.head and frame.version == version + 1 and frame.version <= limit:
+                    if version == until:
+                        return
+                    version = frame.version
+                    yield read_record(frame), train
+        except (ValueError, KeyError, TypeError) as error:
+            raise StateError(f"log {file}: cannot be read by this program: {error}") from None
+    if durable > version and until is None and is_newest:
+        broken = "\n  ".join(str(file) for _, file in files)
+        raise StateError(
+            f"gradients up to version {durable} of θ were acknowledged, but the log can be read only up to version "
+            f"{version}: its files are damaged or missing; to continue without the rest, move them away\n  {broken}"
+        )
+
+
+def reach(version: int, files: Sequence[tuple[SegmentName, Path]], is_newest: bool = True) -> int:
+    """Return the last version that replaying the log reaches from a snapshot of `version`, see `records`."""
+    return max((record.version for record, _ in records(version, files, None, is_newest)), default=version)
+
+
+def acknowledged(files: Sequence[tuple[SegmentName, Path]]) -> int:
+    """Return the newest version of θ that a log says was acknowledged; 0 if there is none."""
+    return max((frame.durable for name, file in files for frame in _frames(file, name.segment_id)), default=0)
+
+
+def policy_of(name: SegmentName, file: Path) -> TrainSection | None:
+    """Return the policy of a segment; None if it is damaged.
+
+    Raises:
+        StateError: if the segment cannot be read.
+    """
+    try:
+        policies = (_read_policy(frame, file) for frame in _frames(file, name.segment_id))
+        return next(filter(None, policies), None)
+    except (ValueError, KeyError, TypeError) as error:
+        raise StateError(f"log {file}: cannot be read by this program: {error}") from None
+
+
+def with_policy(name: SegmentName, file: Path, train: TrainSection) -> Iterator[memoryview]:
+    """Yield the bytes of a segment whose policy is replaced with `train`."""
+    is_opened = False
+    for frame in _frames(file, name.segment_id):
+        if not is_opened and frame.head.startswith(b"{"):
+            is_opened, pieces = True, opening(name, train, frame.durable)
+        else:
+            pieces = encode_frame(name.segment_id, frame)
+        yield from (memoryview(piece) for piece in pieces)
+
+
+def _frames(file: Path, segment_id: bytes) -> Iterator[Frame]:
+    try:
+        with file.open("rb") as opened:
+            os.fsync(opened.fileno())
+            yield from frames(opened, segment_id)
+    except OSError as error:
+        raise StateError(f"log {file}: {error.strerror}") from None
+
+
+def _read_policy(frame: Frame, file: Path) -> TrainSection | None:
+    """Return the segment's policy; None if its first frame is damaged, which makes the other frames unusable."""
+    if not frame.head.startswith(b"{"):
+        return None
+    head = json.loads(frame.head)
+    if (written := head["format"]) > FORMAT:
+        raise StateError(f"log {file} has format {written}, this program reads up to format {FORMAT}; use a newer one")
+    return TrainSection.model_validate(head["train"])

@@ -1,0 +1,82 @@
+"""Trains JAX functions on several processes or machines.
+
+from paramserver.jax import train
+
+params, result = train(loss, params, (X, y), epochs=5, workers=4)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from numbers import Real
+from typing import Any
+
+from paramserver.frameworks.settings import OPTAX_DEFAULTS, with_our_names
+from paramserver.training.results.result import Result
+from paramserver.training.settings.private_calls import PrivateCall, check_separate
+from paramserver.training.train_call import train as _train
+from paramserver.wire.errors import RequestError
+
+try:
+    import jax
+except ImportError:
+    raise RequestError("paramserver.jax needs JAX, which is missing: pip install jax") from None
+
+from paramserver.frameworks.array_examples import array_examples
+from paramserver.frameworks.jax_function import JaxFunction, JaxPredictor, tree_of
+
+__all__ = ["Model", "train"]
+
+#: `Model(loss, params)` is what a function returns that a job file names in `task.use`.
+Model = JaxFunction
+
+
+def train(
+    loss: Callable[..., Any],
+    params: Any,
+    data: Any,
+    *,
+    validation: Any = None,
+    test: Any = None,
+    predict: Callable[[Any, Any], Any] | None = None,
+    **settings: Any,
+) -> tuple[Any, Result]:
+    """Train the parameters of a loss function. Return the trained parameters, as the same pytree, and the result.
+
+    This call trains on this machine. For the workers of a running server, name a `Model` in a job file.
+
+    Args:
+        loss: a function (params, x, y) that returns the mean loss of a batch. If it has a fourth parameter, it also
+            gets a random key, which is the same in every process that computes this step. If the mean is over
+            tokens or weights, return `{"loss": mean, "denominator": count}`, so that shards are weighted correctly.
+        params: the initial parameters, a pytree of float arrays.
+        data: a pair of arrays (X, y). X and y can also be tuples or dicts of arrays. The loss function gets their rows
+            with unchanged types and shapes, except that strings in y become the class numbers 0, 1, 2, … in
+            alphabetical order.
+        validation: data of the same kind, on which the parameters are scored during training. Or the share of the rows
+            of `data` to hold out for this, such as 0.2.
+        test: like `validation`, but scored at the end of training.
+        predict: a function (params, x) that returns predictions in the same form as the y that `loss` gets. They
+            are used for the scores of `validation` and `test`, and for `result.predict`.
+        settings: all other arguments of `paramserver.train`. The default optimizer is `adam`. Optimizers have the
+            names, settings and defaults of optax, as in `optimizer="adamw", learning_rate=0.001, b1=0.95`.
+
+    Raises:
+        RequestError: if the parameters or the data cannot be trained on.
+        JobFailed: if training failed.
+    """
+    settings = with_our_names(settings)
+    if isinstance(optimizer := settings.get("optimizer"), str):
+        settings = OPTAX_DEFAULTS.get(optimizer, {}) | settings
+    check_separate(settings.get("privacy"), data, validation=validation, test=test)
+    examples = array_examples(data)
+    others: dict[str, Any] = {
+        name: each if each is None or isinstance(each, Real) else array_examples(each, names=examples.names)
+        for name, each in {"validation": validation, "test": test}.items()
+    }
+    model = JaxFunction(loss, params) if predict is None else JaxPredictor(predict, loss, params)
+    private = PrivateCall(settings, jax.tree_util.tree_leaves(params))
+    result = _train(model, examples, **others, **settings)
+    trained = tree_of(params, result.theta)
+    private.record(jax.tree_util.tree_leaves(trained))
+    return trained, result

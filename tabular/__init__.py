@@ -1,0 +1,1 @@
+"""Tables: their readers and encoding, the built-in models with their recipes, and the estimators."""

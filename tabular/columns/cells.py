@@ -1,0 +1,155 @@
+"""Finds the kind of an Arrow column, and converts it to numbers. Types decide, never the content.
+
+Numbers and booleans are numbers, dates are days since 1970, and text is a category. A pandas categorical is a category
+too, even if its values are numbers.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Literal
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from numpy.typing import NDArray
+
+Kind = Literal["number", "date", "category"]
+
+DAY_US = 86_400_000_000
+#: Cells that count as missing in a column of numbers or dates. In a text column, only an empty cell does.
+NA_VALUES = "", "NA", "N/A", "#N/A", "<NA>", "n/a", "na", "NaN", "nan", "-nan", "NULL", "null", "None", "none", "?", "."
+
+
+def _strings(*strings: str) -> Any:
+    """Return an Arrow array of text, without `pa.array`, see `to_numpy`."""
+    ends = np.cumsum([0, *map(len, strings)], dtype=np.int32)
+    return pa.StringArray.from_buffers(len(strings), pa.py_buffer(ends), pa.py_buffer("".join(strings).encode()))
+
+
+_NA_VALUES = _strings(*NA_VALUES)
+_EMPTY = pa.nulls(1, pa.string())[0]
+_FIRST_DAY, _SPACE = _strings("1970-01-01", " ")
+#: The types that are tried for text that is not numeric.
+OTHER_TYPES = pa.bool_(), pa.timestamp("us"), pa.timestamp("us", "UTC")
+#: Symbols that `formatted_numbers` removes.
+SIGNS = r"[%$€£¥]"
+#: Thousands separators other than a comma or a point.
+BETWEEN_DIGITS = r"[\s'\x{00a0}\x{202f}]"
+
+
+def kind_of(type_: Any) -> Kind | None:
+    """Return the kind of a column of this Arrow type; None if it cannot be used."""
+    types = pa.types
+    if types.is_dictionary(type_) or is_text(type_):
+        return "category"
+    if types.is_temporal(type_):
+        return "date"
+    is_number = types.is_integer(type_) or types.is_floating(type_) or types.is_boolean(type_)
+    return "number" if is_number or types.is_decimal(type_) or types.is_null(type_) else None
+
+
+def is_text(type_: Any) -> bool:
+    """Return whether an Arrow type is text that is not dictionary-encoded."""
+    types = pa.types
+    return bool(types.is_string(type_) or types.is_large_string(type_) or types.is_string_view(type_))
+
+
+def numbers(cells: Any) -> NDArray[np.float64]:
+    """Return the numbers of an Arrow array, or the days since 1970; NaN for missing values."""
+    cells = plain(cells)
+    if pa.types.is_temporal(cells.type):
+        return _days(cells)
+    if pa.types.is_boolean(cells.type):
+        cells = cells.cast(pa.int8())
+    return to_numpy(cells.cast(pa.float64(), safe=False), np.nan)
+
+
+def to_numpy(cells: Any, fill: float = 0) -> NDArray[Any]:
+    """Return an Arrow array of numbers as a numpy array, with `fill` for missing values.
+
+    pyarrow's own conversion would import pandas, which takes as long as all other imports of a worker.
+    """
+    dtype = np.dtype(cells.type.to_pandas_dtype())
+    found = np.frombuffer(cells.buffers()[1], dtype, len(cells), cells.offset * dtype.itemsize)
+    return np.where(to_numpy(cells.is_valid().cast(pa.uint8())), found, dtype.type(fill)) if cells.null_count else found
+
+
+def from_numpy(values: NDArray[Any]) -> Any:
+    """Return numbers or booleans of shape (n,) as an Arrow array in which NaN is missing.
+
+    `pa.array` would import pandas, see `to_numpy`.
+    """
+    is_known = np.packbits(values == values, bitorder="little")
+    data = np.packbits(values, bitorder="little") if values.dtype.kind == "b" else np.ascontiguousarray(values)
+    buffers = [pa.py_buffer(is_known), pa.py_buffer(np.require(data, requirements="A"))]
+    return pa.Array.from_buffers(pa.from_numpy_dtype(values.dtype), len(values), buffers)
+
+
+def with_nulls(strings: Any) -> Any:
+    """Strip the spaces around the text of numbers or dates, and replace missing values with null."""
+    cells = pc.utf8_trim_whitespace(strings)
+    return pc.if_else(pc.is_in(cells, _NA_VALUES), _EMPTY, cells)
+
+
+def typed(strings: Any, decimal: str = ".") -> Any:
+    """Parse text as an Arrow array of numbers, booleans or dates; return it unchanged unless every cell parses."""
+    cells = with_nulls(strings)
+    if decimal == ",":
+        cells = pc.replace_substring_regex(cells, r"^([-+]?\d*),(\d+)$", r"\1.\2")
+    with suppress(pa.ArrowInvalid):
+        found = cells.cast(pa.float64())
+        with suppress(pa.ArrowInvalid):
+            # Cast only whole numbers: a cast that fails on fractions is slow.
+            return cells.cast(pa.int64()) if pc.all(pc.equal(pc.floor(found), found)).as_py() else found
+        return found
+    for type_ in OTHER_TYPES:
+        with suppress(pa.ArrowInvalid):
+            return cells.cast(type_)
+    with suppress(pa.ArrowInvalid):
+        # Times of day are fractions of a day.
+        return pc.binary_join_element_wise(_FIRST_DAY, cells, _SPACE).cast(pa.timestamp("us"))
+    return strings
+
+
+def formatted_numbers(strings: Any, decimal: str = ".") -> Any:
+    """Return text as an Arrow array of numbers if all cells are like `12%` or `1,234.50`; otherwise unchanged."""
+    comma = "," if decimal == "." else "."
+    cells = pc.utf8_trim_whitespace(pc.replace_substring_regex(with_nulls(strings), SIGNS, ""))
+    cells = pc.replace_substring_regex(cells, BETWEEN_DIGITS, comma)
+    # A comma that is not followed by three digits may be a decimal mark.
+    pattern = rf"^[-+]?(\d{{1,3}}(\{comma}\d{{3}})+(\{decimal}\d*)?|\d+(\{decimal}\d*)?|\{decimal}\d+)([eE][-+]?\d+)?$"
+    if not pc.all(pc.match_substring_regex(cells, pattern), min_count=0).as_py():
+        return strings
+    return pc.replace_substring(pc.replace_substring(cells, comma, ""), decimal, ".").cast(pa.float64())
+
+
+def as_text(cells: Any) -> Any:
+    """Return an Arrow array as text. Integers have no decimal point, even if a missing value has made them floats."""
+    cells = plain(cells)
+    if pa.types.is_floating(cells.type) and pc.all(pc.equal(pc.floor(cells), cells), min_count=0).as_py():
+        cells = cells.cast(pa.int64(), safe=False)
+    return cells.cast(pa.string())
+
+
+def plain(cells: Any) -> Any:
+    """Return an Arrow array in one piece, without a dictionary."""
+    if isinstance(cells, pa.ChunkedArray):
+        cells = pa.concat_arrays(cells.chunks) if cells.num_chunks else pa.nulls(0, cells.type)
+    if not isinstance(cells, pa.DictionaryArray):
+        return cells
+    values = cells.dictionary
+    # pyarrow's `take` does not support the string type that polars uses.
+    return (values.cast(pa.string()) if is_text(values.type) else values).take(cells.indices)
+
+
+def _days(cells: Any) -> NDArray[np.float64]:
+    """Return dates and times as days since 1970-01-01, and durations and times of day as days."""
+    types = pa.types
+    if types.is_duration(cells.type):
+        unit = pa.duration("us")
+    elif types.is_time(cells.type):
+        unit = pa.time64("us")
+    else:
+        unit = pa.timestamp("us", getattr(cells.type, "tz", None))
+    return np.asarray(numbers(cells.cast(unit, safe=False).cast(pa.int64())) / DAY_US)

@@ -1,0 +1,193 @@
+"""Finds the features, the label and the weights among the columns of a table, by name or by number."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from paramserver.tabular.columns.cells import Kind
+from paramserver.wire.errors import DataError, nearest
+from paramserver.wire.security.printable import printable
+
+#: Names that pandas and pyarrow give to row numbers and other columns without a name.
+UNNAMED = re.compile(r"Unnamed: \d+(\.\d+)*|__index_level_\d+__")
+
+#: In a table without a header, the label's name is this prefix followed by its column number.
+UNNAMED_LABEL = "column "
+
+#: Stands for all features in `Choice.hash`.
+EVERY = "*"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Choice:
+    """What to read from a table. Columns are given by name or by number."""
+
+    label: str = ""
+    #: Columns that become 64-bit keys.
+    hash: Sequence[str] = ()
+    #: The columns to use as features; empty: all others.
+    features: Sequence[str] = ()
+    ignore: Sequence[str] = ()
+    #: Numeric columns to treat as categories, and text columns to parse as numbers.
+    categories: Sequence[str] = ()
+    numbers: Sequence[str] = ()
+    #: The column of row weights.
+    weight: str = ""
+    #: Whether missing values become NaN. Otherwise they are an error.
+    allow_missing: bool = False
+    #: False for new rows, which need no label.
+    has_label: bool = True
+    #: The columns of the training data; None when reading the training data itself.
+    known: TrainingColumns | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingColumns:
+    """The columns of the training data."""
+
+    #: `Source.columns` and `Source.label`.
+    columns: Sequence[str]
+    label: str
+    #: The kind of each feature that is not a number, by its index.
+    kinds: dict[int, Kind]
+    has_text_label: bool
+    #: Number of features. It is needed for new rows without a header.
+    features: int
+
+
+class Roles(NamedTuple):
+    """The names of the columns that are used."""
+
+    features: tuple[str, ...]
+    #: None if new rows have no label.
+    label: str | None
+    weight: str | None = None
+
+
+class Columns:
+    """The columns of a table.
+
+    Args:
+        origin: the source, for error messages.
+        names: their names, see `cleaned`.
+        choice: what to read.
+        index: the columns that were the index of a pandas table. Like those without a name, they are left out unless
+            `choice` asks for them.
+        has_header: False if the names are numbers, because the table has no header.
+    """
+
+    def __init__(
+        self, origin: str, names: Sequence[str], choice: Choice, index: Collection[str] = (), *, has_header: bool = True
+    ) -> None:
+        self.origin, self.choice, self.has_header = origin, choice, has_header
+        known = () if choice.known is None else (*choice.known.columns, choice.known.label)
+        named = {*map(_clean, (choice.label, choice.weight, *choice.features)), *known}
+        self.left_out = [name for name in names if name not in named and (name in index or UNNAMED.fullmatch(name))]
+        self.names = [name for name in names if name not in self.left_out]
+
+    def find(self, use: str, wanted: str) -> str:
+        """Return the name of a column that is given by name or number; negative numbers count from the end.
+
+        Raises:
+            DataError: if there is no such column; `use` is the key that names it.
+        """
+        name, count = _clean(wanted), len(self.names)
+        if name not in self.names and name.removeprefix("-").isdigit() and -count <= int(name) < count:
+            name = self.names[int(name)]
+        if name not in self.names:
+            raise self._missing(name, f"there is no column {name!r} for `{use}`")
+        return name
+
+    def roles(self) -> Roles:
+        """Return what each column is used for.
+
+        Raises:
+            DataError: if a column is missing, has two uses, or has the name of another one, or if there is no feature.
+        """
+        choice, known = self.choice, self.choice.known
+        if known is not None and known.columns and self.has_header:
+            found = self._as_known(known)
+        elif known is not None and not choice.has_label and len(self.names) == known.features:
+            # New rows in an array have the columns of the training data, except those that training left out.
+            found = Roles(tuple(self.names), None)
+        else:
+            found = self._chosen()
+        for name, count in Counter(self.names).items():
+            if count > 1 and name in (*found.features, found.label):
+                raise DataError(
+                    f"{self.origin}: {count} columns have the name {name!r}: give each its own, or leave them out: "
+                    f"ignore = [{name!r}]"
+                )
+        return found
+
+    def _chosen(self) -> Roles:
+        choice = self.choice
+        weight = self.find("weight", choice.weight) if choice.weight else None
+        ignored = [self.find("ignore", name) for name in choice.ignore]
+        chosen = [self.find("features", name) for name in choice.features]
+        left = [name for name in self.names if name not in ignored and name != weight]
+        known, number = choice.known, ""
+        if known is not None and known.label.startswith(UNNAMED_LABEL):
+            number = known.label.removeprefix(UNNAMED_LABEL)
+        label = None
+        # New rows may still include the label column, which is then ignored.
+        if choice.has_label or (number and known is not None and len(left) == known.features + 1):
+            free = [name for name in left if name not in chosen] or self.names
+            wanted = choice.label or number
+            label = self.find("label", wanted) if wanted else free[-1]
+        refuse_both(self.origin, {"label": [label], "weight": [weight], "ignore": ignored, "features": chosen})
+        features = tuple(chosen or [name for name in left if name != label])
+        if not features:
+            raise DataError(
+                f"{self.origin}: there is no feature besides the label {label!r}. Columns without a name do not count"
+            )
+        return Roles(features, label if choice.has_label else None, weight)
+
+    def _as_known(self, known: TrainingColumns) -> Roles:
+        """Find the columns by their names in the training data."""
+        choice = self.choice
+        features = tuple(known.columns)
+        for name in features:
+            if name not in self.names:
+                raise self._missing(name, f"column {name!r} of the training data is missing")
+        weight = _clean(choice.weight) if _clean(choice.weight) in self.names else None
+        if not choice.has_label:
+            return Roles(features, None, weight)
+        unused = {*features, *map(_clean, choice.ignore), weight}
+        others = [name for name in self.names if name not in unused]
+        named = [name for name in (_clean(choice.label), known.label) if name in self.names]
+        if not named and len(others) != 1:
+            found = f"may be any of {', '.join(others)}" if others else "is missing"
+            raise DataError(f"{self.origin}: the label {found}; name its column in `label`")
+        return Roles(features, (named or others)[0], weight)
+
+    def _missing(self, name: str, problem: str) -> DataError:
+        hint = nearest(name, self.names) or "."
+        return DataError(f"{self.origin}: {problem}{hint} Columns: {', '.join(self.names)}")
+
+
+def refuse_both(origin: str, uses: Mapping[str, Collection[str | None]]) -> None:
+    """Check that no column is named in two keys of the job.
+
+    Raises:
+        DataError: if one is.
+    """
+    found: dict[str, str] = {}
+    for key, names in uses.items():
+        for name in names:
+            if name is not None and found.setdefault(name, key) != key:
+                raise DataError(f"{origin}: column {name!r} cannot be in `{found[name]}` and in `{key}`")
+
+
+def cleaned(names: Sequence[str]) -> list[str]:
+    """Return names without spaces around them. A column without a name is named as pandas would name it."""
+    return [_clean(name) or f"Unnamed: {index}" for index, name in enumerate(names)]
+
+
+def _clean(name: str) -> str:
+    # The statistics of the data are sent with printable names.
+    return printable(name.strip())

@@ -1,0 +1,160 @@
+"""Infers the kind of a column, and converts its cells to numbers.
+
+In a typed table, the type decides. In a csv file, a column holds numbers, dates or booleans if all its cells do. If
+only most of them do, an error asks the user to decide.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from numpy.typing import NDArray
+
+from paramserver.models.loading.error_text import quote
+from paramserver.tabular.columns.cells import (
+    Kind,
+    as_text,
+    formatted_numbers,
+    is_text,
+    kind_of,
+    numbers,
+    plain,
+    to_numpy,
+    typed,
+    with_nulls,
+)
+from paramserver.wire.errors import DataError
+
+#: Patterns of cells that look like dates or numbers, even if they cannot be parsed.
+LOOKS: dict[Kind, str] = {
+    "date": r"^(\d{4}[-/.]\d\d?[-/.]\d\d?|\d\d?[-/.]\d\d?[-/.]\d{2,4})([ T].*)?$",
+    "number": r"^[-+$€£¥]*\s*(\d[\d.,' \x{00a0}\x{202f}]*|[.,]\d+)([eE][-+]?\d+)?\s*[%$€£¥]?$",
+}
+
+
+class Column:
+    """Converts one column to numbers. Its kind comes from the job or the training data, or else from its first rows.
+
+    Args:
+        origin: the source, for error messages.
+        name: the name of the column.
+        kind: its kind, if known.
+        is_formatted: whether it may hold numbers as text, such as `12%`.
+        decimal: the decimal mark of a csv file; empty for typed tables, where the kind is never inferred from text.
+    """
+
+    def __init__(
+        self, origin: str, name: str, kind: Kind | None = None, *, is_formatted: bool = False, decimal: str = ""
+    ) -> None:
+        self.name, self.kind = name, kind
+        self._origin, self._is_typed = origin, not decimal
+        #: Parses text into typed values.
+        self._typed = partial(formatted_numbers if is_formatted else typed, decimal=decimal or ".")
+        #: The code of each category. Codes count up in the order in which the categories were read.
+        self.categories: dict[str, int] = {}
+        #: Whether all cells so far were whole numbers. `reader` updates this only for the columns in `data.hash`.
+        self.is_whole = True
+        #: The label types seen so far, see `Source.label_type`.
+        self.label_types: set[str] = set()
+
+    def read(self, cells: Any, place: Callable[[int], str]) -> NDArray[np.float64]:
+        """Return an Arrow array as numbers; NaN for missing values. `place` returns where a row is, for error messages.
+
+        Raises:
+            DataError: if the cells are of another kind than earlier ones.
+        """
+        return self._numbers(self._converted(cells, place))
+
+    def holds_whole_numbers(self, cells: Any) -> bool:
+        """Return whether an Arrow array holds integers, or csv text in which every cell is an integer."""
+        cells = plain(cells)
+        if pa.types.is_integer(cells.type):
+            return True
+        is_free = is_text(cells.type) and not self._is_typed
+        return is_free and bool(pc.all(pc.match_substring_regex(cells, r"^(0|-?[1-9]\d*)$")).as_py())
+
+    def read_labels(self, cells: Any, place: Callable[[int], str]) -> NDArray[Any]:
+        """Read labels like `read`, but keep integers as integers, because a float may lose digits."""
+        if pa.types.is_dictionary(cells.type) and not is_text(cells.type.value_type):
+            # For a categorical of numbers, the labels are the numbers themselves.
+            cells = plain(cells)
+        cells, types = plain(self._converted(cells, place)), pa.types
+        if self.kind == "date":
+            raise DataError(
+                f"{self._origin}: the label {self.name!r} holds dates: convert them to numbers, or to text for classes"
+            )
+        if self.kind != "number" or types.is_null(cells.type):
+            return self._numbers(cells, is_label=True)
+        is_whole = types.is_integer(cells.type)
+        if types.is_uint64(cells.type) and (pc.max(cells).as_py() or 0) >= 1 << 63:
+            raise DataError(
+                f"{self._origin}: the label {self.name!r} has numbers of 2**63 or more: convert them to text"
+            )
+        self.label_types.add("bool" if types.is_boolean(cells.type) else "integer" if is_whole else "float")
+        return to_numpy(cells) if is_whole and not cells.null_count else numbers(cells)
+
+    def _numbers(self, cells: Any, *, is_label: bool = False) -> NDArray[np.float64]:
+        if self.kind != "category":
+            return numbers(cells)
+        encoded = as_text(cells).dictionary_encode()
+        categories = encoded.dictionary
+        if not is_label:
+            # pandas writes 1.0 for a 1 if another cell of the column is empty.
+            categories = pc.replace_substring_regex(categories, r"^(-?\d+)\.0+$", r"\1")
+        # The last code is for missing values.
+        names, known = [*categories.to_pylist(), ""], self.categories
+        codes = np.array([known.setdefault(name, len(known)) if name else np.nan for name in names])
+        return np.asarray(codes[to_numpy(encoded.indices, -1)])
+
+    def _converted(self, cells: Any, place: Callable[[int], str]) -> Any:
+        """Convert cells to a type that fits the column's kind."""
+        if kind_of(cells.type) is None:
+            way = "decode" if pa.types.is_binary(cells.type) else "convert"
+            raise DataError(
+                f"{self._origin}: column {self.name!r} holds {cells.type}; numbers, dates or text are expected: "
+                f"{way} it first, or leave it out: ignore = [{self.name!r}]"
+            )
+        if self.kind is None and not self._is_typed and is_text(cells.type):
+            cells = self._inferred(plain(cells), place)
+        if cells.null_count == len(cells):
+            return pa.nulls(len(cells))
+        self.kind = self.kind or kind_of(cells.type)
+        if self.kind in ("category", kind_of(cells.type)):
+            return cells
+        strings = as_text(cells)
+        cells = self._typed(strings)
+        if not self._fit(cells):
+            raise self._wrong_cell(strings, place)
+        return cells
+
+    def _inferred(self, strings: Any, place: Callable[[int], str]) -> Any:
+        """Return text from a csv file with its inferred type."""
+        cells = self._typed(strings)
+        if pa.types.is_integer(cells.type) and pc.any(pc.match_substring_regex(strings, r"^\s*0\d")).as_py():
+            # Keep integers with leading zeros, such as zip codes, as text.
+            return strings
+        for kind, pattern in LOOKS.items() if is_text(cells.type) else ():
+            if pc.mean(pc.match_substring_regex(with_nulls(strings), pattern).cast(pa.int8())).as_py() > 0.5:
+                self.kind = kind
+                raise self._wrong_cell(strings, place)
+        return cells
+
+    def _fit(self, cells: Any) -> bool:
+        return kind_of(cells.type) == self.kind or cells.null_count == len(cells)
+
+    def _wrong_cell(self, strings: Any, place: Callable[[int], str]) -> DataError:
+        """Return an error about the first cell that does not fit the column's kind."""
+        start, stop = 0, len(strings)
+        while stop - start > 1:
+            middle = (start + stop) // 2
+            start, stop = (middle, stop) if self._fit(self._typed(strings[start:middle])) else (start, middle)
+        others = "dates such as 2024-12-31" if self.kind == "date" else "numbers"
+        return DataError(
+            f"{place(start)}: column {self.name!r} holds {others}, but also {quote(strings[start].as_py())}: name the "
+            "column in `numbers`, `categories` or `ignore`, or correct the cell"
+        )

@@ -1,0 +1,192 @@
+"""Turns the columns of Arrow tables into arrays: features, labels and weights of rows."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.tabular.columns.cells import Kind
+from paramserver.tabular.columns.column_roles import EVERY, UNNAMED_LABEL, Columns, refuse_both
+from paramserver.tabular.columns.column_types import LOOKS, Column
+from paramserver.tabular.source import ArraySource, Rows
+from paramserver.tabular.sparse import HASHED_FEATURES, Features, hashed, mapped_csr
+from paramserver.wire.errors import DataError
+from paramserver.wire.statistics.labels import MAX_CATEGORIES, common_type
+
+#: Usual names of columns that only identify the rows; `df.reset_index()` creates "index".
+NAMING = re.compile(r"index|level_0|(.*[_ ])?id|row|(row[_ ]?)?(number|num|no|nr)", re.IGNORECASE)
+#: A column is useless if more than this share of its values are distinct. The check needs `_FEW_ROWS` rows or more.
+_MOSTLY, _FEW_ROWS = 0.9, 50
+#: A decimal that looks like a measurement. Fewer than `_FEW_NUMBERS` distinct ones may just be names of sizes.
+_DECIMAL, _FEW_NUMBERS = re.compile(r"-?\d+[.,]\d+"), 10
+
+
+def describe_labels(source: ArraySource, column: Column) -> None:
+    """Record the categories or the type of the labels in a source."""
+    if column.kind == "category":
+        source.label_categories = [*column.categories]
+    elif column.label_types:
+        source.label_type = common_type(column.label_types)
+
+
+class TableReader:
+    """Reads the chosen columns of Arrow tables that all have the same columns.
+
+    Args:
+        columns: the columns of the tables.
+        place: returns where a row is, for error messages.
+        decimal: see `Column`.
+
+    Raises:
+        DataError: if a column that `choice` names does not exist.
+    """
+
+    def __init__(self, columns: Columns, place: Callable[[int], str], decimal: str = "") -> None:
+        origin, choice = columns.origin, columns.choice
+        self._origin, self._place, self._allow_missing = origin, place, choice.allow_missing
+        self._is_new, self._left_out = choice.known is None, columns.left_out
+        features, label, weight = columns.roles()
+
+        def named(use: str, wanted: Sequence[str]) -> list[str]:
+            # New rows may lack some of these columns.
+            return [columns.find(use, name) for name in wanted if self._is_new or name in columns.names]
+
+        keyed = [*features] if [*choice.hash] == [EVERY] else [*dict.fromkeys(named("hash", choice.hash))]
+        numbers = named("numbers", choice.numbers)
+        kinds: dict[str, Kind] = dict.fromkeys(numbers, "number")
+        if choice.known is None:
+            categories = named("categories", choice.categories)
+            refuse_both(origin, {"categories": categories, "numbers": numbers})
+            kinds |= dict.fromkeys(categories, "category")
+        else:
+            kinds |= {name: choice.known.kinds.get(number, "number") for number, name in enumerate(features)}
+            if label is not None and choice.known.has_text_label:
+                kinds[label] = "category"
+        if unused := {*keyed} - {*features}:
+            raise DataError(f"{origin}: column {min(unused)!r} is in `hash`, but is no feature")
+        kinds |= dict.fromkeys(keyed, "category")
+
+        def column(name: str) -> Column:
+            return Column(origin, name, kinds.get(name), is_formatted=name in numbers, decimal=decimal)
+
+        self._features = [*map(column, features)]
+        self._label = None if label is None else column(label)
+        self._weight = None if weight is None else Column(origin, weight, "number", decimal=decimal)
+        #: The features that become keys.
+        self._hashed = [features.index(name) for name in keyed]
+        #: The names of the columns that are read.
+        self.names = [each.name for each in (*self._features, self._label, self._weight) if each is not None]
+        #: See `Source.columns` and `Source.label`.
+        self.columns = features if columns.has_header or keyed else ()
+        self.label = "" if label is None else label if columns.has_header else f"{UNNAMED_LABEL}{label}"
+
+    def read(self, table: Mapping[str, Any], start: int = 0) -> Rows:
+        """Return rows as arrays.
+
+        Args:
+            table: the Arrow array of every column in `names`.
+            start: the number of the first row, for error messages.
+
+        Raises:
+            DataError: if a column is of another kind than in earlier rows.
+        """
+
+        def place(row: int) -> str:
+            return self._place(start + row)
+
+        rows = len(table[self._features[0].name])
+        x: Features = np.empty((rows, len(self._features)))
+        for number, column in enumerate(self._features):
+            x[:, number] = 1 if number in self._hashed else column.read(table[column.name], place)
+        if self._hashed:
+            x = self._with_keys(x, table)
+        y = np.zeros(rows) if self._label is None else self._label.read_labels(table[self._label.name], place)
+        return Rows(x, y, None if self._weight is None else self._weight.read(table[self._weight.name], place))
+
+    def source(self, rows: Rows) -> ArraySource:
+        """Wrap the result of `read` in a source."""
+        options: dict[str, Any] = {"weights": rows.weights, "allow_missing": self._allow_missing, "place": self._place}
+        source = ArraySource(self._origin, rows.x, rows.y, self.columns, self.label, **options)
+        kinds = [column.kind for column in self._features]
+        source.categories = {n: [*self._features[n].categories] for n, kind in enumerate(kinds) if kind == "category"}
+        source.whole = [number for number in self._hashed if self._features[number].is_whole]
+        source.dates = [number for number, kind in enumerate(kinds) if kind == "date"]
+        if self._label is not None:
+            describe_labels(source, self._label)
+        source.notes = tuple(self._notes(rows.x.shape[0])) if self._is_new else ()
+        return source
+
+    def _keys(self, column: Column, cells: Any) -> NDArray[np.int64]:
+        """Return the keys of a hashed column, and remember its first categories to show them to the user."""
+        # Keeping all categories could take too much memory.
+        block = Column(self._origin, column.name, "category")
+        codes = block.read(cells, self._place)
+        column.is_whole &= column.holds_whole_numbers(cells)
+        if len(column.categories) <= MAX_CATEGORIES:
+            # Missing values have a key too.
+            empty = [""] * bool(np.isnan(codes).any())
+            column.categories |= dict.fromkeys([*empty, *block.categories][: MAX_CATEGORIES + 1], 0)
+        return hashed(column.name, [*block.categories], np.where(np.isnan(codes), -1, codes).astype(np.int64))
+
+    def _with_keys(self, x: NDArray[np.float64], table: Mapping[str, Any]) -> Features:
+        """Return x as csr. The hashed columns come first, in the order of `hash`, and have keys as column numbers."""
+        keys = np.tile(np.arange(x.shape[1]), (len(x), 1))
+        for number in self._hashed:
+            keys[:, number] = self._keys(self._features[number], table[self._features[number].name])
+        others = [number for number in range(x.shape[1]) if number not in self._hashed]
+        for column in (self._features[number] for number in others):
+            if column.kind == "category":
+                raise DataError(
+                    f"{self._origin}: column {column.name!r} holds text, but `hash` does not name it. Add it there, or "
+                    f"leave it out: ignore = [{column.name!r}]"
+                )
+        order = [*self._hashed, *others]
+        starts = np.arange(len(x) + 1, dtype=np.int64) * len(order)
+        return mapped_csr(x[:, order].ravel(), keys[:, order].ravel(), starts, HASHED_FEATURES)
+
+    def _notes(self, rows: int) -> Iterator[str]:
+        """Yield notes on what the user should check; `rows` is the number of rows read."""
+        origin = Path(self._origin).name
+        if self._left_out:
+            yield (
+                f"{origin}: column {self._left_out[0]!r} is left out, like the row numbers that pandas writes. If it "
+                "is a feature, give it a name, in pandas with df.reset_index()"
+            )
+        for column in (each for number, each in enumerate(self._features) if number not in self._hashed):
+            if column.kind == "category" and _are_dates(column.categories):
+                yield (
+                    f"{origin}: column {column.name!r} holds dates as text, so each one is a category. Convert it "
+                    f"first, in pandas: df[{column.name!r}] = pandas.to_datetime(df[{column.name!r}])"
+                )
+            elif column.kind == "category" and _are_measured(column.categories):
+                yield (
+                    f"{origin}: column {column.name!r} holds numbers as text, so each one is a category. Convert it "
+                    f"first, in pandas: df[{column.name!r}] = pandas.to_numeric(df[{column.name!r}], errors='coerce')"
+                )
+            elif column.kind == "category" and rows >= _FEW_ROWS and len(column.categories) > _MOSTLY * rows:
+                yield (
+                    f"{origin}: column {column.name!r} has another text in almost every row, from which nothing can be "
+                    f"learnt: leave it out, with ignore = [{column.name!r}], or make features of it first"
+                )
+            if column.kind == "number" and NAMING.fullmatch(column.name):
+                yield (
+                    f"{origin}: column {column.name!r} is used as a number, but its name looks like that of an id. If "
+                    f"it only names the rows, leave it out: ignore = [{column.name!r}]"
+                )
+
+
+def _are_measured(categories: Iterable[str]) -> bool:
+    """Return whether most of the first categories of a column are numbers with decimals, unlike codes and versions."""
+    first = [name for name in islice(categories, 50) if name]
+    return len(first) >= _FEW_NUMBERS and sum(map(bool, map(_DECIMAL.fullmatch, first))) > len(first) / 2
+
+
+def _are_dates(categories: Iterable[str]) -> bool:
+    first = [name for name in islice(categories, 20) if name]
+    return bool(first) and all(re.match(LOOKS["date"], name) for name in first)

@@ -1,0 +1,255 @@
+"""Converts the columns of the data to the features that a model gets.
+
+A column of numbers or dates is one feature. A missing value gets the mean of its column, and the job may standardise
+the numbers.
+
+A column of categories is one-hot encoded: each category becomes a feature, which is 1 in its rows and 0 in all others.
+If there are too many categories, rare and unseen ones share one "other" feature.
+Otherwise, an unseen category is encoded as all zeros. If the job allows many features and most of them are 0,
+the rows are sparse.
+
+The means and the categories are computed over all shards. Test data and new rows are encoded in the same way.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from types import MappingProxyType
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.models.loading.error_text import quote
+from paramserver.tabular.sparse import Features, mapped_csr
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.schema import DataSection
+from paramserver.wire.statistics.labels import FEW_CATEGORIES
+from paramserver.wire.statistics.moments import Moments
+
+log = logging.getLogger(__name__)
+
+#: Sparse rows are faster above this ratio of features to columns.
+SPARSE_FROM = 5
+#: Rows that are encoded together, so that they stay in the cache.
+BLOCK_ROWS = 1 << 13
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Standardizer:
+    """Replaces every feature by (x − mean) / std. A constant feature keeps its scale.
+
+    Sparse x is scaled but not centred: centring would make it dense.
+    """
+
+    #: float64, shape (features,).
+    mean: NDArray[np.float64]
+    #: float64, shape (features,), never 0.
+    std: NDArray[np.float64]
+
+    @classmethod
+    def from_moments(cls, total: Moments) -> Standardizer:
+        """Return the transformation for data with these moments."""
+        std = total.std
+        return cls(total.mean, np.where(std == 0, 1.0, std))
+
+    def apply(self, x: Features) -> Features:
+        """Return `x`, shape (n, features), standardised in float64."""
+        if isinstance(x, np.ndarray):
+            shifted = x - self.mean
+            return np.divide(shifted, self.std, out=shifted)
+        # The keys of hashed columns lie past the end of `std`, and are not scaled.
+        scale = np.append(self.std, 1)[np.minimum(x.indices, len(self.std))]
+        return type(x)((x.data / scale, x.indices, x.indptr), shape=x.shape)
+
+
+class Encoding:
+    """The encoding of a job's data.
+
+    Args:
+        data: how the job treats missing values and numbers.
+        stats: the columns of the data.
+        scaling: mean and deviation of every column, if the job needs them.
+    """
+
+    def __init__(self, data: DataSection, stats: pb.DatasetStats, scaling: Standardizer | None = None) -> None:
+        self.stats = stats
+        #: Mean and deviation of every column; None if the job does not need them.
+        self.scaling = scaling
+        # `stats.features` is 0 for hashed data, which needs no one-hot encoding.
+        self._categories = {each.column: each for each in stats.categories if stats.features}
+        # List the numeric columns only if there are categories: for sparse data, the list might not fit in memory.
+        self._numbers = np.delete(np.arange(stats.features if self._categories else 0), [*self._categories])
+        #: Column i becomes the features `starts[i]:starts[i + 1]`.
+        self._starts = np.cumsum([0, *map(self._feature_count, range(stats.features))]) if self._categories else None
+        allows_many = data.max_categories > FEW_CATEGORIES
+        self._is_sparse = allows_many and bool(self._categories) and self.features > SPARSE_FROM * stats.features
+        self._means: NDArray[np.float64] | None = None
+        self._standardizer: Standardizer | None = None
+        if scaling is not None:
+            self._means = scaling.mean if data.missing == "mean" else None
+            # Sparse training data was scaled but not centred, so dense rows must not be centred either.
+            centre = scaling.mean * (not stats.sparse)
+            self._standardizer = Standardizer(centre, scaling.std) if data.standardize else None
+        #: For each text column: the list of categories in the last call of `apply`, and the feature of each.
+        self._known: dict[int, tuple[Sequence[str], NDArray[np.int64]]] = {}
+
+    @classmethod
+    def from_moments(cls, data: DataSection, stats: pb.DatasetStats, moments: Moments | None) -> Encoding:
+        """Return the encoding for the dataset statistics, as the server sends them to workers."""
+        return cls(data, stats, None if moments is None else Standardizer.from_moments(moments))
+
+    @property
+    def changes(self) -> bool:
+        """Whether the features differ from the columns."""
+        return bool(self._categories) or self._means is not None or self._standardizer is not None
+
+    @property
+    def features(self) -> int:
+        """The number of features that a model gets."""
+        return int(self.stats.features if self._starts is None else self._starts[-1])
+
+    @property
+    def width(self) -> int:
+        """The number of values that a row of dense data takes in memory."""
+        return int(self.stats.features) if self._is_sparse else self.features
+
+    def scales(self) -> Standardizer:
+        """Return the mean and the deviation by which each feature was scaled: 0 and 1 if it was not."""
+        found = Standardizer(np.zeros(self.features), np.ones(self.features))
+        if self._standardizer is not None:
+            columns = slice(None) if self._starts is None else self._numbers
+            features = slice(None) if self._starts is None else self._starts[columns]
+            found.mean[features] = self._standardizer.mean[columns]
+            found.std[features] = self._standardizer.std[columns]
+        return found
+
+    def feature_names(self, columns: Sequence[str] = ()) -> list[str]:
+        """Return the names of the features, such as `age` and `city=Graz`; [] if the columns are unnamed.
+
+        `columns` replaces the names of the columns.
+        """
+        found: list[str] = []
+        for column, name in enumerate(columns or self.stats.columns):
+            if (categories := self._categories.get(column)) is not None:
+                found += [f"{name}={value}" for value in categories.values] + [f"{name}: other"] * categories.rest
+            else:
+                found.append(name)
+        return found
+
+    def apply(self, x: Features, categories: Mapping[int, Sequence[str]] = MappingProxyType({})) -> Features:
+        """Return the features for rows of a source, in float64 if they differ from the columns.
+
+        Args:
+            x: the columns, shape (n, columns), dense or csr.
+            categories: the `Source.categories` of the source.
+        """
+        if self._standardizer is not None and not self.stats.sparse and not isinstance(x, np.ndarray):
+            # The training data was dense, so it was centred.
+            x = x.toarray()
+        if self._starts is None:
+            return self._scaled(x)
+        by_code = {column: self._features_by_code(column, categories[column]) for column in self._categories}
+        blocks = [slice(start, start + BLOCK_ROWS) for start in range(0, len(x), BLOCK_ROWS)]
+        if self._is_sparse:
+            return self._sparse_features(x, by_code, blocks)
+        features = np.zeros((len(x), self._starts[-1]))
+        for block in blocks:
+            scaled, into = self._scaled(x[block]), features[block]
+            # Faster than one assignment for all columns.
+            for column in self._numbers.tolist():
+                into[:, self._starts[column]] = scaled[:, column]
+            for column, feature_of in by_code.items():
+                chosen = feature_of[_indices(x[block, column])]
+                rows = np.flatnonzero(chosen >= 0)
+                into[rows, chosen[rows]] = 1
+        return features
+
+    def _scaled(self, x: Features) -> Features:
+        """Return the columns with missing values filled in and numbers scaled."""
+        filled = x if self._means is None else _filled(x, self._means)
+        return filled if self._standardizer is None else self._standardizer.apply(filled)
+
+    def _sparse_features(
+        self, x: Features, by_code: Mapping[int, NDArray[np.int64]], blocks: Sequence[slice]
+    ) -> Features:
+        """Return the features as csr, with one entry for each column."""
+        assert self._starts is not None
+        values, features = np.empty(x.shape), np.empty(x.shape, np.int32)
+        for block in blocks:
+            values[block] = self._scaled(x[block])
+            features[block] = self._starts[:-1]
+            for column, feature_of in by_code.items():
+                chosen = feature_of[_indices(x[block, column])]
+                values[block, column] = chosen >= 0
+                features[block, column] = np.where(chosen < 0, self._starts[column], chosen)
+        starts = np.arange(len(x) + 1, dtype=np.int64) * x.shape[1]
+        return mapped_csr(values.ravel(), features.ravel(), starts, self.features)
+
+    def unknown(self, x: Features, categories: Mapping[int, Sequence[str]]) -> Counter[tuple[str, str]]:
+        """Count the rows whose category has no feature, by column and category; arguments as in `apply`."""
+        found = Counter[tuple[str, str]]()
+        for column in self._categories if isinstance(x, np.ndarray) else ():
+            is_unknown = self._features_by_code(column, categories[column])[_indices(x[:, column])] < 0
+            name = self.stats.columns[column] if self.stats.columns else str(column)
+            for category, count in categories_in(x[is_unknown, column], categories[column]).items():
+                found[name, category] += count
+        return found
+
+    def _feature_count(self, column: int) -> int:
+        categories = self._categories.get(column)
+        return 1 if categories is None else len(categories.values) + categories.rest
+
+    def _features_by_code(self, column: int, categories: Sequence[str]) -> NDArray[np.int64]:
+        """Return the feature of each category of a source, or −1 if it is unknown. The last is for missing values."""
+        held, known = self._known.get(column, ((), np.empty(0, np.int64)))
+        if held is not categories or len(known) != len(categories) + 1:
+            assert self._starts is not None
+            described = self._categories[column]
+            order = {category: code for code, category in enumerate(described.values)}
+            unknown = len(order) if described.rest else -1
+            codes = np.array([order.get(category, unknown) for category in [*categories, ""]], np.int64)
+            known = np.where(codes < 0, -1, codes + self._starts[column])
+            self._known[column] = categories, known
+        return known
+
+
+def log_unknown(unknown: Counter[tuple[str, str]]) -> None:
+    """Tell the user about categories that the training data did not have, once for each column."""
+    for name in dict.fromkeys(name for name, _ in unknown):
+        counts = {category: count for (each, category), count in unknown.items() if each == name}
+        log.warning(
+            "column %r: %d rows have a category that the training data did not have, such as %s. It has no effect on "
+            "the prediction",
+            name,
+            sum(counts.values()),
+            quote(next(iter(counts))),
+        )
+
+
+def _filled(x: Features, means: NDArray[np.float64]) -> Features:
+    """Return rows, dense or csr, with each missing value replaced by its column's mean."""
+    if isinstance(x, np.ndarray):
+        return np.where(np.isnan(x), means, x)
+    # Hashed indices lie past the end of `means`. They are never missing, so any value will do.
+    of_value = np.append(means, 0)[np.minimum(x.indices, len(means))]
+    return mapped_csr(np.where(np.isnan(x.data), of_value, x.data), x.indices, x.indptr, x.shape[1])
+
+
+def categories_in(codes: NDArray[np.float64], categories: Sequence[str]) -> dict[str, int]:
+    """Return the distinct categories of some rows in ascending order, with their row counts.
+
+    Args:
+        codes: the index of each row's category in `categories`, NaN if missing, which counts as the category "".
+        categories: a list of `Source.categories`.
+    """
+    found, counts = np.unique(_indices(codes), return_counts=True)
+    names = (categories[code] if code >= 0 else "" for code in found.tolist())
+    return dict(sorted(zip(names, counts.tolist(), strict=True)))
+
+
+def _indices(codes: NDArray[np.float64]) -> NDArray[np.int64]:
+    """Return codes as integers. A missing value gets −1, the index of the last element."""
+    return np.where(np.isnan(codes), -1, codes).astype(np.int64)

@@ -1,0 +1,506 @@
+"""The scikit-learn estimators `Classifier` and `Regressor`. They need the extra `sklearn`."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, Self
+
+import numpy as np
+from numpy.typing import NDArray
+from scipy.sparse import issparse
+
+from paramserver.models.loading.access import Access
+from paramserver.tabular.models.mlp import Mlp
+from paramserver.tabular.readers.formats import open_data
+from paramserver.tabular.shards.conversion import have_missing_values
+from paramserver.tabular.solvers import are_few
+from paramserver.tabular.training_data import read_encoding
+from paramserver.training.results.trained_model import TrainedModel
+from paramserver.training.settings.arguments import Arguments
+from paramserver.training.settings.held_out import hold_out
+from paramserver.training.train_call import train
+from paramserver.wire.errors import DataError, RequestError
+from paramserver.wire.job.schema import DataSection, Job
+from paramserver.wire.system.logs import warn_once
+
+try:
+    from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin, is_classifier
+    from sklearn.utils import _safe_indexing, check_consistent_length, column_or_1d, compute_sample_weight
+    from sklearn.utils.multiclass import check_classification_targets
+    from sklearn.utils.validation import _check_sample_weight, _num_samples, check_is_fitted, validate_data
+except ImportError:
+    raise RequestError(
+        "Classifier and Regressor need scikit-learn 1.6 or newer: pip install 'paramserver[sklearn]'"
+    ) from None
+
+log = logging.getLogger(__name__)
+
+#: Up to this many rows form a single shard.
+SMALL_ROWS = 2000
+#: Fewer rows give no usable means and deviations.
+MIN_FIRST_ROWS = 30
+#: The share of the rows that early stopping holds out.
+HELD_OUT = 0.1
+
+#: Checked rows: x, y and their weights.
+_Rows = tuple[Any, NDArray[Any], NDArray[np.float64] | None]
+
+
+@dataclass(eq=False, repr=False)
+class _Estimator(BaseEstimator):  # type: ignore[misc]
+    """The common part of both estimators. scikit-learn expects each argument as an attribute of the same name."""
+
+    #: The built-in model to use without hidden layers, and the `output` option of `mlp` to use with them.
+    _linear_model: ClassVar[str]
+    _output: ClassVar[str]
+    #: The number of rows since the last `fit` began, or the sum of their weights, and the `alpha` for all of them.
+    _weight_so_far = _whole_alpha = 0.0
+    #: The trained model, after `fit`.
+    model_: TrainedModel = field(init=False)
+
+    hidden: Sequence[int] = ()
+    model: Any = None
+    epochs: float | None = None
+    batch_size: int | None = None
+    learning_rate: float | None = None
+    alpha: float | None = None
+    l2: float | None = None
+    categories: Sequence[str | int] | None = None
+    standardize: bool | None = None
+    missing: str = "error"
+    workers: int | None = None
+    random_state: Any = None
+    warm_start: bool = False
+    early_stopping: int = 0
+    settings: Mapping[str, Any] | None = None
+
+    def __sklearn_tags__(self) -> Any:
+        tags = super().__sklearn_tags__()
+        tags.input_tags.sparse = True
+        tags.input_tags.allow_nan = self.missing != "error"
+        return tags
+
+    def _settings(self, x: Any, start: TrainedModel | None = None, epochs: float | None = None) -> dict[str, Any]:
+        """Return the settings of `train`."""
+        settings: dict[str, Any] = {"missing": self.missing, "seed": _seed(self.random_state)}
+        given = {
+            "standardize": self.standardize,
+            "categories": None if self.categories is None else [*self.categories],
+            "learning_rate": self.learning_rate,
+            "epochs": epochs,
+            "start": start,
+            "batch_size": self.batch_size,
+        }
+        if self.model is not None and self.standardize is None:
+            # Your own model has no recipe.
+            given["standardize"] = not issparse(x)
+        # The number of shards does not depend on `workers`, which must not change the result.
+        given["shards"] = 1 if _num_samples(x) <= SMALL_ROWS else None
+        settings |= {key: value for key, value in given.items() if value is not None}
+        if {"test", "validation"} & {*(self.settings or {})}:
+            raise ValueError("settings cannot have data: give validation data to fit, as eval_set=(X_val, y_val)")
+        if (self.settings or {}).get("privacy") is not None:
+            raise ValueError(
+                "estimators cannot be combined with privacy, because they keep exact statistics of the labels: use "
+                "paramserver.train"
+            )
+        return {**settings, **(self.settings or {})}
+
+    def _fit(
+        self, rows: _Rows, validation: _Rows | None, start: TrainedModel | None, epochs: float | None, **more: Any
+    ) -> None:
+        """Train on checked data, with `more` settings."""
+        settings, options = self._settings(rows[0], start, epochs) | more, self._options()
+        weight = len(rows[1]) if rows[2] is None else float(rows[2].sum())
+        if self._weight_so_far and self._whole_alpha and options is not None:
+            # `alpha` belongs to the sum of the losses of all rows, of which this call has only a part.
+            options["alpha"] = self._whole_alpha * weight / (self._weight_so_far + weight)
+            settings.pop("alpha", None)
+        is_linear = self.model is None and not self.hidden
+        chooses_solver = (
+            are_few(epochs) or {"learning_rate", "optimizer", "mode"} & {*settings} or settings.get("batch_size")
+        )
+        if is_linear and start is not None and not chooses_solver:
+            # In scikit-learn, a warm start only speeds up the search for the minimum of the new data.
+            settings["optimizer"] = "lbfgs"
+        if validation is not None:
+            settings = {"early_stopping": self.early_stopping, **settings}
+        built_in = "mlp" if self.hidden else self._linear_model
+        with _value_errors():
+            result = train(
+                built_in if self.model is None else self.model,
+                rows,
+                validation=validation,
+                options=options,
+                workers=self.workers,
+                run=False,
+                **settings,
+            )
+        if result.cause == "interrupt":
+            # A hyperparameter search must stop too, instead of continuing with an unfinished model.
+            raise KeyboardInterrupt
+        assert result.model is not None
+        #: The model that `warm_start` and `partial_fit` start from. It uses class numbers.
+        self._trained = result.model
+        if not self._weight_so_far:
+            self._whole_alpha = result.job.task.options.get("alpha", 0.0)
+        self._weight_so_far += weight
+        self.loss_curve_ = [point.loss for point in result.history]
+        self.validation_scores_ = [{"epoch": each.epoch, **each.scores} for each in result.validations]
+
+    def _begin_fit(self) -> TrainedModel | None:
+        """Forget the rows of earlier calls, and return the model that `fit` starts from, if any."""
+        self._weight_so_far = 0.0
+        return self._trained if self.warm_start and hasattr(self, "model_") else None
+
+    def _check_first_part(self, rows: _Rows) -> None:
+        """Warn if the first call of `partial_fit` has too few rows to scale the data."""
+        if len(rows[1]) < MIN_FIRST_ROWS and self.standardize is not False:
+            warn_once(
+                log,
+                f"the first call of partial_fit fixes the scaling of the data, but it has only {len(rows[1])} rows: "
+                f"give it at least {MIN_FIRST_ROWS}, or scale the data yourself and set standardize=False",
+            )
+
+    def _named(self, model: TrainedModel) -> TrainedModel:
+        """Return the model with the names of the features, which an array does not have."""
+        return model.with_columns(getattr(self, "feature_names_in_", ()))
+
+    @property
+    def coef_(self) -> NDArray[np.float64]:
+        """The weights of the features of a linear model, with the shape that they have in scikit-learn."""
+        return self._linear()[0]
+
+    @property
+    def intercept_(self) -> Any:
+        """The intercept of a linear model, or one intercept for each class."""
+        return self._linear()[1]
+
+    def _linear(self) -> tuple[NDArray[np.float64], Any]:
+        check_is_fitted(self)
+        if self.hidden or self.model is not None:
+            # scikit-learn expects this error for an attribute that a model does not have.
+            raise AttributeError(f"only linear models have coef_ and intercept_, but hidden is {self.hidden}")
+        weights, intercepts = self.model_.linear()
+        return weights.T, intercepts
+
+    @property
+    def _layers(self) -> list[int]:
+        """The sizes of the hidden layers; a single one can be a number, as in scikit-learn."""
+        return [*map(int, np.atleast_1d(np.asarray(self.hidden, int)))]
+
+    def _options(self) -> dict[str, Any] | None:
+        if self.model is not None:
+            return None
+        options: dict[str, Any] = {"hidden": self._layers, "output": self._output} if self.hidden else {}
+        penalties = {"alpha": self.alpha, "l2": self.l2}
+        return options | {name: value for name, value in penalties.items() if value is not None}
+
+    def _checked(self, x: Any, *y: Any, reset: bool) -> Any:
+        """Return x, and y if given, as arrays. A table with text or dates stays a table."""
+        x, y = _unmasked(x), tuple(map(_unmasked, y))
+        # `categories` names columns of a table.
+        if _is_mixed(x) or (self.categories is not None and hasattr(x, "columns")):
+            validate_data(self, x, *y, reset=reset, skip_check_array=True)
+            check_consistent_length(x, *y)
+            return (x, column_or_1d(y[0], warn=True)) if y else x
+        nan = True if self.missing == "error" else "allow-nan"
+        kinds = [np.float64, np.float32]
+        return validate_data(self, x, *y, reset=reset, accept_sparse="csr", dtype=kinds, ensure_all_finite=nan)
+
+    def _rows_to_learn(self, x: Any, y: NDArray[Any], weights: Any) -> _Rows:
+        """Return the training rows. Rows that `missing="drop"` removes have no effect on classes and weights."""
+        _check_labels(y)
+        if is_classifier(self):
+            check_classification_targets(y)
+        if weights is not None:
+            weights = _check_sample_weight(weights, y, ensure_non_negative=True)
+        if self.missing == "drop":
+            with self._job_on(x, np.zeros(len(y))) as (job, access):
+                source = open_data(job, access)
+                is_whole = ~have_missing_values(source.read(0, source.rows)[0])
+            # If no row is left, the error of `train` says what to do.
+            if is_whole.any() and not is_whole.all():
+                warn_once(log, f"{(~is_whole).sum()} of {len(y)} rows have an empty cell and are left out")
+                x, y = _safe_indexing(x, np.flatnonzero(is_whole)), y[is_whole]
+                weights = None if weights is None else weights[is_whole]
+        return x, y, weights
+
+    def _with_validation(self, rows: _Rows, eval_set: Any) -> tuple[_Rows, _Rows | None]:
+        """Return the training and validation rows. Without `eval_set`, early stopping holds out training rows."""
+        if isinstance(self.early_stopping, bool) and self.early_stopping:
+            raise ValueError("early_stopping is True; a number of validations is expected, such as 10")
+        if eval_set is None:
+            return self._split(rows) if self.early_stopping else (rows, None)
+        data = eval_set[0] if isinstance(eval_set, list) and len(eval_set) == 1 else eval_set
+        if not isinstance(data, tuple) or len(data) not in (2, 3):
+            raise ValueError("eval_set is not a pair of validation data: give eval_set=(X_val, y_val)")
+        x, y = self._checked(*data[:2], reset=False)
+        _check_labels(y)
+        weights = _check_sample_weight(data[2], y, ensure_non_negative=True) if len(data) == 3 else None
+        return rows, (x, y, weights)
+
+    def _split(self, rows: _Rows) -> tuple[_Rows, _Rows]:
+        """Hold out a tenth of the rows, stratified by class. At least one row of each class stays for training."""
+        y = rows[1]
+        try:
+            kept, held = hold_out(
+                rows, {"validation": HELD_OUT}, _seed(self.random_state), y if is_classifier(self) else None
+            )
+        except DataError:
+            raise ValueError(
+                f"early_stopping holds out a tenth of the rows, but {len(y)} rows are too few: give validation data to "
+                "fit, as eval_set=(X_val, y_val)"
+            ) from None
+        return kept, held["validation"]
+
+    @contextmanager
+    def _job_on(self, *data: Any) -> Iterator[tuple[Job, Access]]:
+        """Yield a job that reads data as `train` does, and the access to these data."""
+        given = {"standardize": not issparse(data[0])} | self._settings(data[0])
+        how = {key: given[key] for key in given if key in {"data", *DataSection.model_fields} - {"test", "validation"}}
+        with _value_errors():
+            arguments = Arguments(Mlp(), {"source": data}, None, how)
+            yield arguments.in_this_process(), arguments.access
+
+
+@dataclass(eq=False, repr=False)
+class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
+    """A classifier that can train on several processes.
+
+    Args:
+        hidden: sizes of the hidden layers; empty for a linear model (logistic regression).
+        model: your own model, an object with the methods of `Model`. It replaces `hidden`, and gets the labels as
+            0, 1, 2, …
+        epochs: passes over the data. By default, linear models train to the minimum, and networks for about 3000
+            steps, or with `early_stopping` until the score no longer rises.
+        batch_size: rows per step; 0 means all rows.
+        learning_rate: by default, one that suits the model and the optimizer.
+        alpha: penalty on the squared weights, added to the sum of all losses, as in scikit-learn's `Ridge`.
+        l2: the same penalty, but added to the mean loss.
+        categories: numeric columns to treat as categories.
+        standardize: scale each feature to mean 0 and variance 1. On by default, except for sparse features.
+        missing: what to do with empty cells: `"error"`, `"drop"` the row, or use the `"mean"`.
+        workers: number of worker processes. By default, short trainings run in this process. The result is the same.
+        random_state: seed for the initial weights and the order of rows.
+        warm_start: start each `fit` from the result of the previous one. New classes are added to the earlier ones.
+        early_stopping: `fit` ends after this many validations in a row without a lower loss; 0: never. The model is
+            validated after each epoch, on `eval_set` if given, or else on a held-out tenth of the rows.
+        class_weight: weights by class, or `"balanced"`.
+        settings: other keys of a job, such as `{"optimizer": "sgd", "mode": "async"}`.
+
+    Attributes:
+        classes_: the labels, in the order of `predict_proba`.
+        model_: the trained model, see `TrainedModel`, which can be saved without scikit-learn.
+        loss_curve_: the training loss of each step.
+        validation_scores_: a dict for each validation, with the epoch, the loss and other scores such as `accuracy`.
+    """
+
+    _linear_model, _output = "logistic_regression", "classes"
+
+    class_weight: Any = None
+
+    def fit(self, X: Any, y: Any, sample_weight: Any = None, eval_set: Any = None) -> Self:
+        """Train on a table or array X, shape (n, features), and labels y, shape (n,).
+
+        Args:
+            X: the features.
+            y: the labels.
+            sample_weight: the weight of each row.
+            eval_set: validation data `(X_val, y_val)`, or `(X_val, y_val, weights)`. The model is scored on it after
+                each epoch, and keeps the parameters with the lowest loss.
+        """
+        start = self._begin_fit()
+        known = None
+        X, y = self._checked(X, y, reset=start is None)
+        if start is not None:
+            is_alike = y.dtype.kind == self.classes_.dtype.kind
+            known = np.union1d(self.classes_, y) if is_alike else self.classes_
+            # Renumber the earlier classes by their positions among all classes.
+            start = start.with_classes(np.searchsorted(known, self.classes_))
+        rows, validation = self._with_validation(self._rows_to_learn(X, y, sample_weight), eval_set)
+        return self._fit_classes(rows, validation, known, start, self.epochs)
+
+    def partial_fit(self, X: Any, y: Any, classes: Any = None, sample_weight: Any = None) -> Self:
+        """Train for one more epoch, on these rows. The first call needs all classes and fixes the scaling."""
+        is_first = not hasattr(self, "model_")
+        if is_first and classes is None:
+            raise ValueError("the first call of partial_fit needs classes, a list of all labels that can occur")
+        X, y = self._checked(X, y, reset=is_first)
+        rows = self._rows_to_learn(X, y, sample_weight)
+        if is_first:
+            self._check_first_part(rows)
+            return self._fit_classes(rows, None, np.unique(classes), None, 1)
+        if classes is not None and not np.array_equal(np.unique(classes), self.classes_):
+            raise ValueError(f"classes are {classes}, but the first call had {self.classes_}")
+        return self._fit_classes(rows, None, self.classes_, self._trained, 1)
+
+    def _fit_classes(
+        self, rows: _Rows, validation: _Rows | None, known: Any, start: TrainedModel | None, epochs: float | None
+    ) -> Self:
+        x, y, weights = rows
+        classes = np.unique(y) if known is None else known
+        if len(classes) < 2:
+            raise ValueError(f"y has only one class, {classes[0]!r}; at least 2 classes are expected")
+        if not np.isin(y, classes).all():
+            raise ValueError(f"y has labels that are not among the known classes {classes}")
+        rows = x, np.searchsorted(classes, y), weights
+        if validation is not None:
+            x_val, y_val, weights_val = validation
+            if unknown := y_val[~np.isin(y_val, classes)].tolist():
+                raise ValueError(f"eval_set has the label {unknown[0]!r}, which y does not have: leave out such rows")
+            validation = x_val, np.searchsorted(classes, y_val), weights_val
+        if start is None and known is not None:
+            # Start from a model that has no parameters, but knows all classes and these rows' columns and scaling.
+            with self._job_on(*rows) as (job, access):
+                start = TrainedModel(Mlp(), job, read_encoding(job, access), {}).with_classes(np.arange(len(known)))
+        self._fit(rows, validation, start, epochs, **self._class_weight(classes))
+        self.classes_ = classes
+        self.model_ = self._named(self._trained.with_classes(classes))
+        return self
+
+    def _class_weight(self, classes: NDArray[Any]) -> dict[str, Any]:
+        """Return the setting `class_weight` for the class numbers, which the model learns instead of the labels."""
+        if self.class_weight is None:
+            return {}
+        if isinstance(self.class_weight, str):
+            return {"class_weight": self.class_weight}
+        return {"class_weight": dict(enumerate(compute_sample_weight(self.class_weight, classes).tolist()))}
+
+    def predict(self, X: Any) -> NDArray[Any]:
+        """Return the class of each row."""
+        check_is_fitted(self)
+        return np.asarray(self.classes_[self._trained.predict(self._checked(X, reset=False))])
+
+    def predict_proba(self, X: Any) -> NDArray[Any]:
+        """Return the probability of each class for each row, shape (n, classes)."""
+        check_is_fitted(self)
+        return self.model_.predict_proba(self._checked(X, reset=False))
+
+    def decision_function(self, X: Any) -> NDArray[np.float64]:
+        """Return the log-probabilities, shape (n, classes), or for two classes the log-odds of the second class,
+        shape (n,)."""
+        found = self.predict_proba(X)
+        # A probability of 0 has no logarithm.
+        logs = np.log(np.maximum(found, np.finfo(found.dtype).tiny), dtype=np.float64)
+        return np.asarray(logs[:, 1] - logs[:, 0] if len(self.classes_) == 2 else logs)
+
+
+@dataclass(eq=False, repr=False)
+class Regressor(RegressorMixin, _Estimator):  # type: ignore[misc]
+    """A regressor that can train on several processes.
+
+    The arguments are those of `Classifier`, without `class_weight`. With `hidden=()`, it is a linear regression.
+
+    Args:
+        loss: `"squared"`, `"huber"`, `"absolute"`, `"quantile"` or `"poisson"`. Your own `model` has its own loss.
+        quantile: with the loss `"quantile"`, the share of labels below the predictions.
+
+    Attributes:
+        model_: the trained model, see `TrainedModel`, which can be saved without scikit-learn.
+        loss_curve_: the training loss of each step.
+        validation_scores_: a dict for each validation, with the epoch, the loss, `rmse` and `r2`.
+    """
+
+    _linear_model, _output = "linear_regression", "value"
+
+    loss: str = "squared"
+    quantile: float = 0.5
+
+    def _options(self) -> dict[str, Any] | None:
+        options = super()._options()
+        given = {"loss": (self.loss, "squared"), "quantile": (self.quantile, 0.5)}
+        chosen = {name: value for name, (value, default) in given.items() if value != default}
+        if options is None and chosen:
+            raise ValueError(f"{' and '.join(chosen)} cannot be combined with model, which has its own loss")
+        # Without its name, the loss of a warm start would be that of the earlier model.
+        return None if options is None else options | {name: value for name, (value, _) in given.items()}
+
+    def fit(self, X: Any, y: Any, sample_weight: Any = None, eval_set: Any = None) -> Self:
+        """Train on a table or array X, shape (n, features), and values y, shape (n,).
+
+        Args:
+            X: the features.
+            y: the values.
+            sample_weight: the weight of each row.
+            eval_set: validation data `(X_val, y_val)`, or `(X_val, y_val, weights)`. The model is scored on it after
+                each epoch, and keeps the parameters with the lowest loss.
+        """
+        start = self._begin_fit()
+        X, y = self._checked(X, y, reset=start is None)
+        rows = self._rows_to_learn(X, np.asarray(y, np.float64), sample_weight)
+        rows, validation = self._with_validation(rows, eval_set)
+        return self._fit_values(rows, validation, start, self.epochs)
+
+    def partial_fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
+        """Train for one more epoch, on these rows. The first call fixes the scaling."""
+        start = getattr(self, "_trained", None)
+        X, y = self._checked(X, y, reset=start is None)
+        rows = self._rows_to_learn(X, np.asarray(y, np.float64), sample_weight)
+        if start is None:
+            self._check_first_part(rows)
+        return self._fit_values(rows, None, start, 1)
+
+    def _fit_values(
+        self, rows: _Rows, validation: _Rows | None, start: TrainedModel | None, epochs: float | None
+    ) -> Self:
+        self._fit(rows, validation, start, epochs)
+        self.model_ = self._named(self._trained)
+        return self
+
+    def predict(self, X: Any) -> NDArray[Any]:
+        """Return the value of each row."""
+        check_is_fitted(self)
+        return self.model_.predict(self._checked(X, reset=False))
+
+    def _linear(self) -> tuple[NDArray[np.float64], Any]:
+        weights, intercepts = super()._linear()
+        # The intercept is a scalar, as in LinearRegression.
+        return weights[0], intercepts[0]
+
+
+@contextmanager
+def _value_errors() -> Iterator[None]:
+    """Raise the error that scikit-learn expects for invalid data."""
+    try:
+        yield
+    except RequestError as error:
+        raise ValueError(str(error)) from error
+
+
+def _check_labels(y: NDArray[Any]) -> None:
+    """Refuse missing labels (None or NaN), even among strings."""
+    found: list[Any] = y.tolist() if y.dtype.kind in "Of" else []
+    empty = [row for row, each in enumerate(found) if each is None or each != each]
+    if len(empty):
+        raise ValueError(
+            f"y is empty (NaN) in {len(empty)} of {len(y)} rows, such as row {empty[0]}: leave out these rows"
+        )
+
+
+def _unmasked(values: Any) -> Any:
+    """Replace the masked cells of a masked array with NaN, because scikit-learn ignores the mask."""
+    return np.ma.filled(values.astype(np.float64), np.nan) if isinstance(values, np.ma.MaskedArray) else values
+
+
+def _is_mixed(x: Any) -> bool:
+    """Return whether x is a pandas or polars table with columns that are not numeric, or a pyarrow table."""
+    if hasattr(x, "dtypes") and hasattr(x, "columns"):
+        # polars dtypes have `is_numeric`, and pandas dtypes have numpy's `kind`.
+        return not all(
+            each.is_numeric() if hasattr(each, "is_numeric") else getattr(each, "kind", "O") in "biuf"
+            for each in x.dtypes
+        )
+    return hasattr(x, "column_names")
+
+
+def _seed(random_state: Any) -> int:
+    """Return a seed for an integer, a numpy `RandomState` or None."""
+    if random_state is None:
+        return 0
+    if isinstance(random_state, int | np.integer):
+        return int(random_state)
+    return int(random_state.randint(2**31))

@@ -1,0 +1,66 @@
+"""Converts the parameters of a built-in linear model between training and the units of the data.
+
+Training sees standardised features and labels. Users get slopes and intercepts that apply to their data as it is:
+in results, in files, and from `Client.pull`. The parameters of all other models are the same on both sides.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from paramserver.tabular.encoding import Encoding
+from paramserver.tabular.shards.label_statistics import label_scaling
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.layout import Array
+
+LINEAR_MODELS = frozenset({"linear_regression", "logistic_regression", "softmax_regression"})
+
+
+def is_converted(job: Job) -> bool:
+    """Return whether the parameters that a job trains differ from those in the units of its data."""
+    return job.task.use in LINEAR_MODELS and (job.data.standardize or job.data.standardize_label)
+
+
+def has_linear_shapes(theta: Mapping[str, Array], encoding: Encoding) -> bool:
+    """Return whether parameters can be those of a linear model with the features of `encoding`."""
+    if not {"w", "b"} <= theta.keys():
+        return False
+    return theta["w"].shape[:1] == (encoding.features,) and theta["b"].shape == (theta["w"].shape[1:] or (1,))
+
+
+def to_data_units(job: Job, encoding: Encoding, theta: Mapping[str, Array]) -> dict[str, Array]:
+    """Return trained parameters in the units of the data.
+
+    Converted parameters are float64, because the intercept may cancel large products, as with dates.
+    """
+    return unscaled(encoding, theta) if is_converted(job) and theta else dict(theta)
+
+
+def unscaled(encoding: Encoding, theta: Mapping[str, Array], has_values: bool = True) -> dict[str, Array]:
+    """Return the parameters `w`, shape (features,) or (features, outputs), and `b` for unscaled features and labels.
+
+    `has_values` is False if the labels are classes, which are never scaled.
+    """
+    features = encoding.scales()
+    mean, deviation = (has_values and label_scaling(encoding.stats)) or (0.0, 1.0)
+    # The limit of a robust loss has the unit of the labels too.
+    converted = {name: values.astype(np.float64) * deviation for name, values in theta.items()}
+    w = np.ascontiguousarray((converted["w"].T / features.std).T)
+    return converted | {"w": w, "b": converted["b"] + mean - _dot(w, features.mean)}
+
+
+def to_training_units(job: Job, encoding: Encoding, theta: Mapping[str, Array]) -> dict[str, Array]:
+    """Return the parameters that the model computes with, in the job's dtype: the inverse of `to_data_units`."""
+    if not is_converted(job) or not theta:
+        return dict(theta)
+    features, w = encoding.scales(), theta["w"]
+    mean, deviation = label_scaling(encoding.stats) or (0.0, 1.0)
+    converted = {**theta, "w": (w.T * features.std).T, "b": theta["b"] - mean + _dot(w, features.mean)}
+    return {name: np.ascontiguousarray(values / deviation, job.train.dtype) for name, values in converted.items()}
+
+
+def _dot(w: Array, mean: Array) -> Array:
+    # Not `np.dot`, whose last bits depend on the number of threads.
+    return np.asarray(np.add.reduce(w.T * mean, axis=-1))

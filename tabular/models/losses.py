@@ -1,0 +1,176 @@
+"""Losses that several models share, each with its gradient."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Self, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.models.batches import Batch
+from paramserver.models.model import Params
+from paramserver.tabular.models.option_checks import check_l2
+
+#: Number of examples in a block, small enough to fit in the cache.
+_BLOCK = 1 << 14
+#: Number of factors that share one logarithm. Each is at most 2, so their product cannot overflow.
+_FACTORS = 256
+#: A mean up to this value is recomputed precisely, see `_sum_of_log1p`.
+_TINY = 1e-4
+
+#: Maps the scores, labels and weights of examples to their mean loss and its gradient with respect to the scores.
+Loss: TypeAlias = Callable[[NDArray[Any], NDArray[Any], NDArray[Any] | None], tuple[float, NDArray[Any]]]
+
+
+def cross_entropy(
+    scores: NDArray[Any], labels: NDArray[np.int64], weights: NDArray[Any] | None = None
+) -> tuple[float, NDArray[Any]]:
+    """Return the mean of −log softmax(scores)[label], and its gradient with respect to the scores.
+
+    Args:
+        scores: Floats, shape (n, classes); overwritten with the gradient.
+        labels: Class numbers, shape (n,).
+        weights: The weight of each example, shape (n,); None: all are 1.
+    """
+    rows = np.arange(len(labels))
+    scores -= np.maximum.reduce(scores, axis=1, keepdims=True)
+    chosen = scores[rows, labels]
+    np.exp(scores, out=scores)
+    total = np.add.reduce(scores, axis=1)
+    losses = np.log(total) - chosen
+    scores /= total[:, None]
+    scores[rows, labels] -= 1
+    if weights is not None:
+        losses *= weights
+        scores *= weights[:, None]
+    scores /= len(labels)
+    return float(np.add.reduce(losses, dtype=np.float64)) / len(labels), scores
+
+
+def softmax(scores: NDArray[Any]) -> NDArray[Any]:
+    """Return the probability of each class from scores, shape (n, classes)."""
+    exponents = np.exp(scores - scores.max(axis=1, keepdims=True))
+    return np.asarray(exponents / exponents.sum(axis=1, keepdims=True))
+
+
+def two_classes(scores: NDArray[Any]) -> NDArray[Any]:
+    """Return the probabilities of class 0 and 1, shape (n, 2), from the logits of class 1, shape (n,)."""
+    return softmax(np.column_stack([np.zeros_like(scores), scores]))
+
+
+class Penalised:
+    """A model with the option `l2` or `alpha`."""
+
+    def without_penalties(self) -> Self:
+        """Return a copy whose loss has no penalties, which say nothing about the predictions."""
+        bare = copy.copy(self)
+        vars(bare).update(dict.fromkeys({"l2", "alpha"} & vars(self).keys(), 0.0))
+        return bare
+
+
+@dataclass(frozen=True, kw_only=True)
+class Penalty(Penalised):
+    """The options of a model that keep its weights small."""
+
+    #: The penalty on the mean loss, λ in λ · ‖w‖².
+    l2: float = 0.0
+    #: The penalty on the sum of the losses of all rows, as in scikit-learn's Ridge: λ is `alpha` / rows.
+    alpha: float = 0.0
+
+    def __post_init__(self) -> None:
+        check_l2(self.l2)
+        check_l2(self.alpha, "alpha")
+
+    def _has_only_layers(self, params: Params) -> bool:
+        """Return whether the layers make up the whole gradient. A user's subclass may change the loss."""
+        is_built_in = type(self).__module__.startswith("paramserver.")
+        return is_built_in and not (self.l2 or self.alpha or "scale" in params)
+
+
+def penalise(options: Penalty, batch: Batch, w: NDArray[Any], grad: NDArray[Any], *, of_two: bool = False) -> float:
+    """Return λ · ‖w‖² and add its gradient, 2 · λ · w, to `grad` in place.
+
+    `of_two` means that `w` has a column for each of two classes, so only the difference of the columns matters. `alpha`
+    then penalises this difference, whose squared norm is twice ‖w‖².
+    """
+    l2 = _strength(options, batch, of_two)
+    if not l2:
+        return 0.0
+    grad += 2 * l2 * w
+    return l2 * float(np.sum(np.square(w), dtype=np.float64))
+
+
+def _strength(options: Penalty, batch: Batch, of_two: bool) -> float:
+    """Return λ."""
+    return options.l2 + options.alpha * (1 + of_two) / (batch.total or batch.n)
+
+
+def linear_curvature(options: Penalty, params: Params, weight: str, batch: Batch, of_score: float) -> Params:
+    """Return the second derivative of the loss of a linear model with respect to each parameter.
+
+    Args:
+        options: the penalties.
+        params: the parameters. All but the weights get the curvature of the intercept.
+        weight: the name of the weights, whose shape is (features,) or (features, outputs).
+        batch: the examples.
+        of_score: the second derivative of the loss of an example with respect to its score.
+    """
+    x, weights = batch.flat, batch.weights
+    each = np.ones(batch.n, batch.y.dtype) if weights is None else weights
+    if isinstance(x, np.ndarray):
+        squares = np.einsum("ij,ij,i->j", x, x, each)
+    else:
+        squares = np.bincount(x.indices, np.square(x.data) * np.repeat(each, np.diff(x.indptr)), x.shape[1])
+    of_intercept = of_score / batch.n * float(each.sum())
+    found = {name: np.full_like(values, of_intercept) for name, values in params.items()}
+    of_two = params[weight].shape[1:] == (2,)
+    found[weight].T[:] = of_score / batch.n * squares + 2 * _strength(options, batch, of_two)
+    return found
+
+
+def log_loss(
+    scores: NDArray[Any], labels: NDArray[np.int64], weights: NDArray[Any] | None = None
+) -> tuple[float, NDArray[Any]]:
+    """Return the mean log loss of scores, shape (n,), for class numbers 0 and 1, and the gradient of this loss."""
+    total, slopes = 0.0, np.empty_like(scores)
+    for start in range(0, len(scores), _BLOCK):
+        block = slice(start, start + _BLOCK)
+        # 1 for class 0 and −1 for class 1, so that `signed` is above 0 for a wrong prediction.
+        sign = 1 - 2 * (labels[block] > 0).astype(scores.dtype)
+        signed = sign * scores[block]
+        # The loss log(1 + e^signed) and its slope, without an e^x that could overflow.
+        tail = np.exp(-np.abs(signed))
+        slope = np.maximum(tail, signed > 0)
+        slope /= 1 + tail
+        slope *= sign
+        np.maximum(signed, 0, out=signed)
+        if weights is None:
+            total += _sum_of_log1p(tail) + float(np.add.reduce(signed, dtype=np.float64))
+        else:
+            signed += np.log1p(tail)
+            total += float(np.dot(signed, weights[block]))
+            slope *= weights[block]
+        slopes[block] = slope
+    slopes /= len(scores)
+    return total / len(scores), slopes
+
+
+def _sum_of_log1p(values: NDArray[Any]) -> float:
+    """Return the sum of log(1 + x) over numbers from 0 to 1, with one logarithm for many of them."""
+    rest = len(values) % _FACTORS
+    products = np.multiply.reduce((1 + values[rest:]).reshape(_FACTORS, -1).astype(np.float64), axis=0)
+    total = float(np.add.reduce(np.log(products)) + np.add.reduce(np.log1p(values[:rest]), dtype=np.float64))
+    # If x is tiny, 1 + x loses most of its digits.
+    return total if total > _TINY * len(values) else float(np.add.reduce(np.log1p(values), dtype=np.float64))
+
+
+def squared_loss(
+    scores: NDArray[Any], y: NDArray[Any], weights: NDArray[Any] | None = None
+) -> tuple[float, NDArray[Any]]:
+    """Return the mean squared error of scores, shape (n,), and its gradient with respect to the scores."""
+    residual = scores - y
+    weighted = residual if weights is None else residual * weights
+    return float(np.mean(residual * weighted, dtype=np.float64)), weighted * (2 / len(scores))

@@ -1,0 +1,187 @@
+"""A multi-layer perceptron in numpy, with analytic gradients; x may be dense or csr."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.models.batches import Batch
+from paramserver.models.model import Axes, Layer, Params
+from paramserver.tabular.models.losses import cross_entropy, linear_curvature, penalise, softmax
+from paramserver.tabular.models.option_checks import check_choice, check_count, describe_classes
+from paramserver.tabular.models.value_loss import LossOptions
+from paramserver.wire.errors import ModelError
+
+ACTIVATIONS = ("relu", "tanh")
+OUTPUTS = ("auto", "classes", "value")
+
+
+@dataclass(frozen=True)
+class Mlp(LossOptions):
+    """Fully connected layers: softmax and cross-entropy for class labels, otherwise one output and a regression loss.
+
+    Layer i has the tensors `w{i}` (inputs, outputs) and `b{i}` (outputs,). Initial weights are normally distributed
+    with variance 2 / inputs before a relu (He et al. 2015) and 2 / (inputs + outputs) before a tanh and at
+    the output (Glorot and Bengio 2010), initial biases are zero. The bias of a predicted value starts in the middle of
+    the labels of the batch, so that labels far from zero do not make the first steps too long. The loss is a mean over
+    the batch, plus (l2 + alpha / rows) · ‖w‖² of all weights.
+    """
+
+    hidden: Sequence[int] = (256,)
+    activation: str = "relu"
+    #: Kind of the output. "auto": the type of the labels decides, see `wire.statistics.labels`. Any `loss` but
+    #: "squared" implies that the output is a value.
+    output: str = "auto"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if not isinstance(self.hidden, list | tuple):
+            raise ModelError(f"option 'hidden' is {self.hidden!r}; a list of layer sizes is expected, such as [256]")
+        for size in self.hidden:
+            check_count("hidden", size, least=1)
+        check_choice("activation", self.activation, ACTIVATIONS)
+        check_choice("output", self.output, OUTPUTS)
+        if self.output == "classes" and self.loss != "squared":
+            raise ModelError(f"loss = {self.loss!r} is for values: remove it, or set output='value'")
+
+    def init(self, rng: np.random.Generator, batch: Batch) -> Params:
+        """Return random weights, and biases at zero or in the middle of the labels.
+
+        Raises:
+            ModelError: if the labels do not fit `output`, or could be either classes or values.
+        """
+        if self.output == "auto" and self.loss == "squared" and batch.kind == "unknown":
+            raise ModelError(
+                f"the label has {batch.classes} different whole numbers, which may be values or classes: set the "
+                'option output = "value" or output = "classes" of mlp'
+            )
+        if self.output == "classes" and not batch.classes:
+            raise ModelError(
+                f"mlp with output = 'classes' needs whole numbers as labels; found {describe_classes(batch)}"
+            )
+        batch = batch.standardized()
+        sizes = [batch.flat.shape[1], *self.hidden, batch.classes if self.classifies(batch) else 1]
+        params: Params = {}
+        for layer, (inputs, outputs) in enumerate(pairwise(sizes)):
+            before_relu = self.activation == "relu" and layer < len(self.hidden)
+            deviation = (2 / inputs if before_relu else 2 / (inputs + outputs)) ** 0.5
+            # Without hidden layers the loss is convex, and random weights would only have to be unlearnt.
+            weights = deviation * rng.standard_normal((inputs, outputs)) * bool(self.hidden)
+            params[f"w{layer}"] = weights.astype(batch.y.dtype)
+            params[f"b{layer}"] = np.zeros(outputs, batch.y.dtype)
+        if not self.classifies(batch):
+            params[f"b{len(self.hidden)}"][:], own = self.value_loss.start(batch)
+            params |= own
+        return params
+
+    def loss_and_grad(self, params: Params, batch: Batch, out: Params | None = None) -> tuple[float, Params]:
+        """Return the loss and its gradient, by back-propagation; the gradient is written to `out` if given."""
+        grad: Params = {} if out is None else out
+        loss, layers = self._backward(params, batch, grad)
+        for w, b, inputs, delta in layers:
+            grad[w] = _product(inputs.T, delta, grad.get(w))
+            grad[b] = np.add.reduce(delta, axis=0, out=grad.get(b))
+            loss += penalise(self, batch, params[w], grad[w], of_two=not self.hidden and delta.shape[1] == 2)
+        return loss, grad
+
+    def loss_unit(self, batch: Batch) -> float:
+        """Return the factor that converts the loss to the unit of the labels."""
+        return 1.0 if self.classifies(batch) else self.value_loss.unit(batch)
+
+    def dense_layers(self, params: Params, batch: Batch) -> list[Layer] | None:
+        """Return the layers, the last one first; None if the loss has other terms."""
+        if not self._has_only_layers(params):
+            return None
+        return self._backward(params, batch, {})[1]
+
+    def _backward(self, params: Params, batch: Batch, grad: Params) -> tuple[float, list[Layer]]:
+        """Return the loss and the layers. If the loss has its own parameters, their gradient is put in `grad`."""
+        *inputs, output = self._forward(params, batch)
+        if self.classifies(batch):
+            loss, delta = cross_entropy(output, batch.labels, batch.weights)
+        else:
+            of_values, grad_of_loss = self.value_loss.of(params, batch.n)
+            loss, delta = of_values(output[:, 0], batch.standardized().y, batch.weights)
+            delta = delta[:, None]
+            grad |= grad_of_loss
+        layers = []
+        for layer in reversed(range(len(inputs))):
+            layers.append(Layer(f"w{layer}", f"b{layer}", inputs[layer], delta))
+            if layer:
+                delta = delta @ params[f"w{layer}"].T
+                delta *= self._slope(inputs[layer])
+        return loss, layers
+
+    def curvature(self, params: Params, batch: Batch) -> Params:
+        """Return the second derivative of the loss for each parameter, assuming equally likely classes.
+
+        Raises:
+            ModelError: if there are hidden layers.
+        """
+        if self.hidden:
+            raise ModelError("optimizer.curvature = true needs a linear model: mlp with the option hidden = []")
+        share = 1 / params["b0"].size
+        is_class = self.classifies(batch)
+        of_score = share * (1 - share) if is_class else self.value_loss.curvature(params, params["b0"][0])
+        return linear_curvature(self, params, "w0", batch, of_score)
+
+    def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
+        """Return class numbers or values, shape (n,)."""
+        output = self._forward(params, batch)[-1]
+        return np.argmax(output, axis=1) if self.classifies(batch) else self.value_loss.predict(output[:, 0], batch)
+
+    def predict_proba(self, params: Params, batch: Batch) -> NDArray[Any]:
+        """Return the probability of each class, shape (n, classes)."""
+        if not self.classifies(batch):
+            raise ModelError("this mlp predicts values, which have no probabilities")
+        return softmax(self._forward(params, batch)[-1])
+
+    def axes(self, batch: Batch) -> Axes:
+        """Return the axes: the first layer has weights for each feature, and the last an output for each class."""
+        last, output = len(self.hidden), "classes" if self.classifies(batch) else None
+        first = {"w0": ("features", None)} if last else {}
+        return first | {f"w{last}": (None if last else "features", output), f"b{last}": (output,)}
+
+    def classifies(self, batch: Batch) -> bool:
+        """Return whether the labels are classes and not values; see `output`."""
+        if self.loss != "squared":
+            return False
+        return batch.classes > 0 and (self.output == "classes" or (self.output == "auto" and batch.kind == "classes"))
+
+    def _forward(self, params: Params, batch: Batch) -> list[Any]:
+        """Return the input of every layer, followed by the output before any softmax."""
+        values = [batch.flat]
+        for layer in range(len(self.hidden) + 1):
+            value = np.asarray(values[-1] @ params[f"w{layer}"])
+            value += params[f"b{layer}"]
+            if layer < len(self.hidden):
+                self._activate(value)
+            values.append(value)
+        return values
+
+    def _activate(self, values: NDArray[Any]) -> None:
+        if self.activation == "relu":
+            # Comparing with a row of zeros is three times as fast as comparing with the scalar 0.
+            np.maximum(values, np.zeros(values.shape[-1], values.dtype), out=values)
+        else:
+            np.tanh(values, out=values)
+
+    def _slope(self, activated: NDArray[Any]) -> NDArray[Any]:
+        """Return the derivative of the activation at these output values."""
+        return activated > 0 if self.activation == "relu" else 1 - np.square(activated)
+
+
+def _product(inputs: Any, delta: NDArray[Any], out: NDArray[Any] | None) -> NDArray[Any]:
+    """Return `inputs`, dense or sparse, times `delta`, in `out` if given."""
+    if isinstance(inputs, np.ndarray):
+        return np.matmul(inputs, delta, out=out)
+    product = np.asarray(inputs @ delta)
+    if out is None:
+        return product
+    np.copyto(out, product)
+    return out

@@ -1,0 +1,200 @@
+"""Models for sparse data, with one embedding row per feature. The keys are the column indices of the csr matrix x."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.models.batches import Batch
+from paramserver.models.model import Axes, Params
+from paramserver.tabular.models.losses import Penalised, log_loss, squared_loss, two_classes
+from paramserver.tabular.models.online_learning import learn_scores
+from paramserver.tabular.models.option_checks import (
+    check_choice,
+    check_count,
+    check_l2,
+    check_scale,
+    describe_classes,
+)
+from paramserver.wire.errors import ModelError
+from paramserver.wire.tensors.embeddings import Keys, Table
+
+
+@dataclass(frozen=True)
+class SparseLogisticRegression:
+    """Mean log loss of two classes, labelled 0/1 or −1/+1, with one weight per feature in the table `w`.
+
+    Weights and `b` start at zero. With the optimizer `ftrl` this is the model of McMahan et al., "Ad Click Prediction:
+    a View from the Trenches", 2013, section 3, and with its `l1` above 0, the weights of
+    irrelevant features are exactly zero.
+
+    Warning: with other optimizers hardly any weight is zero. Interactions between features are not learned.
+    """
+
+    def tables(self) -> dict[str, Table]:
+        """Return the one table."""
+        return {"w": Table(2, memory=1)}
+
+    def keys(self, batch: Batch) -> dict[str, Keys]:
+        """Return the key of every stored entry of x."""
+        return {"w": _keys(batch)}
+
+    def init(self, rng: np.random.Generator, batch: Batch) -> Params:  # noqa: ARG002
+        """Return the intercept.
+
+        Raises:
+            ModelError: if the labels do not have two classes.
+        """
+        _check_two_classes("sparse_logistic_regression", batch)
+        return {"b": np.zeros(1, batch.y.dtype)}
+
+    def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
+        """Return the loss and its gradient."""
+        loss, delta = log_loss(_weighted_sum(params, batch) + params["b"], batch.labels, batch.weights)
+        each = batch.x.data * np.repeat(delta, np.diff(batch.x.indptr))
+        return loss, {"w": each[:, None], "b": delta.sum(keepdims=True)}
+
+    def learn(self, params: Params, places: dict[str, NDArray[np.int32]], batch: Batch, learning_rate: float) -> float:
+        """Learn example by example, and return the mean loss; see `online_learning`."""
+        return learn_scores(params, places, batch, learning_rate, is_logistic=True)
+
+    def axes(self, batch: Batch) -> Axes:  # noqa: ARG002
+        """Return no axes: only the tables grow."""
+        return {}
+
+    def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
+        """Return True."""
+        return True
+
+    def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
+        """Return class numbers 0 and 1, shape (n,)."""
+        return np.asarray(_weighted_sum(params, batch) + params["b"] > 0, dtype=np.int64)
+
+    def predict_proba(self, params: Params, batch: Batch) -> NDArray[Any]:
+        """Return the probability of each class, shape (n, classes)."""
+        return two_classes(_weighted_sum(params, batch) + params["b"])
+
+
+@dataclass(frozen=True)
+class FactorizationMachine(Penalised):
+    """Second-order factorization machine: a weight (table `w`) and `rank` factors (table `v`) for each feature.
+
+        s(x) = b + Σᵢ wᵢ·xᵢ + Σ_{i<j} ⟨vᵢ, vⱼ⟩·xᵢ·xⱼ
+
+    The loss is the log loss for labels of two classes, else the squared error; `loss` overrides this. Each example adds
+    `l2`·(Σᵢ wᵢ² + ‖vᵢ‖²) over its features. Weights start at zero, factors uniform in [−scale, scale).
+
+    Source: Rendle, "Factorization Machines", 2010, equation 1, computed as in lemma 3.1.
+
+    Warning: not convex; with scale = 0 all factors have a zero gradient and stay at zero.
+    """
+
+    rank: int = 8
+    scale: float = 0.05
+    l2: float = 0.0
+    loss: str = "auto"
+
+    def __post_init__(self) -> None:
+        check_count("rank", self.rank, least=1)
+        check_scale(self.scale)
+        check_l2(self.l2)
+        check_choice("loss", self.loss, ("auto", "logistic", "squared"))
+
+    def tables(self) -> dict[str, Table]:
+        """Return both tables."""
+        return {"w": Table(2, memory=1), "v": Table(self.rank + 1, self.scale, memory=1)}
+
+    def keys(self, batch: Batch) -> dict[str, Keys]:
+        """Return the key of every stored entry of x, for both tables."""
+        keys = _keys(batch)
+        return {"w": keys, "v": keys}
+
+    def init(self, rng: np.random.Generator, batch: Batch) -> Params:  # noqa: ARG002
+        """Return the intercept: zero, or the mean label of the batch for the squared error.
+
+        Raises:
+            ModelError: if the labels do not fit the loss.
+        """
+        if self.classifies(batch):
+            _check_two_classes("factorization_machine with loss = 'logistic'", batch)
+            return {"b": np.zeros(1, batch.y.dtype)}
+        return {"b": batch.mean_label}
+
+    def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
+        """Return the loss and its gradient."""
+        x, w, v = batch.x, params["w"], params["v"]
+        score, weighted, totals = self._forward(params, batch)
+        if self.classifies(batch):
+            loss, delta = log_loss(score, batch.labels, batch.weights)
+        else:
+            loss, delta = squared_loss(score, batch.y, batch.weights)
+        counts = np.diff(x.indptr)
+        each = (x.data * np.repeat(delta, counts))[:, None]
+        grad = {"w": each.copy(), "v": each * (np.repeat(totals, counts, axis=0) - weighted)}
+        if self.l2:
+            for name, rows in (("w", w), ("v", v)):
+                loss += self.l2 * float(np.sum(np.square(rows), dtype=np.float64)) / batch.n
+                grad[name] += (2 * self.l2 / batch.n) * rows
+        return loss, grad | {"b": delta.sum(keepdims=True)}
+
+    def learn(self, params: Params, places: dict[str, NDArray[np.int32]], batch: Batch, learning_rate: float) -> float:
+        """Learn example by example, and return the mean loss; see `online_learning`."""
+        return learn_scores(params, places, batch, learning_rate, self.classifies(batch), self.l2)
+
+    def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
+        """Return class numbers 0 and 1, or values, shape (n,)."""
+        score = self._forward(params, batch)[0]
+        return np.asarray(score > 0, dtype=np.int64) if self.classifies(batch) else score
+
+    def predict_proba(self, params: Params, batch: Batch) -> NDArray[Any]:
+        """Return the probability of each class, shape (n, classes)."""
+        if not self.classifies(batch):
+            raise ModelError("this factorization machine predicts values, which have no probabilities")
+        return two_classes(self._forward(params, batch)[0])
+
+    def _forward(self, params: Params, batch: Batch) -> tuple[NDArray[Any], NDArray[Any], NDArray[Any]]:
+        """Return the scores, vᵢ·xᵢ for each stored entry of x, and the sum of these for each example."""
+        x = batch.x
+        weighted = x.data[:, None] * params["v"]
+        totals = sum_rows(weighted, x.indptr)
+        pairs = np.square(totals).sum(axis=1) - sum_rows(np.square(weighted).sum(axis=1), x.indptr)
+        return _weighted_sum(params, batch) + pairs / 2 + params["b"], weighted, totals
+
+    def axes(self, batch: Batch) -> Axes:  # noqa: ARG002
+        """Return no axes: only the tables grow."""
+        return {}
+
+    def classifies(self, batch: Batch) -> bool:
+        """Return whether the labels are two classes and not values; see `loss`."""
+        return self.loss == "logistic" or (self.loss == "auto" and batch.kind == "classes" and batch.classes in (1, 2))
+
+
+def _weighted_sum(params: Params, batch: Batch) -> NDArray[Any]:
+    return sum_rows(batch.x.data * params["w"][:, 0], batch.x.indptr)
+
+
+def sum_rows(values: NDArray[Any], starts: NDArray[Any]) -> NDArray[Any]:
+    """Sum `values`, shape (entries, …), over each row of a csr matrix whose `indptr` is `starts`."""
+    sums = np.zeros((starts.size - 1, *values.shape[1:]), values.dtype)
+    # `reduceat` cannot sum an empty row.
+    filled = starts[1:] > starts[:-1]
+    if filled.any():
+        sums[filled] = np.add.reduceat(values, starts[:-1][filled], axis=0)
+    return sums
+
+
+def _keys(batch: Batch) -> Keys:
+    if isinstance(batch.x, np.ndarray):
+        raise ModelError(
+            "the features are dense; a model with tables needs sparse data: a scipy.sparse matrix, an svmlight file, "
+            "or a table with columns in `hash`"
+        )
+    return np.asarray(batch.x.indices, dtype=np.int64)
+
+
+def _check_two_classes(what: str, batch: Batch) -> None:
+    if batch.classes not in (1, 2):
+        raise ModelError(f"{what} needs labels 0/1 or -1/+1; found {describe_classes(batch)}")

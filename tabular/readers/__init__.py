@@ -1,0 +1,1 @@
+"""Opens files, functions and objects in memory as a `Source`. Start at `formats`."""

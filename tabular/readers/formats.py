@@ -1,0 +1,168 @@
+"""Opens a data source. Finds its format by its prefix, its suffix, or the first bytes of the file."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from numpy.typing import NDArray
+
+from paramserver.models.files.locations import downloaded, is_url, parts_of
+from paramserver.models.loading import session_objects
+from paramserver.models.loading.access import ANY_FILE, Access
+from paramserver.models.loading.error_text import detail, is_withheld
+from paramserver.tabular.columns.cells import Kind
+from paramserver.tabular.columns.column_roles import Choice, TrainingColumns
+from paramserver.tabular.readers.array_files import IdxSource, open_npy, open_npz
+from paramserver.tabular.readers.arrow_files import ArrowSource
+from paramserver.tabular.readers.builtin import open_builtin
+from paramserver.tabular.readers.foreign import refuse_foreign
+from paramserver.tabular.readers.memory import MemoryReader, open_function
+from paramserver.tabular.readers.npy_folder import DESCRIPTION, open_saved
+from paramserver.tabular.readers.text.csv_file import open_csv
+from paramserver.tabular.readers.text.streams import decompressor, open_decompressed, read_from
+from paramserver.tabular.readers.text.svmlight_file import open_svmlight
+from paramserver.tabular.source import ArraySource, Source
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import DataError
+from paramserver.wire.job.schema import DataSection, Job
+
+#: The suffixes of each format, and the first bytes of files with other names. If none matches, the file is csv.
+FORMATS = {
+    "npy": (".npy", rb"\x93NUMPY"),
+    "npz": (".npz", rb"PK\x03\x04"),
+    "arrow": (".parquet .pq .feather .arrow", rb"PAR1|ARROW1"),
+    "idx": ("", rb"(?s:\0\0[\x08-\x0e][\x01-\x08])"),
+    "svmlight": (".svm .svmlight .libsvm", rb"(?:\s*#[^\n]*\n)*\s*[-+.\deE]+[ \t]+(?:qid:\d+[ \t]+)?\d+:"),
+    "csv": (".csv .tsv", rb""),
+}
+OPENING_BYTES = 4096
+COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz", ".zst")
+TABLES = ("csv", "arrow")
+
+
+def open_source(source: str, label: str = "", access: Access = ANY_FILE, **choice: Any) -> Source:
+    """Open `builtin:NAME`, `module:function`, `file.py:function`, a file, several files of one table, or data in the
+    memory of this program, see `Access.objects`.
+
+    Args:
+        source: the name.
+        label: a column of a table, an array of a .npz file, or a file of labels.
+        access: the code and the data that the job may use.
+        choice: the other fields of `Choice`.
+
+    Raises:
+        DataError: if there is no such source, or it is malformed.
+    """
+    wanted = Choice(label=label, **choice)
+    if source in access.objects:
+        return MemoryReader(source.removeprefix(session_objects.PREFIX), wanted).source(access.objects[source])
+    if source.startswith("builtin:"):
+        return open_builtin(source, wanted)
+    path = downloaded(source, access) if is_url(source) else access.data_path(source)
+    try:
+        if path.is_file():
+            return _open_files(path, [path], access, wanted)
+        is_saved = (path / DESCRIPTION).is_file()
+        if parts := [*path.iterdir()] if is_saved else parts_of(path):
+            # A file of a folder may be a link to somewhere else. Downloaded files are no links.
+            for part in [] if is_url(source) else parts:
+                if not access.data_path(str(part.absolute())).is_file():
+                    raise DataError(f"{part}: a broken link, or a link to a folder; a file is expected")
+            return open_saved(path.name, path, wanted) if is_saved else _open_files(path, parts, access, wanted)
+    except PermissionError as error:
+        raise DataError(f"{path}: cannot be read: {error.strerror}") from None
+    if ":" not in source:
+        raise DataError(f"{path}: no such data file")
+    return open_function(source, access, wanted)
+
+
+def read_arrays(name: str, access: Access) -> tuple[NDArray[Any], NDArray[Any]] | None:
+    """Return the features and labels of a file in their own types and shapes; None if only a table can hold them."""
+    source = open_source(name, "", access)
+    return source.arrays if isinstance(source, ArraySource) else None
+
+
+def _open_files(path: Path, parts: Sequence[Path], access: Access, choice: Choice) -> Source:
+    # Spark writes empty parts.
+    kinds = {_format_of(part) for part in ([part for part in parts if part.stat().st_size] or parts)}
+    kind = min(kinds)
+    if len(parts) > 1 and (len(kinds) > 1 or kind not in TABLES):
+        raise DataError(
+            f"{path}: only csv files, or only Parquet and Feather files, can be parts of one table; found "
+            f"{' and '.join(sorted(kinds))}"
+        )
+    if kind in ("idx", "svmlight") and (choice.hash or choice.features or choice.ignore or choice.weight):
+        raise DataError(f"{path}: hash, features, ignore and weight name columns, but {kind} files have none")
+    try:
+        return _open_as(kind, path, parts, access, choice)
+    except DataError as error:
+        if not is_withheld() or kind != "csv" or all(_kinds_by_suffix(part) for part in parts):
+            raise
+        # Any text can be taken for the header of a table, so the message might quote a password.
+        raise DataError(f"{path}: cannot be read as data: {detail(error)}") from None
+
+
+def _open_as(kind: str, path: Path, parts: Sequence[Path], access: Access, choice: Choice) -> Source:
+    match kind:
+        case "npy":
+            return open_npy(parts[0], access, choice)
+        case "npz":
+            return open_npz(parts[0], choice)
+        case "arrow":
+            return ArrowSource(path, parts, choice)
+        case "idx":
+            return IdxSource(parts[0], choice, access)
+        case "svmlight":
+            return open_svmlight(parts[0], choice)
+        case _:
+            return open_csv(path, parts, choice)
+
+
+def _suffix_of(path: Path) -> str:
+    return (Path(path.stem).suffix if path.suffix.lower() in COMPRESSED_SUFFIXES else path.suffix).lower()
+
+
+def _kinds_by_suffix(path: Path) -> list[str]:
+    return [kind for kind, (suffixes, _) in FORMATS.items() if _suffix_of(path) in suffixes.split()]
+
+
+def _format_of(path: Path) -> str:
+    with open_decompressed(path) as file:
+        opening = read_from(file, OPENING_BYTES, path)
+    kind = (_kinds_by_suffix(path) or [kind for kind, (_, pattern) in FORMATS.items() if re.match(pattern, opening)])[0]
+    refuse_foreign(path, _suffix_of(path), opening, kind == "csv")
+    if kind in ("npy", "npz", "arrow") and decompressor(path):
+        raise DataError(f"{path}: a compressed {kind} file; decompress it first")
+    return kind
+
+
+def open_data(job: Job, access: Access = ANY_FILE, learnt: pb.DatasetStats | None = None) -> Source:
+    """Open the training data of a job. Do this once: it may call the user's function or scan a file.
+
+    Args:
+        job: the job.
+        access: the code and the data that the job may use.
+        learnt: the columns of earlier data, if this data must be read in the same way.
+
+    Raises:
+        DataError: if the source is missing or malformed.
+    """
+    choice = column_choice(job.data) if learnt is None else known_columns(job, learnt)
+    return open_source(job.data.source, job.data.label, access, **choice)
+
+
+def column_choice(data: DataSection) -> dict[str, Any]:
+    """Return which columns to read besides the label, as `open_source` takes it."""
+    keys = ("hash", "features", "ignore", "categories", "numbers", "weight")
+    return {key: getattr(data, key) for key in keys} | {"allow_missing": data.missing != "error"}
+
+
+def known_columns(job: Job, stats: pb.DatasetStats) -> dict[str, Any]:
+    """Return which columns to read from other data, so that it is read in the same way as the training data."""
+    kinds: dict[int, Kind] = {each.column: "category" for each in stats.categories if stats.features}
+    kinds |= dict.fromkeys(stats.dates, "date")
+    known = TrainingColumns(tuple(stats.columns), stats.label, kinds, bool(stats.names), stats.features)
+    return column_choice(job.data) | {"known": known}

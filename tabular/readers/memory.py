@@ -1,0 +1,260 @@
+"""Data in memory or from a function as a source: arrays, sparse matrices, tables, dicts of columns and records."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+
+from paramserver.models.examples import call_source
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.error_text import detail
+from paramserver.models.loading.user_code import load_object
+from paramserver.tabular.columns.cells import from_numpy, kind_of, numbers
+from paramserver.tabular.columns.column_roles import UNNAMED_LABEL, Choice, Columns, cleaned
+from paramserver.tabular.columns.column_types import Column
+from paramserver.tabular.columns.reader import TableReader, describe_labels
+from paramserver.tabular.readers.npy_folder import save
+from paramserver.tabular.source import ArraySource, LazySource, Source, check_has_rows, place_in
+from paramserver.tabular.sparse import as_csr
+from paramserver.wire.errors import DataError
+
+#: Number of rows at the start that determine which columns are text columns.
+SAMPLE_ROWS = 100
+
+#: The types that Arrow stores as numpy does, and booleans.
+PLAIN_TYPES = frozenset(map(np.dtype, "?bhilBHILfd"))
+
+
+def open_table(origin: str, data: Any, **choice: Any) -> ArraySource:
+    """Return data in memory as a source.
+
+    Args:
+        origin: what error messages call the data.
+        data: a pair (x, y), a triple (x, y, weights of the rows), or one table with the label in a column. Each is an
+            array, a list, a table or a column of pandas, polars, pyarrow or another library with
+            `__arrow_c_stream__`, a dict of columns, or a list of records. x can also be a scipy matrix. The index of a
+            pandas table is not used.
+        choice: the fields of `Choice`.
+
+    Raises:
+        DataError: if the data are malformed.
+    """
+    return MemoryReader(origin, Choice(**choice)).source(data)
+
+
+def write_table(folder: Path, table: ArraySource) -> str:
+    """Write a table to a folder of files that workers memory-map, and return the `data.source` of a job.
+
+    The files hold the chosen columns only, so the job needs no key that names columns.
+    """
+    save(folder, [table.read_rows(0, table.rows)], lambda _: table)
+    return str(folder)
+
+
+class MemoryReader:
+    """Reads one or several parts of the same data."""
+
+    def __init__(self, origin: str, choice: Choice) -> None:
+        self._origin, self._choice = origin, choice
+        self._reader: TableReader | None = None
+        self._start = 0
+        is_text = choice.known is not None and choice.known.has_text_label
+        #: The labels, if they are given separately from the features.
+        self._labels = Column(origin, "y", "category" if is_text else None)
+
+    def source(self, data: Any, start: int = 0) -> ArraySource:
+        """Return the rows of a part as a source, see `open_table`. `start` is its first row, for error messages."""
+        self._start = start
+        x, y, weights = (*data, None)[:3] if isinstance(data, tuple) and len(data) in (2, 3) else (data, None, None)
+        choice = self._choice
+        if y is not None:
+            known = choice.known and replace(choice.known, label="")
+            choice = replace(choice, label="", has_label=False, known=known)
+        names, columns = _columns(x)
+        source = self._from_columns(names, columns, choice) if columns else self._from_array(x, choice)
+        if y is not None and self._choice.has_label:
+            self._add_labels(source, y)
+        if weights is not None:
+            source.set_weights(as_array(self._origin, weights))
+        return source
+
+    def _place(self, row: int) -> str:
+        return place_in(self._origin)(self._start + row)
+
+    def _from_columns(self, header: Sequence[str], columns: Sequence[Any], choice: Choice) -> ArraySource:
+        if len({len(column) for column in columns}) > 1:
+            raise DataError(f"{self._origin}: the columns have different numbers of rows")
+        names = cleaned(header) or [*map(str, range(len(columns)))]
+        if self._reader is None:
+            described = Columns(self._origin, names, choice, has_header=bool(header))
+            self._reader = TableReader(described, self._place)
+        used = {name: columns[names.index(name)] for name in self._reader.names}
+        return self._reader.source(
+            self._reader.read({name: arrow_array(f"{self._origin}, column {name!r}", used[name]) for name in used})
+        )
+
+    def _from_array(self, x: Any, choice: Choice) -> ArraySource:
+        origin, kind = self._origin, type(x).__name__
+        is_sparse = hasattr(x, "tocsr")
+        if is_sparse:
+            x = as_csr(x)
+        elif isinstance(x, np.ma.MaskedArray):
+            x = np.ma.filled(x.astype(np.float64), np.nan)
+        else:
+            x = as_array(origin, x)
+        check_has_rows(origin, x)
+        if not x.shape or (choice.has_label and (is_sparse or x.ndim != 2)):
+            found = f"{kind} of shape {x.shape}" if x.shape else kind
+            raise DataError(f"{origin}: {found} found; a pair (features, labels) or a table with columns is expected")
+        needs_table = choice.hash or choice.categories or (choice.known is not None and choice.known.kinds)
+        if x.ndim == 2 and not is_sparse and (needs_table or x.dtype.kind == "O"):
+            return self._from_columns((), [*x.T], choice)
+        y: NDArray[Any] = np.zeros(x.shape[0])
+        label, weights = "", None
+        has_more = choice.known is not None and x.ndim == 2 and x.shape[1] != choice.known.features
+        if (
+            x.ndim == 2
+            and not is_sparse
+            and (choice.has_label or choice.features or choice.ignore or choice.weight or has_more)
+        ):
+            roles = Columns(origin, [*map(str, range(x.shape[1]))], choice, has_header=False).roles()
+            features = tuple(map(int, roles.features))
+            if roles.label is not None:
+                y, label = x[:, int(roles.label)], f"{UNNAMED_LABEL}{roles.label}"
+            weights = None if roles.weight is None else x[:, int(roles.weight)]
+            # A slice is a view, so a memory-mapped file is not copied.
+            is_range = features == tuple(range(features[0], features[-1] + 1))
+            x = x[:, slice(features[0], features[-1] + 1) if is_range else [*features]]
+        return ArraySource(
+            origin, x, y, (), label, weights=weights, allow_missing=choice.allow_missing, place=self._place
+        )
+
+    def _add_labels(self, source: ArraySource, y: Any) -> None:
+        """Add labels that are given separately from the features."""
+        names, columns = _columns(y)
+        name = names[0] if len(names) == 1 else str(getattr(y, "name", None) or "")
+        if columns:
+            several = [numbers(arrow_array(self._origin, column)) for column in columns if len(columns) > 1]
+            y = np.column_stack(several) if several else columns[0]
+        array = as_array(self._origin, y)
+        if array.ndim > 1:
+            source.set_labels(array, name)
+            return
+        is_plain = array.dtype.kind in "biuf" and not isinstance(y, np.ma.MaskedArray)
+        source.set_labels(
+            self._labels.read_labels(arrow_array(self._origin, array if is_plain else y), source.place), name
+        )
+        describe_labels(source, self._labels)
+
+
+def arrow_array(origin: str, values: Any) -> Any:
+    """Return a column as an Arrow array. A column of several types becomes text.
+
+    Raises:
+        DataError: if it cannot be read.
+    """
+    if isinstance(values, pa.Array | pa.ChunkedArray):
+        return values
+    if hasattr(values, "__arrow_c_stream__") and not hasattr(values, "iloc"):
+        return pa.chunked_array(values)
+    if isinstance(values, np.ma.MaskedArray):
+        return pa.array(values.data, mask=np.ma.getmaskarray(values))
+    if type(values) is np.ndarray and values.ndim == 1 and values.dtype in PLAIN_TYPES:
+        return from_numpy(values)
+    if str(getattr(values, "dtype", "")).startswith("period["):
+        # A pandas period counts as the date on which it starts.
+        values = getattr(values, "dt", values).to_timestamp()
+    try:
+        found = pa.array(values, from_pandas=True)
+        if not pa.types.is_dictionary(found.type) or kind_of(found.type.value_type) is not None:
+            return found
+        # The categories of pandas.cut are pairs of numbers.
+        values = np.asarray(values.astype(str).where(values.notna(), None))
+        return pa.array(values, pa.string())
+    except (pa.ArrowInvalid, pa.ArrowTypeError, pa.ArrowNotImplementedError) as error:
+        if as_array(origin, values).dtype.kind not in "OUST":
+            raise DataError(f"{origin}: cannot be read: {detail(error)}") from None
+        return pa.array([None if _is_missing(value) else str(value) for value in values], pa.string())
+
+
+def as_array(origin: str, values: Any) -> NDArray[Any]:
+    """Return values as an array.
+
+    Raises:
+        DataError: if rows have different lengths.
+    """
+    try:
+        array = np.asarray(values)
+        return array.astype(np.float64) if array.dtype == np.longdouble else array
+    except ValueError as error:
+        raise DataError(f"{origin}: the data cannot be converted to an array: {detail(error)}") from None
+
+
+def _columns(data: Any) -> tuple[list[str], list[Any]]:
+    """Return the names and the columns of a table; two empty lists if it is something else."""
+    if hasattr(data, "collect_schema") and hasattr(data, "collect"):
+        # A lazy polars query.
+        data = data.collect()
+    if hasattr(data, "iloc") and hasattr(data, "columns"):
+        return [*map(str, data.columns)], [data.iloc[:, index] for index in range(data.shape[1])]
+    if hasattr(data, "get_columns"):
+        return [*data.columns], data.get_columns()
+    if hasattr(data, "columns") and hasattr(data, "__arrow_c_stream__"):
+        table = pa.table(data)
+        return table.column_names, table.columns
+    if isinstance(data, Sequence) and len(data) and all(isinstance(row, Mapping) for row in data):
+        data = {name: [row.get(name) for row in data] for name in dict.fromkeys(name for row in data for name in row)}
+    if isinstance(data, Mapping):
+        return [*map(str, data)], [*data.values()]
+    return [], []
+
+
+def _is_missing(value: Any) -> bool:
+    # pandas.NA cannot be compared.
+    return value is None or type(value).__name__ in ("NAType", "NaTType") or value != value
+
+
+def open_function(name: str, access: Access, choice: Choice) -> Source:
+    """Return a function as a source.
+
+    A function without arguments returns all data, see `memory.open_table`. A function with the parameters `start` and
+    `stop` returns only these rows, and has an attribute with the total number of rows, as in `load.rows = 1_000_000`.
+
+    Raises:
+        DataError: if the function cannot be found, fails, or returns something wrong.
+    """
+    function = load_object(name, access, DataError)
+    if not callable(function):
+        raise DataError(f"{name!r} is of type {type(function).__name__}; a function is expected")
+    if {"start", "stop"} <= set(inspect.signature(function).parameters):
+        return RangeSource(name, function, choice)
+    return MemoryReader(repr(name), choice).source(call_source(name, function))
+
+
+class RangeSource(LazySource):
+    """A function with the parameters `start` and `stop`."""
+
+    def __init__(self, name: str, function: Callable[..., Any], choice: Choice) -> None:
+        self.place = place_in(repr(name))
+        rows = getattr(function, "rows", None)
+        if isinstance(rows, bool) or not isinstance(rows, int) or rows < 1:
+            raise DataError(
+                f"{name!r} takes start and stop, so it needs an attribute 'rows' of 1 or more; found {rows!r}"
+            )
+        self._name, self._function = name, function
+        self._reader = MemoryReader(repr(name), choice)
+        self.rows = rows
+        self._sample(SAMPLE_ROWS)
+
+    def _part(self, start: int, stop: int) -> ArraySource:
+        part = self._reader.source(call_source(self._name, self._function, start=start, stop=stop), start)
+        if part.rows != stop - start:
+            raise DataError(f"{self._name!r} returned {part.rows} rows for start={start}, stop={stop}")
+        return part

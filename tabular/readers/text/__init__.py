@@ -1,0 +1,1 @@
+"""Readers of text files: csv and svmlight."""

@@ -1,0 +1,115 @@
+"""The dialect of a csv file: the lines above the rows, the delimiter, the header and the decimal mark."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections.abc import Collection, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+from paramserver.tabular.readers.text.streams import single_spaced
+
+#: Ties go to the earlier delimiter: text often contains commas, but seldom the others.
+DELIMITERS = "\t;|,"
+#: Lines that some programs write above the header: comments, and the `sep=` line that tells Excel the delimiter.
+ABOVE = re.compile(r"\s*(#.*|sep=.?)?\s*")
+NUMBER = re.compile(r"\s*[-+]?(\d+[.,]?\d*|[.,]\d+)([eE][-+]?\d+)?\s*")
+#: A decimal comma. In a comma-delimited file, a comma before exactly three digits may separate thousands instead.
+DECIMAL_COMMA = re.compile(r"\s*[-+]?\d*,\d+\s*")
+QUOTED_COMMA = re.compile(r"\s*[-+]?\d*,(\d\d?|\d{4,})\s*")
+#: Number of rows that determine the dialect.
+SAMPLE_ROWS = 100
+YEARS = range(1900, 2101)
+
+
+class Dialect(NamedTuple):
+    """How to split the text of a file into rows and cells."""
+
+    #: A space stands for any number of spaces, see `single_spaced`.
+    delimiter: str
+    #: The decimal mark: a point or a comma.
+    decimal: str
+    #: Names of the columns; empty if there is no header.
+    names: tuple[str, ...]
+    #: Number of columns.
+    width: int
+    #: Number of lines above the first row, including the header.
+    lines_above: int
+
+
+def sniff(text: str, named: Collection[str] | None = ()) -> Dialect | None:
+    """Return the dialect of a file from its first rows; None if it has none.
+
+    Args:
+        text: the beginning of the file.
+        named: column names known from the user, another file or the training data; None if these have no header.
+    """
+    lines = [*io.StringIO(text, newline="")]
+    above = next((number for number, line in enumerate(lines) if not ABOVE.fullmatch(line)), len(lines))
+    found = {delimiter: _split(lines[above:], delimiter) for delimiter in DELIMITERS}
+    delimiter = max(DELIMITERS, key=lambda each: _fit([cells for _, cells in found[each]]))
+    if not found[delimiter]:
+        return None
+    if len(found[delimiter][0][1]) == 1 and (spaced := _split_at_spaces(lines[above:], named)):
+        delimiter, found = " ", {" ": spaced}
+    header_lines, first = found[delimiter][0]
+    rows = [cells for _, cells in found[delimiter] if len(cells) == len(first)]
+    has_header = _has_header(first, rows[1:], named)
+    comma = QUOTED_COMMA if delimiter == "," else DECIMAL_COMMA
+    return Dialect(
+        delimiter,
+        "," if any(comma.fullmatch(cell) for row in rows for cell in row) else ".",
+        tuple(first) if has_header else (),
+        len(first),
+        above + header_lines * has_header,
+    )
+
+
+def _split(lines: Sequence[str], delimiter: str) -> list[tuple[int, list[str]]]:
+    """Return the first rows, each with the number of its last line."""
+    reader = csv.reader(lines, delimiter=delimiter)
+    try:
+        return [*islice(((reader.line_num, cells) for cells in reader if any(map(str.strip, cells))), SAMPLE_ROWS)]
+    except csv.Error:
+        return []
+
+
+def _split_at_spaces(lines: Sequence[str], named: Collection[str] | None) -> list[tuple[int, list[str]]]:
+    """Return the first rows, as `_split` does. Return no rows if the spaces may be part of one column of text."""
+    rows = _split([single_spaced(line.encode()).decode() for line in lines], " ")
+    if not rows or len(rows[0][1]) == 1 or lines[0].strip() in (named or ()):
+        return []
+    return rows if any(NUMBER.fullmatch(cell) for _, cells in rows for cell in cells) else []
+
+
+def _fit(rows: Sequence[Sequence[str]]) -> int:
+    """Return how many rows have as many cells as the first; 0 if the first has only one."""
+    width = len(rows[0]) if rows else 0
+    return sum(len(row) == width for row in rows) if width > 1 else 0
+
+
+def _has_header(first: Sequence[str], below: Sequence[Sequence[str]], named: Collection[str] | None) -> bool:
+    """Return whether the first row is a header.
+
+    It is a header if a word has numbers below it, or if the row has only text and one of its cells does not recur in
+    its column. Numbers count as names if they are years above non-years, or pandas' default names 0, 1, 2, …
+    """
+    if {*map(str.strip, first)} & {*(named or ())}:
+        return True
+    numbers = [index for index, cell in enumerate(first) if NUMBER.fullmatch(cell)]
+    words = [index for index, cell in enumerate(first) if cell.strip() and index not in numbers]
+    if any(NUMBER.fullmatch(row[index]) for row in below for index in words):
+        return True
+    if not numbers:
+        return named is not None and any(all(row[index] != first[index] for row in below) for index in words)
+    found = [first[index].strip() for index in numbers]
+    if found == [*map(str, range(len(found)))]:
+        return len(found) > 2 - bool(words or not first[0])
+    return all(map(is_year, found)) and not any(is_year(row[index]) for row in below for index in numbers)
+
+
+def is_year(cell: str) -> bool:
+    """Return whether a cell is a year of the 20th or 21st century."""
+    return cell.strip().isdigit() and int(cell) in YEARS

@@ -1,0 +1,191 @@
+"""Reads csv files. The module `column_types` infers the types of their columns."""
+
+from __future__ import annotations
+
+import csv
+import io
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import Any, cast
+
+import pyarrow as pa
+from pyarrow import csv as arrow_csv
+
+from paramserver.models.loading.error_text import detail
+from paramserver.tabular.columns.column_roles import Choice, Columns, cleaned
+from paramserver.tabular.columns.reader import TableReader
+from paramserver.tabular.readers.npy_folder import cached_source
+from paramserver.tabular.readers.parts import Part
+from paramserver.tabular.readers.text.csv_dialect import NUMBER, is_year, sniff
+from paramserver.tabular.readers.text.streams import open_decompressed, open_single_spaced, read_from
+from paramserver.tabular.source import ArraySource, Rows, place_in
+from paramserver.wire.errors import DataError
+
+#: Number of bytes at the start of a file that determine its dialect.
+SNIFF_BYTES = 1 << 18
+#: Number of bytes that are parsed at once. The first block determines the types of the columns.
+BLOCK_BYTES = 1 << 24
+
+
+class CsvFile(Part):
+    """A csv file.
+
+    Args:
+        table: the file, folder or pattern that the user has named.
+        path: the file.
+        named: column names that are known, see `sniff`.
+
+    Raises:
+        DataError: if it is empty or not a csv file.
+    """
+
+    def __init__(self, table: Path, path: Path, named: Collection[str] | None) -> None:
+        with open_decompressed(path) as file:
+            head = read_from(file, SNIFF_BYTES, path)
+        # The last row may not be complete.
+        head = head if len(head) < SNIFF_BYTES else head[: head.rfind(b"\n") + 1]
+        try:
+            dialect = sniff(head.decode("utf-8-sig"), named)
+        except UnicodeDecodeError as error:
+            line = head.count(b"\n", 0, error.start) + 1
+            raise _not_utf8(f"{path}:{line}") from None
+        if dialect is None:
+            raise DataError(f"{path}: the file is empty; at least one row is expected")
+        self._dialect, self.decimal = dialect, dialect.decimal
+        self._open = open_single_spaced if dialect.delimiter == " " else open_decompressed
+        super().__init__(table, path, cleaned(dialect.names) or [*map(str, range(dialect.width))])
+        self.has_header = bool(dialect.names) or len(self.names) > dialect.width
+        self.notes: tuple[str, ...] = ()
+        if any(NUMBER.fullmatch(name) and not is_year(name) for name in dialect.names):
+            self.notes = (
+                f"{path.name}: the first line, {dialect.delimiter.join(dialect.names)}, is read as the header. If it "
+                "is a row, write column names above it",
+            )
+
+    def tables(self, names: Sequence[str]) -> Iterator[Any]:
+        """Yield all rows as Arrow tables with these columns, whose cells are text.
+
+        Raises:
+            DataError: with the line, if a row is malformed.
+        """
+        dialect = self._dialect
+        numbers = [*map(str, range(dialect.width))]
+        read = {numbers[self.names.index(name)]: name for name in self.own(names)}
+        options = {
+            "read_options": arrow_csv.ReadOptions(
+                column_names=numbers, skip_rows=dialect.lines_above, block_size=BLOCK_BYTES
+            ),
+            "parse_options": arrow_csv.ParseOptions(
+                delimiter=dialect.delimiter,
+                newlines_in_values=True,
+                invalid_row_handler=lambda row: "error" if row.text.strip() else "skip",
+            ),
+            "convert_options": arrow_csv.ConvertOptions(
+                column_types=dict.fromkeys(read, pa.string()),
+                include_columns=[*read],
+                null_values=[""],
+                strings_can_be_null=True,
+            ),
+        }
+        try:
+            with self._opened() as file, arrow_csv.open_csv(file, **options) as reader:
+                for batch in reader:
+                    yield self.with_folders(pa.Table.from_batches([batch]).rename_columns([*read.values()]))
+        except pa.ArrowInvalid as error:
+            raise self._explained(error) from None
+
+    def _opened(self) -> Any:
+        """Open the file. If it is small, drop the trailing empty rows that spreadsheets write."""
+        with self._open(self.path) as file:
+            content = read_from(file, BLOCK_BYTES, self.path)
+        if len(content) == BLOCK_BYTES:
+            return self._open(self.path)
+        filled = len(content.rstrip(f" \t\r\n{self._dialect.delimiter}".encode()))
+        return io.BytesIO(content[: content.find(b"\n", filled) + 1 or None])
+
+    def rows(self) -> Iterator[tuple[str, list[str]]]:
+        """Yield each row's `file:line`, for error messages, and its cells."""
+        above = self._dialect.lines_above
+        with (
+            self._open(self.path) as file,
+            io.TextIOWrapper(cast(io.BytesIO, file), "utf-8-sig", "surrogateescape", newline="") as lines,
+            # Python cannot read cells of more than 128 KiB.
+            suppress(csv.Error),
+        ):
+            reader = csv.reader(islice(lines, above, None), delimiter=self._dialect.delimiter)
+            for cells in reader:
+                if len(cells) > 1 or "".join(cells).strip():
+                    yield f"{self.path}:{above + reader.line_num}", cells
+
+    def _explained(self, error: Exception) -> DataError:
+        """Turn a pyarrow error into one with the line number, which pyarrow does not report."""
+        for place, cells in self.rows():
+            count, expected = len(cells), self._dialect.width
+            if count != expected:
+                return DataError(f"{place}: {count} cell{'s' * (count != 1)} found, {expected} expected")
+            if any("\udc80" <= char <= "\udcff" for char in "".join(cells)):
+                return _not_utf8(place)
+        return DataError(f"{self.path}: {detail(error)}")
+
+
+def _not_utf8(place: str) -> DataError:
+    return DataError(f"{place}: not UTF-8 text; save the file as UTF-8, in Excel as 'CSV UTF-8'")
+
+
+class _Table:
+    """One or several csv files as a table."""
+
+    def __init__(self, path: Path, parts: Sequence[Path], choice: Choice) -> None:
+        keys = choice.label, choice.weight, *choice.hash, *choice.features, *choice.ignore
+        named: Collection[str] | None = [key for key in keys if key and not key.removeprefix("-").isdigit()]
+        if choice.known is not None:
+            named = [*choice.known.columns, choice.known.label] if choice.known.columns else None
+        first = CsvFile(path, parts[0], named)
+        named = first.names if first.has_header else None
+        self._files = [first, *(CsvFile(path, part, named) for part in parts[1:])]
+        for file in self._files:
+            file.check_columns(first)
+        columns = Columns(str(path), first.names, choice, has_header=first.has_header)
+        self._reader = TableReader(columns, self.place, first.decimal)
+        self._path = path
+
+    def blocks(self) -> Iterator[Rows]:
+        """Yield the rows of all files, block by block."""
+        start = 0
+        for file in self._files:
+            for table in file.tables(self._reader.names):
+                if table.num_rows:
+                    yield self._reader.read(table, start)
+                start += table.num_rows
+        if not start:
+            raise DataError(f"{self._path}: there is a header but no rows")
+
+    def source(self, rows: Rows) -> ArraySource:
+        """Return rows as a source."""
+        source = self._reader.source(rows)
+        source.notes += self._files[0].notes
+        return source
+
+    def place(self, row: int) -> str:
+        """Return file and line of a row, for error messages."""
+        places = (place for file in self._files for place, _ in file.rows())
+        return next(islice(places, row, None), place_in(str(self._path))(row))
+
+
+def open_csv(path: Path, parts: Sequence[Path], choice: Choice) -> ArraySource:
+    """Return the rows of one or several csv files as a source. A large table is shared, see `cached_source`.
+
+    Args:
+        path: the file, folder or pattern.
+        parts: its files.
+        choice: what to read.
+
+    Raises:
+        DataError: with file and line, if a file is malformed.
+    """
+    table = _Table(path, [part for part in parts if part.stat().st_size] or parts[:1], choice)
+    source = cached_source(path, parts, choice, table.blocks, table.source)
+    source.place = table.place
+    return source

@@ -1,0 +1,109 @@
+"""The problem that each built-in model solves: its penalty, and how its features and labels are encoded.
+
+Nothing here reads the mode, the batch size, the length of the training, the shards or the optimizer's name. Those
+decide how the problem is solved, see `solvers`. A key that the user has set always stays as it is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from importlib.util import find_spec
+from typing import Any
+
+from paramserver.models.built_in import BUILT_IN
+from paramserver.tabular.columns.column_roles import EVERY
+from paramserver.tabular.linear_units import LINEAR_MODELS
+from paramserver.wire.errors import JobError
+from paramserver.wire.job.schema import DataSection, Job
+from paramserver.wire.statistics.labels import MAX_CATEGORIES
+
+#: The user's settings by section, as in a job file.
+Sections = dict[str, dict[str, Any]]
+
+#: Built-in models with a weight for each feature.
+DENSE_MODELS = LINEAR_MODELS | {"mlp"}
+#: The penalty `alpha` of linear models. For classification, it matches scikit-learn's LogisticRegression. For
+#: regression, it only makes the solution unique if features are collinear.
+CLASSES_ALPHA, VALUES_ALPHA = 0.5, 0.001
+#: The penalty `l2` of a matrix factorization: users and items with few ratings stay near the mean.
+PAIRS_L2 = 0.1
+#: The number of factors of a matrix factorization.
+PAIRS_RANK = 16
+#: The options of a model that penalise large weights.
+_PENALTIES = frozenset({"l2", "alpha"})
+
+
+def apply_recipe(sections: Sections, use: str, is_sparse: bool, earlier: Job | None) -> None:
+    """Fill in the keys that define the problem.
+
+    Args:
+        sections: the settings of the user.
+        use: the name of a built-in model; any other name has no recipe.
+        is_sparse: whether the features are sparse.
+        earlier: the job of the model that training starts from.
+    """
+    data = sections["data"]
+    if earlier is not None:
+        # The earlier model's parameters only fit data that is scaled in the same way.
+        data.setdefault("standardize", earlier.data.standardize and sections.get("privacy") is None)
+        if earlier.task.use == use and use in BUILT_IN:
+            sections["task"]["options"] = _with_earlier(sections["task"].get("options", {}), earlier.task.options)
+    if use == "matrix_factorization":
+        # Each feature column is one side of the (user, item) pairs.
+        data.setdefault("hash", [EVERY])
+        data.setdefault("max_categories", MAX_CATEGORIES)
+        options = sections["task"].setdefault("options", {})
+        options.setdefault("l2", PAIRS_L2)
+        options.setdefault("rank", PAIRS_RANK)
+    if use not in DENSE_MODELS or data.get("hash"):
+        return
+    if is_linear(use, sections) and find_spec("scipy"):
+        # Rows with many categories are sparse, so they take no more time or memory.
+        data.setdefault("max_categories", MAX_CATEGORIES)
+    if sections.get("privacy") is not None:
+        # Means and deviations would reveal rows, and the penalty depends on their exact number.
+        return
+    options = sections["task"].get("options", {})
+    if _may_predict_values(use, options) and options.get("loss") != "poisson":
+        # `standardize = false` asks for the data exactly as it is.
+        default = data.get("standardize", True) if earlier is None else earlier.data.standardize_label
+        data.setdefault("standardize_label", default)
+    # Sparse data, such as the words of a text, is usually weighted already.
+    data.setdefault("standardize", not is_sparse)
+    # A job that was read from JSON sets every key. If it names no penalty, it has none.
+    is_complete = DataSection.model_fields.keys() <= data.keys()
+    if is_linear(use, sections) and _PENALTIES.isdisjoint(options) and not is_complete:
+        sections["task"]["options"] = {**options, "alpha": _alpha(use, options)}
+
+
+def _with_earlier(given: Mapping[str, Any], earlier: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of a model that starts from an earlier one, whose options give its parameters their meaning.
+
+    Raises:
+        JobError: if the parameters do not fit the loss that the user has named.
+    """
+    before = earlier.get("loss", "squared")
+    loss = given.get("loss", before)
+    # Only the robust losses have the same parameters as each other.
+    if loss != before and not all(each in ("huber", "absolute", "quantile") for each in (loss, before)):
+        raise JobError(
+            f"loss = {loss!r} cannot start from a model that was trained with loss = {before!r}, whose parameters "
+            "mean something else: leave out loss, or train without start"
+        )
+    left_out = _PENALTIES if loss == before else _PENALTIES | {"quantile"}
+    return {name: value for name, value in earlier.items() if name not in left_out} | dict(given)
+
+
+def is_linear(use: str, sections: Sections) -> bool:
+    """Return whether a model has one layer, so that its loss has a single minimum."""
+    return use in LINEAR_MODELS or (use == "mlp" and not sections["task"].get("options", {}).get("hidden", True))
+
+
+def _may_predict_values(use: str, options: Mapping[str, Any]) -> bool:
+    return use == "linear_regression" or (use == "mlp" and options.get("output") != "classes")
+
+
+def _alpha(use: str, options: Mapping[str, Any]) -> float:
+    if options.get("loss", "squared") != "squared":
+        return 0.0
+    return VALUES_ALPHA if use == "linear_regression" or options.get("output") == "value" else CLASSES_ALPHA

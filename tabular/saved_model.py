@@ -1,0 +1,170 @@
+"""The files of a saved model: the job, the columns and scaling of its data, and its parameters.
+
+    job.json              what was trained
+    data.json             columns, categories and classes of the training data
+    scaling.safetensors   `mean` and `deviation` of each column, if the job needs them
+    theta.safetensors     the parameters
+
+Every run directory has these files too.
+"""
+
+from __future__ import annotations
+
+import json
+import zipfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, BinaryIO, NamedTuple
+
+import numpy as np
+from google.protobuf.json_format import ParseDict, ParseError
+from numpy.typing import NDArray
+
+from paramserver.models.loading.error_text import detail
+from paramserver.tabular.encoding import Encoding, Standardizer
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import RequestError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.system.new_files import atomically
+from paramserver.wire.tensors.layout import Array
+
+JOB, DATA, SCALING, THETA = "job.json", "data.json", "scaling.safetensors", "theta.safetensors"
+
+
+class SavedModel(NamedTuple):
+    """A trained model without its code."""
+
+    job: Job
+    encoding: Encoding
+    theta: dict[str, Array]
+
+
+def read_saved(folder: Path) -> SavedModel:
+    """Read a saved model.
+
+    Raises:
+        RequestError: if a file is missing or damaged, or this worker may not read it.
+    """
+    job, encoding = read_description(folder)
+    return SavedModel(job, encoding, read_theta(folder))
+
+
+def read_description(folder: Path) -> tuple[Job, Encoding]:
+    """Read a saved model without its parameters, which may be large.
+
+    Raises:
+        RequestError: as `read_saved`.
+    """
+    with _reading(folder):
+        job = Job.from_json((folder / JOB).read_text(encoding="utf-8"))
+        stats = ParseDict(json.loads((folder / DATA).read_text(encoding="utf-8"))["stats"], pb.DatasetStats())
+        scaling = read_tensors(folder / SCALING) if (folder / SCALING).exists() else None
+        standardizer = None
+        if scaling is not None:
+            mean = scaling["mean"]
+            standardizer = Standardizer(mean, scaling.get("deviation", np.ones_like(mean)))
+    return job, Encoding(job.data, stats, standardizer)
+
+
+def read_theta(folder: Path) -> dict[str, Array]:
+    """Read the parameters of a saved model.
+
+    Raises:
+        RequestError: as `read_saved`.
+    """
+    with _reading(folder):
+        return read_tensors(folder / THETA)
+
+
+@contextmanager
+def _reading(folder: Path) -> Iterator[None]:
+    """Name the model in errors."""
+    try:
+        yield
+    except FileNotFoundError as error:
+        raise RequestError(
+            f"{folder} has no trained model: {Path(error.filename or THETA).name} is missing. Give the run directory "
+            "of a finished run, or a directory that result.save has written"
+        ) from None
+    except (OSError, ValueError, KeyError, TypeError, RecursionError, ParseError) as error:
+        raise RequestError(f"{folder} has no readable model: {detail(error)}") from None
+
+
+def read_tensors(path: Path) -> dict[str, Array]:
+    """Read named tensors from a `.safetensors` or `.npz` file.
+
+    Raises:
+        RequestError: if it is malformed.
+        FileNotFoundError: if it does not exist.
+    """
+    from safetensors import SafetensorError
+    from safetensors.numpy import load_file
+
+    try:
+        if path.suffix == ".safetensors":
+            return load_file(path)
+        found = np.load(path, allow_pickle=False)
+        if not isinstance(found, np.lib.npyio.NpzFile):
+            raise RequestError(f"{path}: a .npz or .safetensors file with named tensors is expected")
+        return dict(found)
+    except (SafetensorError, ValueError) as error:
+        raise RequestError(f"{path}: no readable tensors: {detail(error)}") from None
+
+
+def publishable(saved: SavedModel) -> SavedModel:
+    """Return a private model without the checksums of its data or the notes about the data. Both could reveal a row."""
+    sections = saved.job.model_dump(exclude={"versions"})
+    # The names of temporary files have checksums too.
+    sections["data"] |= {key: f"hidden {key}" for key in ("source", "validation", "test") if sections["data"][key]}
+    job, stats = Job.from_dict(sections), pb.DatasetStats()
+    stats.CopyFrom(saved.encoding.stats)
+    stats.ClearField("notes")
+    stats.ClearField("source_version")
+    return SavedModel(job, Encoding(job.data, stats), saved.theta)
+
+
+def check_format(path: Path) -> None:
+    """Check that `write_theta` knows the file extension.
+
+    Raises:
+        RequestError: if it does not.
+    """
+    if path.suffix not in _FORMATS:
+        raise RequestError(f"{path}: unknown file extension {path.suffix!r}; allowed are {' and '.join(_FORMATS)}")
+
+
+def write_theta(path: Path, theta: Mapping[str, NDArray[Any]]) -> None:
+    """Write named tensors as `.npz` or `.safetensors`, by the extension of `path`. The same θ gives the same bytes.
+
+    Raises:
+        RequestError: if the extension is unknown or the file cannot be written.
+    """
+    check_format(path)
+    try:
+        with atomically(path) as file:
+            _FORMATS[path.suffix](file, theta)
+    except OSError as error:
+        raise RequestError(f"{path}: cannot be written: {error.strerror or error}") from None
+
+
+def _write_npz(file: BinaryIO, theta: Mapping[str, NDArray[Any]]) -> None:
+    # np.savez takes names as keyword arguments and so does not allow a tensor named "file".
+    with zipfile.ZipFile(file, "w") as archive:
+        for name, values in theta.items():
+            with archive.open(f"{name}.npy", "w", force_zip64=True) as member:
+                np.lib.format.write_array(member, values, allow_pickle=False)
+
+
+def _write_safetensors(file: BinaryIO, theta: Mapping[str, NDArray[Any]]) -> None:
+    from safetensors import SafetensorError
+    from safetensors.numpy import save_file
+
+    try:
+        # Writing to the open file would need three times the memory.
+        save_file({name: np.asarray(values, order="C") for name, values in theta.items()}, file.name)
+    except SafetensorError as error:
+        raise OSError(str(error)) from None
+
+
+_FORMATS = {".npz": _write_npz, ".safetensors": _write_safetensors}

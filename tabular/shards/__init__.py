@@ -1,0 +1,1 @@
+"""A table as the data of a job: its shards with their statistics and batches, and data to score on."""

@@ -1,0 +1,136 @@
+"""The steps from rows of a source to the arrays of a batch, which training and scoring share."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.models.loading.error_text import quote
+from paramserver.tabular.source import WITHOUT_LABEL, SelectedRows, Source
+from paramserver.tabular.sparse import Features
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import DataError
+from paramserver.wire.statistics.labels import (
+    class_numbers,
+    labels_of,
+)
+
+
+def have_missing_values(x: Features) -> NDArray[np.bool_]:
+    """Return which rows, dense or csr, have an empty cell: shape (n,)."""
+    if isinstance(x, np.ndarray):
+        return np.asarray(np.isnan(x).any(axis=1))
+    found = np.zeros(x.shape[0], bool)
+    # The row of an entry is the last that starts at or before it.
+    found[np.searchsorted(x.indptr, np.flatnonzero(np.isnan(x.data)), side="right") - 1] = True
+    return found
+
+
+def usable_rows(rows: SelectedRows, missing: str, where: str) -> tuple[SelectedRows, int]:
+    """Return the rows that `data.missing` keeps, and the number of the others."""
+    if missing == "error":
+        return rows, 0
+    is_left_out = np.isnan(rows.y.reshape(len(rows.y), -1)).any(axis=1)
+    if is_left_out.all():
+        raise DataError(
+            f"none of the {len(is_left_out)} rows of {where} has a label: check `label`, or remove the rows without one"
+        )
+    if missing == "drop":
+        is_left_out |= np.concatenate([have_missing_values(block) for _, block in rows.x.blocks()])
+    count = int(is_left_out.sum())
+    if not count:
+        return rows, 0
+    if count == len(is_left_out):
+        raise DataError(
+            f'all {count} rows of {where} have an empty cell, so missing = "drop" leaves none: leave out the '
+            'columns with the most empty cells (`ignore`), or use missing="mean"'
+        )
+    return rows.only(np.flatnonzero(~is_left_out)), count
+
+
+def labelled(
+    y: NDArray[Any], source: Source, stats: pb.DatasetStats, known: Sequence[int], dtype: np.dtype[Any]
+) -> tuple[NDArray[Any], NDArray[np.int64] | None]:
+    """Return `Batch.y` and `Batch.numbers`; `known` lists the labels of the classes.
+
+    Raises:
+        DataError: if a label is missing, or labels are text here but numbers in the training data, or vice versa.
+    """
+    if np.isnan(y).any():
+        row = int(np.flatnonzero(np.isnan(y.reshape(len(y), -1)).any(axis=1))[0])
+        raise DataError(
+            f"the label {source.label!r} is empty in {np.isnan(y).sum()} rows, such as row {row}. {WITHOUT_LABEL}"
+        )
+    if (source.label_categories is not None) != bool(stats.names):
+        here, before = ("text", "numbers") if not stats.names else ("numbers", "text")
+        raise DataError(f"the label {source.label!r} is {here}, but {before} in the training data")
+    if source.label_categories is not None:
+        known_names = {name: number for number, name in enumerate(stats.names)}
+        places = np.array([known_names.get(name, -1) for name in source.label_categories], np.int64)
+        found = places[y.astype(np.int64)]
+        return frozen(found.astype(dtype)), frozen(found) if (found < 0).any() else None
+    # In float32, labels that are far from 0 would lose their differences before they are standardised.
+    labels = frozen(np.array(in_dtype(y, np.dtype(np.float64) if stats.label_deviation else dtype)))
+    if not known and stats.classes and y.ndim == 1 and (y >= stats.classes).any():
+        # The classes are 0, 1, 2, …, but there may be new labels if the job starts from an earlier model.
+        known = labels_of(stats)
+    numbers = class_numbers(y, known) if known and y.ndim == 1 else _exact(y, labels)
+    return labels, None if numbers is None else frozen(numbers)
+
+
+def total_weight(stats: pb.DatasetStats) -> float:
+    """Return `Batch.total`. Tiny weights, such as inverse variances, must not make the penalty large."""
+    return max(1.0, stats.weight) if stats.weight else stats.rows
+
+
+def _exact(y: NDArray[Any], rounded: NDArray[Any]) -> NDArray[np.int64] | None:
+    """Return integer labels as int64 if the job's dtype has rounded any of them; otherwise None."""
+    with np.errstate(invalid="ignore"):
+        is_exact = (rounded.astype(y.dtype) == y).all()
+    if is_exact or (y % 1 > 0).any():
+        return None
+    return y.astype(np.int64)
+
+
+def weighted_by_class(
+    weights: NDArray[Any] | None, factors: NDArray[np.float64], y: NDArray[Any], numbers: NDArray[np.int64] | None
+) -> NDArray[np.float64]:
+    """Return the weights of rows times the factors of their classes; `y` and `numbers` as in `Batch`."""
+    of_rows = factors[y.astype(np.int64) if numbers is None else numbers]
+    return of_rows if weights is None else of_rows * weights
+
+
+def normalised_weights(weights: NDArray[Any], rows: int, total: float, dtype: np.dtype[Any]) -> NDArray[Any]:
+    """Return weights whose mean over all `rows` of the data is 1, if their sum is `total`."""
+    if not total:
+        raise DataError("data.weight: the weights of all rows are 0, so there is nothing to learn")
+    normalised: NDArray[Any] = frozen((weights * (rows / total)).astype(dtype))
+    return normalised
+
+
+def shaped(x: Features, source: Source) -> Features:
+    """Return examples in the shape that they have in the source."""
+    return x.reshape(len(x), *source.shape) if source.shape else x
+
+
+def in_dtype(values: Features, dtype: np.dtype[Any]) -> Features:
+    """Return features or labels in the job's dtype, and refuse a value that is too large for it."""
+    is_dense = isinstance(values, np.ndarray)
+    try:
+        with np.errstate(over="raise"):
+            return np.ascontiguousarray(values, dtype) if is_dense else values.astype(dtype, copy=False)
+    except FloatingPointError:
+        largest = float(np.nanmax(np.abs(values if is_dense else values.data)))
+        raise DataError(
+            f'the data have the value {quote(largest)}, which is too large for {dtype}: set dtype="float64", '
+            "or scale it"
+        ) from None
+
+
+def frozen(array: Features) -> Features:
+    """Make an array read-only: a model that changes its batch in place would change all later steps."""
+    (array if isinstance(array, np.ndarray) else array.data).flags.writeable = False
+    return array

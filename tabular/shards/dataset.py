@@ -1,0 +1,143 @@
+"""A table as the data of a job: what a worker reads its shards with."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.models.batches import Batch
+from paramserver.models.built_in import BUILT_IN
+from paramserver.models.framework_model import reads_examples
+from paramserver.models.loading.access import Access
+from paramserver.models.model import Model, Params, classifies, initial_parameters
+from paramserver.tabular.encoding import Encoding
+from paramserver.tabular.readers.formats import open_data
+from paramserver.tabular.shards.privacy import check_and_hide_labels, private_advice
+from paramserver.tabular.shards.scoring import open_test
+from paramserver.tabular.shards.shard import Shard
+from paramserver.tabular.source import Source
+from paramserver.tabular.sparse import HASHED_FEATURES, take_rows
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import ModelError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.statistics.moments import Moments
+from paramserver.wire.statistics.source_version import sketch, sums_of
+from paramserver.worker.data.row_sketch import sample_size, spread_rows
+
+#: Hashes and column numbers are taken modulo this prime, since a sketch ignores small changes in large values.
+_MODULUS = 1009
+
+
+class TableDataset:
+    """The `Dataset` for tables.
+
+    Args:
+        job: the job.
+        model: its model.
+        access: the code and the data that the job may use.
+        earlier: the statistics of earlier data, if this data must be read in the same way.
+    """
+
+    def __init__(self, job: Job, model: Model, access: Access, earlier: pb.DatasetStats | None) -> None:
+        self._job, self._model, self._access = job, model, access
+        with private_advice(job):
+            self._source = open_data(job, access, earlier)
+        self._encoding: Encoding | None = None
+
+    def open_shard(self, number: int) -> Shard:
+        """Read a shard."""
+        with private_advice(self._job):
+            return Shard(self._job, number, self._source)
+
+    def stats_of(self, shard: Shard) -> tuple[pb.ShardStats, Moments | None]:
+        """Return the statistics of a shard, and the moments of its features if the job needs them."""
+        stats, moments = shard.stats(reads_examples(self._model))
+        if self._job.privacy is not None:
+            check_and_hide_labels(self._job, stats, self._model)
+        return stats, moments
+
+    def prepare(self, shard: Shard, stats: pb.DatasetStats, moments: Moments | None) -> None:
+        """Encode and scale the rows of a shard."""
+        shard.prepare(self._encoding_of(stats, moments))
+
+    def validation(self, stats: pb.DatasetStats, moments: Moments | None) -> Batch:
+        """Return `data.validation` as one batch, encoded like the training data."""
+        return open_test(self._job, self._encoding_of(stats, moments), self._access, "validation", self._model)
+
+    def _encoding_of(self, stats: pb.DatasetStats, moments: Moments | None) -> Encoding:
+        # The encoding of a wide table is large, so all shards share it.
+        if self._encoding is None or self._encoding.stats is not stats:
+            self._encoding = Encoding.from_moments(self._job.data, stats, moments)
+        return self._encoding
+
+    def initial_parameters(self, rng: np.random.Generator, batch: Batch, stats: pb.DatasetStats) -> Params:
+        """Return the model's initial parameters, or raise a `ModelError` if a built-in model does not suit the data."""
+        model, use = self._model, self._job.task.use
+        if type(model).__module__.startswith("paramserver.tabular."):
+            _check_shapes(model, batch)
+        initial = initial_parameters(model, rng, batch)
+        if use in BUILT_IN and not classifies(model, batch):
+            if stats.names:
+                raise ModelError(
+                    f"{use} predicts numbers, but the label is text, such as {stats.names[0]!r}: use "
+                    "softmax_regression or mlp to predict classes"
+                )
+            if self._job.data.class_weight:
+                raise ModelError(f"class_weight is for classes, but {use} predicts values here: leave it out")
+        return initial
+
+    def sketch(self) -> str:
+        """Return the version of the rows."""
+        return sketch_of_table(self._source)
+
+    @property
+    def rows_at_hand(self) -> int:
+        """The number of rows that are available without reading."""
+        return len(self._source.rows_at_hand.y)
+
+    def values_of_row(self, row: NDArray[np.int64]) -> list[NDArray[Any]]:
+        """Return the features and the label of a row."""
+        x, y, _ = self._source.rows_at_hand
+        x = take_rows(x, row)
+        return [x, y[row]] if isinstance(x, np.ndarray) else [x.indices, x.data, y[row]]
+
+
+def _check_shapes(model: Model, batch: Batch) -> None:
+    """Refuse a batch that a built-in model cannot take."""
+    if batch.y.ndim > 1:
+        raise ModelError(
+            f"the data have {batch.y.shape[1]} labels for each example, but built-in models need one: keep one "
+            'column, or write your own model, such as task.use = "model.py:Model"'
+        )
+    if not hasattr(model, "tables") and batch.x.shape[1:] == (HASHED_FEATURES,):
+        raise ModelError(
+            "this model needs a fixed number of features, but data.hash gives none: remove data.hash, since text "
+            "columns are one-hot encoded without it, or use sparse_logistic_regression or factorization_machine"
+        )
+
+
+def sketch_of_table(source: Source) -> str:
+    """Return the version of the rows of a source, see `source_version`."""
+    x, y, weights = source.rows_at_hand
+    rows = spread_rows(len(y), sample_size(x.shape[1] if isinstance(x, np.ndarray) else x.nnz // len(y)))
+    x, y = take_rows(x, rows), y[rows]
+    if isinstance(x, np.ndarray):
+        x = x.astype(np.float64)
+        for column, names in source.categories.items():
+            x[:, column] = _by_name(x[:, column], names)
+        # Workers may have the columns in different orders.
+        parts = [x[:, np.argsort(source.columns, kind="stable")] if len(source.columns) == x.shape[1] else x]
+    else:
+        parts = [x.data, x.indices % _MODULUS]
+    parts.append(y if source.label_categories is None else _by_name(y, source.label_categories))
+    return sketch(source.rows, [*map(sums_of, parts if weights is None else [*parts, weights[rows]])])
+
+
+def _by_name(codes: NDArray[Any], names: Sequence[str]) -> NDArray[np.float64]:
+    """Replace the codes of categories, which may differ between processes, with hashes of their names."""
+    texts = (names[int(code)] if 0 <= code < len(names) else "" for code in codes.ravel())
+    return np.array([zlib.crc32(text.encode(errors="replace")) % _MODULUS for text in texts], np.float64)

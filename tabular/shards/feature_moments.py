@@ -1,0 +1,102 @@
+"""Computes the moments of the features of a shard, and finds features with very large values."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.tabular.selection import BLOCK_VALUES, Selection
+from paramserver.tabular.sparse import Features, row_range, rows_in_block, take_rows
+from paramserver.wire.errors import DataError
+from paramserver.wire.statistics.moments import Moments, combine
+
+#: Gradient descent is slow, or diverges at usual learning rates, if a feature has larger values.
+LARGE_SCALE = 100.0
+
+
+def large_feature(x: Features) -> int | None:
+    """Return the first column, dense or csr, with values that are too large to train on without scaling, if any."""
+    sample = row_range(x, 0, min(rows_in_block(x, BLOCK_VALUES), x.shape[0]))
+    if isinstance(sample, np.ndarray):
+        large = np.flatnonzero((np.abs(sample) > LARGE_SCALE).any(axis=0))
+    else:
+        large = sample.indices[np.abs(sample.data) > LARGE_SCALE]
+    return int(large.min()) if large.size else None
+
+
+def moments(x: Features | Selection, weights: NDArray[Any] | None = None, columns: int | None = None) -> Moments:
+    """Return the moments of the rows of `x`, dense or csr, of any real dtype, computed in float64.
+
+    Args:
+        x: the rows, with NaN for empty cells, which do not count.
+        weights: the weight of each row, shape (n,).
+        columns: how many of the first columns are wanted; None for all.
+
+    Raises:
+        DataError: if a feature has infinite values.
+    """
+    total = None
+    with np.errstate(invalid="ignore", over="ignore"):
+        for rows, block in (x if isinstance(x, Selection) else Selection(x)).blocks():
+            wanted = block if columns is None else block[:, :columns]
+            part = _of_block(wanted, None if weights is None else weights[rows])
+            total = part if total is None else combine([total, part])
+    assert total is not None
+    if (bad := total.overflown).size:
+        raise DataError(f"feature {bad[0]} has NaN, infinite or very large values, so it has no mean and deviation")
+    return total
+
+
+def _of_block(x: Features, weights: NDArray[Any] | None) -> Moments:
+    if weights is not None and not weights.all():
+        # A row of weight 0 counts like an absent one.
+        chosen = np.flatnonzero(weights)
+        x, weights = take_rows(x, chosen), weights[chosen]
+        if not len(chosen):
+            return Moments(*np.zeros((3, x.shape[1])))
+    if not isinstance(x, np.ndarray):
+        return _sparse(x, weights)
+    # numpy sums in memory order, which is row-major for arrays from files but column-major for pandas tables.
+    return _dense(np.ascontiguousarray(x), weights)
+
+
+def _dense(x: NDArray[Any], weights: NDArray[Any] | None) -> Moments:
+    has_value, each = ~np.isnan(x), None
+    if weights is not None or not has_value.all():
+        each = has_value * (1.0 if weights is None else weights.astype(np.float64)[:, None])
+        x = np.where(has_value, x, 0.0)
+
+    def total(values: NDArray[Any]) -> Any:
+        return (values if each is None else each * values).sum(axis=0)
+
+    # Subtract the first value, so that a constant feature has a deviation of exactly 0.
+    shift = x[has_value.argmax(axis=0), np.arange(x.shape[1])].astype(np.float64)
+    shifted = x - shift
+    count = len(x) if each is None else each.sum(axis=0)
+    mean = total(shifted) / np.where(count == 0, 1, count)
+    return Moments(count, shift + mean, total(np.square(shifted - mean)))
+
+
+def _sparse(x: Features, weights: NDArray[Any] | None) -> Moments:
+    """Return the moments of csr rows. The implicit zeros take no memory."""
+    rows, features = x.shape
+    total = partial(np.bincount, minlength=features)
+    columns, values = x.indices, x.data.astype(np.float64)
+    each = np.ones(rows) if weights is None else weights.astype(np.float64)
+    of_value = np.repeat(each, np.diff(x.indptr))
+    has_zeros = total(columns) < rows
+    zeros = np.where(has_zeros, np.maximum(each.sum() - total(columns, of_value), 0), 0)
+    is_empty = np.isnan(values)
+    if has_missing := is_empty.any():
+        columns, values, of_value = columns[~is_empty], values[~is_empty], of_value[~is_empty]
+    counts: NDArray[np.float64] = zeros + total(columns, of_value)
+    # Shift as in `_dense`, but only features without zeros. If an index is repeated, numpy assigns the last value.
+    shift = np.zeros(features)
+    shift[columns[::-1]] = values[::-1]
+    shift[has_zeros] = 0
+    mean = shift + total(columns, of_value * (values - shift[columns])) / np.where(counts == 0, 1, counts)
+    m2 = total(columns, of_value * np.square(values - mean[columns])) + zeros * np.square(mean)
+    return Moments(rows if weights is None and not has_missing else counts, mean, m2)

@@ -1,0 +1,89 @@
+"""Statistics of the labels: their scaling for `data.standardize_label`, and the weights of `data.class_weight`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.tabular.shards.feature_moments import moments
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import DataError
+from paramserver.wire.job.schema import DataSection
+from paramserver.wire.statistics.labels import label_text, labels_of
+
+#: The deviation of a normal distribution, divided by the median distance from its median.
+_DEVIATIONS_PER_MEDIAN = 1.4826
+#: How a job file may write the labels of a boolean column.
+_BOOLEANS = {"false": "0", "true": "1"}
+
+
+def add_label_moments(stats: pb.ShardStats, y: NDArray[Any], weights: NDArray[Any] | None, loss: str) -> None:
+    """Add the mean and the variance of numeric labels, shape (n,), to the statistics of their shard.
+
+    For a loss that is meant to ignore outliers, they are estimated from medians. Otherwise a few outliers would shrink
+    the differences between all other labels to less than one step of the optimizer.
+
+    Raises:
+        DataError: if the labels are too large to have a finite variance.
+    """
+    counted = y if weights is None else y[weights > 0]
+    if loss != "squared" and counted.size:
+        median = float(np.median(counted))
+        distances = np.abs(counted[counted != median] - median)
+        deviation = _DEVIATIONS_PER_MEDIAN * float(np.median(distances)) if distances.size else 0.0
+        stats.label_mean, stats.label_variance = median, deviation * deviation
+        return
+    try:
+        total = moments(y[:, None], weights)
+    except DataError:
+        raise DataError(f"the label has values up to {np.abs(y).max():g}, which is too large: scale it down") from None
+    count = float(np.sum(total.count))
+    stats.label_mean, stats.label_variance = float(total.mean[0]), float(total.m2[0]) / count if count else 0.0
+
+
+def label_scaling(stats: pb.DatasetStats) -> tuple[float, float] | None:
+    """Return `Batch.label_scaling`."""
+    return (stats.label_mean, stats.label_deviation) if stats.label_deviation else None
+
+
+def class_sizes(y: NDArray[Any], weights: NDArray[Any] | None, names: Sequence[str] | None) -> list[pb.ClassSize]:
+    """Return the size of each class in labels of shape (n,). With `names`, the labels are indices into it."""
+    labels, places = np.unique(y, return_inverse=True)
+    return [
+        pb.ClassSize(label=label_text(label) if names is None else names[int(label)], weight=size)
+        for label, size in zip(labels.tolist(), np.bincount(places, weights).tolist(), strict=True)
+    ]
+
+
+def class_factors(data: DataSection, stats: pb.DatasetStats) -> tuple[NDArray[np.float64], float]:
+    """Return the factor for the weights of each class, shape (classes,), and the sum of all weights with them.
+
+    With "balanced", all classes get the same total weight and the sum stays the same, as in scikit-learn.
+
+    Raises:
+        DataError: if the labels are not classes, or `data.class_weight` names a label that does not occur.
+    """
+    if not stats.classes or not stats.class_sizes:
+        raise DataError(
+            "class_weight needs one class as the label of each row, but the labels are values: leave it out, or give "
+            "weights of the rows"
+        )
+    labels = [*stats.names] or [*map(str, labels_of(stats))]
+    by_label = {each.label: each.weight for each in stats.class_sizes}
+    sizes = np.array([by_label.get(label, 0.0) for label in labels])
+    if isinstance(data.class_weight, dict):
+        given = data.class_weight
+        if stats.label_type == "bool":
+            given = {_BOOLEANS.get(label.lower(), label): factor for label, factor in given.items()}
+        if unknown := sorted(given.keys() - {*labels}):
+            raise DataError(
+                f"class_weight names the label {unknown[0]!r}, but the classes are {', '.join(map(repr, labels[:10]))}"
+                f"{', …' * (len(labels) > 10)}: correct it, or leave it out"
+            )
+        factors = np.array([given.get(label, 1.0) for label in labels])
+    else:
+        factors = sizes.sum() / max(1, np.count_nonzero(sizes)) / np.where(sizes == 0, 1, sizes)
+    return factors, float(np.add.reduce(factors * sizes))

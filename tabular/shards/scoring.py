@@ -1,0 +1,161 @@
+"""Validation data, test data and new rows, encoded like the training data."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.models.batches import Batch, RowWeights
+from paramserver.models.loading import session_objects
+from paramserver.models.loading.access import ANY_FILE, Access
+from paramserver.models.loading.model_names import load_model
+from paramserver.models.model import Model, classifies
+from paramserver.tabular.encoding import Encoding, log_unknown
+from paramserver.tabular.readers.formats import known_columns, open_source
+from paramserver.tabular.shards.conversion import (
+    in_dtype,
+    labelled,
+    normalised_weights,
+    shaped,
+    total_weight,
+    usable_rows,
+    weighted_by_class,
+)
+from paramserver.tabular.shards.label_statistics import class_factors, label_scaling
+from paramserver.tabular.shards.privacy import private_advice
+from paramserver.tabular.source import Rows, SelectedRows, Source, all_of
+from paramserver.tabular.sparse import Features, with_features
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import DataError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.statistics.labels import (
+    kind_of_labels,
+    labels_of,
+    listed,
+)
+from paramserver.wire.statistics.notes import left_out
+from paramserver.wire.system.logs import warn_once
+from paramserver.worker.data.examples import all_examples, are_read_by_model
+
+log = logging.getLogger(__name__)
+
+
+def open_test(
+    job: Job,
+    encoding: Encoding,
+    access: Access = ANY_FILE,
+    key: Literal["test", "validation"] = "test",
+    model: Model | None = None,
+) -> Batch:
+    """Return `data.test` as one batch, see `read_test`.
+
+    `key` names the source in the job's data section. `model` is the job's model, if it is already loaded.
+
+    Raises:
+        DataError: if the job has no such data, or they do not match the training data.
+    """
+    name: str = getattr(job.data, key)
+    stats = encoding.stats
+    if not name:
+        raise DataError(f"the job has no data.{key} to evaluate on")
+    model = model or load_model(job.task.use, job.task.options, access)
+    if are_read_by_model(stats):
+        return all_examples(job, name, model, access)
+    source = open_source(name, _test_label(job, key), access, **known_columns(job, stats))
+    # Validation must judge the loss that training minimises.
+    weighs_classes = key == "validation" and bool(job.data.class_weight)
+    return read_test(job, source, name.removeprefix(session_objects.PREFIX), encoding, model, weighs_classes)
+
+
+def read_test(
+    job: Job, source: Source, name: str, encoding: Encoding, model: Model, weighs_classes: bool = False
+) -> Batch:
+    """Return the rows of a source with labels as one batch, encoded like the training data. Rows that do not count are
+    left out: those of weight 0, and those that `data.missing` would remove from the training data.
+
+    Raises:
+        DataError: if they do not match the training data; `name` is what the message calls them.
+    """
+    stats, dtype = encoding.stats, np.dtype(job.train.dtype)
+    with private_advice(job):
+        kept = _with_weight(all_of(source.read_rows(0, source.rows)), name)
+    if kept.weights is None and job.data.weight:
+        missing = f"there is no column {job.data.weight!r} with weights, so all rows count alike"
+        warn_once(log, f"{Path(name).name}: {missing}")
+    kept, count = usable_rows(kept, job.data.missing, name)
+    rows = Rows(kept.x.read(), kept.y, kept.weights)
+    if count:
+        warn_once(log, f"{Path(name).name}: {left_out(job.data.missing, count)}")
+    log_unknown(encoding.unknown(rows.x, source.categories))
+    known = () if stats.names else labels_of(stats)
+    y, numbers = labelled(rows.y, source, stats, known, dtype)
+    x, weights = features_of(rows.x, source, encoding, job, name), rows.weights
+    batch = Batch(
+        x,
+        y,
+        stats.classes,
+        numbers,
+        kind_of_labels(stats),
+        total=total_weight(stats),
+        label_scaling=label_scaling(stats),
+    )
+    unseen = y[:0] if numbers is None or not stats.classes else np.flatnonzero(numbers < 0)
+    if unseen.size and classifies(model, batch):
+        raise _unseen(name, rows.y, unseen, source, stats)
+    if weighs_classes:
+        weights = weighted_by_class(weights, class_factors(job.data, stats)[0], y, numbers)
+    if weights is None:
+        return batch
+    normalised = normalised_weights(weights, len(y), float(weights.sum(dtype=np.float64)), dtype)
+    return replace(batch, row_weights=RowWeights(normalised))
+
+
+def features_of(x: Features, source: Source, encoding: Encoding, job: Job, name: str) -> Features:
+    """Return the features of rows of test or new data, as the model of the job sees them; `name` is for errors.
+
+    Raises:
+        DataError: if they have another number of columns than the training data.
+    """
+    count = encoding.stats.features
+    if not isinstance(x, np.ndarray):
+        x = with_features(x, count)
+    elif x.shape[1] != count:
+        raise DataError(f"{name}: {x.shape[1]} features, but training has {count}")
+    return shaped(in_dtype(encoding.apply(x, source.categories), np.dtype(job.train.dtype)), source)
+
+
+def _unseen(name: str, y: NDArray[Any], unseen: NDArray[Any], source: Source, stats: pb.DatasetStats) -> DataError:
+    first = y[unseen[0]]
+    if source.label_categories is not None:
+        found, known = repr(source.label_categories[int(first)]), ", ".join(map(repr, stats.names[:10]))
+    else:
+        found, known = f"{first:g}", listed(labels_of(stats))
+    return DataError(
+        f"{name}: training has the classes {known}, but {unseen.size} rows have others, such as {found}: leave out "
+        "these rows, or add such rows to the training data"
+    )
+
+
+def _test_label(job: Job, key: str) -> str:
+    """Return the label setting for the test data: `data.label`, or empty if that names a file."""
+    label, name = job.data.label, getattr(job.data, key)
+    if label.endswith(".npy") and name.endswith(".npy"):
+        raise DataError(
+            f"data.label = {label!r} labels the training rows; data.{key} = {name!r} has "
+            "none: save it as .npz with x and y, or as .npy with the label as its last column"
+        )
+    return "" if label.endswith(".npy") or "idx1" in label else label
+
+
+def _with_weight(rows: SelectedRows, where: str) -> SelectedRows:
+    """Return the rows without those of weight 0, which count like absent ones."""
+    if rows.weights is None or rows.weights.all():
+        return rows
+    if not rows.weights.any():
+        raise DataError(f"{where}: the weights of all rows are 0, so there is nothing to score")
+    return rows.only(np.flatnonzero(rows.weights))

@@ -1,0 +1,164 @@
+"""What a worker reports about its shard of a table: classes, categories, moments, and notes for the user."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from paramserver.tabular.encoding import categories_in
+from paramserver.tabular.shards.feature_moments import LARGE_SCALE, large_feature, moments
+from paramserver.tabular.shards.label_statistics import add_label_moments, class_sizes
+from paramserver.tabular.source import SelectedRows, Source
+from paramserver.tabular.sparse import HASHED_FEATURES
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import DataError, flag
+from paramserver.wire.job.schema import Job
+from paramserver.wire.statistics.labels import (
+    MAX_CATEGORIES,
+    MAX_CLASSES,
+    distinct_labels,
+    to_send,
+)
+from paramserver.wire.statistics.moments import Moments
+from paramserver.wire.statistics.notes import MAX_NOTES
+
+#: Maximum number of features to standardise. The moments of more would not fit in a message.
+MAX_STANDARDIZED = 1_000_000
+#: Maximum number of column names that are sent.
+MAX_COLUMNS = 10_000
+#: If there are text columns, the scale of the numbers is estimated from this many rows.
+SCALE_ROWS = 10_000
+#: A private model starts at zero and takes bounded steps, so it may never reach labels larger than this.
+LARGE_PRIVATE_LABEL = 5.0
+
+
+def statistics_of(
+    job: Job, source: Source, rows: SelectedRows, is_for_framework: bool
+) -> tuple[pb.ShardStats, Moments | None]:
+    """Return the statistics of some rows of a source, and the moments of their features if the job needs them.
+
+    With `is_for_framework`, integer labels are not treated as classes: PyTorch and JAX models get them unchanged.
+
+    Raises:
+        DataError: if the job needs the mean of a feature that is not finite, or of too many features.
+    """
+    features = 0 if rows.x.matrix.shape[1] == HASHED_FEATURES else rows.x.matrix.shape[1]
+    has_moments = job.data.needs_moments
+    if has_moments and features > MAX_STANDARDIZED:
+        raise DataError(
+            f"the data have {features:,} features; data.standardize = true takes up to {MAX_STANDARDIZED:,}: set "
+            f"{flag('data.standardize', False)}"
+        )
+    names = _class_names(source, rows)
+    label_type, labels = source.label_type, () if names else distinct_labels(rows.y)
+    if is_for_framework:
+        label_type, labels = "float" if label_type == "float" else "whole", ()
+    has_classes = bool(names) or label_type == "whole"
+    found = _moments(source, rows) if has_moments else None
+    stats = pb.ShardStats(
+        rows=len(rows.x),
+        features=features,
+        classes=len(names or labels),
+        counts=found.count if found and isinstance(found.count, np.ndarray) else (),
+        labels=to_send(labels),
+        names=names,
+        columns=source.columns if len(source.columns) <= MAX_COLUMNS else (),
+        label=source.label,
+        notes=(
+            *source.notes,
+            *_unscaled(job, source, rows),
+            *(() if has_classes else _unscaled_label(job, source, rows)),
+        )[:MAX_NOTES],
+        sparse=not rows.x.is_dense,
+        source_rows=0 if job.data.sites else source.rows,
+        categories=_category_stats(job, source, rows),
+        dates=source.dates,
+        label_type="" if names else label_type,
+        weight=0.0 if rows.weights is None else float(rows.weights.sum(dtype=np.float64)),
+    )
+    if job.data.standardize_label and rows.y.ndim == 1 and not names:
+        add_label_moments(stats, rows.y, rows.weights, job.task.options.get("loss", "squared"))
+    if job.data.class_weight and rows.y.ndim == 1 and stats.classes:
+        stats.class_sizes.extend(class_sizes(rows.y, rows.weights, source.label_categories))
+    return stats, found
+
+
+def _class_names(source: Source, rows: SelectedRows) -> list[str]:
+    """Return the names of the classes in these rows, if the label is text."""
+    if source.label_categories is None:
+        return []
+    names = [*categories_in(rows.y, source.label_categories)]
+    if len(names) > MAX_CLASSES:
+        raise DataError(
+            f"the label {source.label!r} is text with {len(names):,} different values; up to {MAX_CLASSES:,} "
+            "classes are allowed. Name another column in `label`"
+        )
+    return names
+
+
+def _category_stats(job: Job, source: Source, rows: SelectedRows) -> list[pb.Categories]:
+    found, x = [], rows.x
+    for column, categories in sorted(source.categories.items()):
+        if not x.is_dense:
+            many, whole = len(categories) > job.data.max_categories, column in source.whole
+            found.append(
+                pb.Categories(column=column, values=() if many else sorted(categories), many=many, whole=whole)
+            )
+            continue
+        counts = categories_in(x.column(column), categories)
+        if rest := len(counts) > MAX_CATEGORIES:
+            counts = dict(sorted(sorted(counts.items(), key=lambda each: -each[1])[:MAX_CATEGORIES]))
+        found.append(pb.Categories(column=column, values=counts, counts=counts.values(), rest=rest))
+    return found
+
+
+def _moments(source: Source, rows: SelectedRows) -> Moments:
+    if rows.x.matrix.shape[1] == HASHED_FEATURES:
+        return moments(rows.x, rows.weights, len(source.columns))
+    total, columns = moments(rows.x, rows.weights), list(source.categories)
+    # Categories have no mean, and an empty cell is a category too.
+    total.mean[columns] = total.m2[columns] = 0
+    if not isinstance(total.count, int):
+        total.count[columns] = len(rows.x) if rows.weights is None else rows.weights.sum(dtype=np.float64)
+    return total
+
+
+def _unscaled(job: Job, source: Source, rows: SelectedRows) -> tuple[str, ...]:
+    """Return a warning if the features are too large to train on without scaling."""
+    _, sample = next(rows.x.blocks())
+    if isinstance(sample, np.ndarray) and (source.categories or job.data.missing == "mean"):
+        sample = np.nan_to_num(sample[:SCALE_ROWS].astype(np.float64))
+        sample[:, list(source.categories)] = 0
+    column = None if job.data.standardize else large_feature(sample)
+    if column is None:
+        return ()
+    public = "scale it with public numbers, see docs/privacy.md"
+    advice = public if job.privacy else f"set {flag('data.standardize', True)}"
+    return (f"{source.describe_column(column)} has large values, which make training slow or unstable: {advice}",)
+
+
+def _unscaled_label(job: Job, source: Source, rows: SelectedRows) -> tuple[str, ...]:
+    """Return a warning if the model predicts values that are too large or too small to learn in usual steps."""
+    if job.privacy:
+        is_large = not job.privacy.classes and np.abs(rows.y).mean() > LARGE_PRIVATE_LABEL
+        note = "the label has large values, which clipped gradients learn slowly: scale it with public numbers"
+        return (note,) if is_large else ()
+    deviation = float(np.std(rows.y, dtype=np.float64))
+    if not _needs_usual_labels(job, source.label_type) or not deviation or 1 / LARGE_SCALE < deviation <= LARGE_SCALE:
+        return ()
+    size = "large" if deviation > 1 else "small"
+    divide = "divide it by its standard deviation first"
+    advice = f"set {flag('data.standardize_label', True)}" if job.task.use in ("linear_regression", "mlp") else divide
+    return (f"the label has {size} values, which most models learn slowly: {advice}",)
+
+
+def _needs_usual_labels(job: Job, label_type: str) -> bool:
+    """Return whether the model predicts values, and learns large ones slowly."""
+    use, options = job.task.use, job.task.options
+    loss = options.get("loss", "squared")
+    adapts = job.optimizer.searches or (use, loss, job.optimizer.name) == ("linear_regression", "squared", "sgd")
+    if job.data.standardize_label or adapts or loss == "poisson":
+        return False
+    says_value = use == "linear_regression" or (
+        use == "mlp" and (options.get("output") == "value" or loss != "squared")
+    )
+    return says_value or label_type == "float"

@@ -1,0 +1,255 @@
+"""How each built-in model is trained where the user has chosen nothing: optimizer, epochs and local steps.
+
+`recipes` defines the problem that is solved. `client.defaults` adds what all models need, such as shards and batches.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from paramserver.models.loading.access import ANY_FILE
+from paramserver.tabular.readers.formats import open_source
+from paramserver.tabular.recipes import DENSE_MODELS, Sections, apply_recipe, is_linear
+from paramserver.tabular.warm_start import at_path
+from paramserver.wire.errors import JobError, ParamserverError
+from paramserver.wire.job.optimizer_section import OptimizerSection
+from paramserver.wire.job.schema import NEEDED_BY_SEARCH, Job, TrainSection
+
+#: The optimizer of classifiers without hidden layers, see `default_optimizer`.
+OPTIMIZERS = {"logistic_regression": "adagrad", "softmax_regression": "adagrad", "mlp": "adagrad"}
+
+#: The learning rate of each optimizer for linear models and for networks. Both assume standardised features, and labels
+#: that are either classes or standardised too.
+LINEAR_RATES = {"sgd": 0.1, "adam": 0.01, "adamw": 0.01, "adagrad": 0.5, "rmsprop": 0.01, "ftrl": 0.1}
+NETWORK_RATES = {"sgd": 0.1, "adam": 0.003, "adamw": 0.003, "adagrad": 0.03, "rmsprop": 0.003, "ftrl": 0.1}
+
+#: Number of rounds that L-BFGS needs to come close to the minimum. Each round is an epoch.
+ENOUGH_ROUNDS = 10
+#: Larger files may not fit in memory, which a full-batch round requires.
+_MEMORY_BYTES = 1 << 31
+#: Files of sparse data.
+SPARSE_SUFFIXES = frozenset({".svm", ".svmlight", ".libsvm"})
+
+#: Without early stopping, a network takes about this many steps, but trains between these numbers of epochs.
+NETWORK_STEPS, EPOCHS = 3000, (10, 100)
+#: In its default epochs, a wide network would memorise this many rows at the usual rate, so it gets a lower one.
+FEW_ROWS, FEW_ROWS_RATE = 600, 0.001
+#: A wide network has a layer of at least this size.
+WIDE = 256
+#: A linear model that learns in small steps takes at least about this many.
+LINEAR_STEPS = 500
+#: Maximum number of epochs for a network with early stopping.
+MOST_EPOCHS = 1000
+
+#: Epochs for small datasets, where one epoch is not enough.
+_SMALL_DATA_EPOCHS = 10
+#: Models with embedding tables, with their number of epochs for large data, and the learning rate for one shard.
+#: With n shards, their changes are averaged, so the rate can be √n times as large.
+_SPARSE = {
+    "sparse_logistic_regression": (1, 0.2),
+    "factorization_machine": (1, 0.2),
+    "matrix_factorization": (20, 0.07),
+}
+#: Keys of the section `train` that can be set without turning off local SGD.
+_COMPATIBLE = frozenset({"epochs", "steps", "seed", "dtype", "local_steps", "local_learning_rate"})
+#: Examples per shard between two exchanges in local SGD. A larger number is faster, but each shard then learns
+#: longer without the updates of the others.
+_LOCAL_EXAMPLES = 25_000
+
+#: Rows are counted only in files up to this size. Larger files have enough rows for the usual settings.
+_SMALL_BYTES = 1 << 24
+
+
+def choose_problem(sections: Sections, use: str, base: Path, is_sparse: bool, earlier: Job | None) -> str:
+    """Apply the recipe of a model, choose L-BFGS if it suits, and return the name of the model that is trained.
+
+    For the arguments, see `client.defaults.fill_in`. Any name but that of a built-in model stands for the user's own.
+
+    Raises:
+        JobError: if the model cannot be trained privately.
+    """
+    data, optimizer = sections["data"], sections["optimizer"]
+    is_sparse = is_sparse or not SPARSE_SUFFIXES.isdisjoint(Path(str(data["source"])).suffixes)
+    is_large = is_sparse and _size(base / str(data["source"])) > _MEMORY_BYTES
+    if use == "logistic_regression" and (data.get("hash") or is_large):
+        # The same model for an unbounded number of features, or data that do not fit in memory.
+        use = sections["task"]["use"] = "sparse_logistic_regression"
+    if sections.get("privacy") is not None and use in _SPARSE:
+        raise JobError(f"{use} cannot be combined with privacy, which must hide the rows that a batch looks up")
+    apply_recipe(sections, use, is_sparse, earlier or _job_at_start(sections["task"].get("start"), base))
+    if _uses_lbfgs(use, sections, base):
+        optimizer["name"] = "lbfgs"
+        if use in DENSE_MODELS:
+            optimizer.setdefault("curvature", True)
+    return use
+
+
+def choose_steps(sections: Sections, use: str, rows: int, base: Path) -> None:
+    """Choose the epochs and the local steps of a built-in model, once its shards and batches are chosen."""
+    takes_steps = use in DENSE_MODELS and sections["optimizer"].get("name") != "lbfgs"
+    if use in _SPARSE or takes_steps:
+        rows = _rows_of_file(sections["data"], base) or rows
+    if takes_steps:
+        _choose_epochs(sections, rows, _has_layers(use, sections))
+    for section, chosen in _local_sgd(use, sections, rows).items():
+        sections.setdefault(section, {}).update(chosen)
+
+
+def default_optimizer(sections: Sections, use: str) -> str:
+    """Return the name of the optimizer for a built-in model."""
+    if use != "linear_regression":
+        return "adam" if _has_layers(use, sections) else OPTIMIZERS.get(use, "sgd")
+    if sections["task"].get("options", {}).get("loss", "squared") != "squared":
+        # Only with the squared error does the size of the gradient indicate a suitable step size.
+        return "adam"
+    # Adagrad cannot diverge, however correlated the features are, but its steps suit only standardised labels.
+    asks_for_sgd = {"learning_rate", "momentum", "nesterov"} & {*sections["optimizer"]}
+    return "adagrad" if sections["data"].get("standardize_label") and not asks_for_sgd else "sgd"
+
+
+def choose_rate(sections: Sections, use: str) -> None:
+    """Choose the learning rate of a built-in model, once its optimizer is chosen."""
+    optimizer, has_layers = sections["optimizer"], _has_layers(use, sections)
+    rates = NETWORK_RATES if has_layers else LINEAR_RATES
+    if optimizer["name"] in rates:
+        optimizer.setdefault("learning_rate", rates[optimizer["name"]])
+    if optimizer["name"] == "adagrad" and not has_layers:
+        # Without an initial accumulator, the first steps would be too large at this learning rate.
+        optimizer.setdefault("initial_accumulator", 1.0)
+
+
+def _has_layers(use: str, sections: Sections) -> bool:
+    return use == "mlp" and not is_linear(use, sections)
+
+
+def _uses_lbfgs(model: Any, sections: Sections, base: Path) -> bool:
+    """Return whether training uses L-BFGS to search for the minimum of the loss.
+
+    It does if the user asks for it, and for linear models unless the user's settings imply another method.
+    """
+    name = sections["optimizer"].get("name")
+    if name is not None:
+        return bool(name == "lbfgs")
+    train = sections.get("train", {})
+    if not is_linear(model, sections) or sections.get("privacy") is not None:
+        return False
+    if sections["optimizer"] or sections["data"].get("hash") or "steps" in train:
+        return False
+    if are_few(train.get("epochs")):
+        return False
+    if sections["task"].get("start"):
+        # The minimum of the new data does not depend on the start, so the earlier data would be forgotten.
+        return False
+    keys = (key.split(".") for key in NEEDED_BY_SEARCH)
+    given = {f"{section}.{key}": sections.get(section, {}).get(key) for section, key in keys}
+    if any(value not in (None, NEEDED_BY_SEARCH[key]) for key, value in given.items()):
+        return False
+    return _size(base / str(sections["data"]["source"])) <= _MEMORY_BYTES
+
+
+def are_few(epochs: Any) -> bool:
+    """Return whether `epochs` is so low that mini-batches learn more than full-batch rounds. None means no limit."""
+    return isinstance(epochs, int | float) and epochs < ENOUGH_ROUNDS
+
+
+def _job_at_start(start: Any, base: Path) -> Job | None:
+    """Return the job that trained the model in a file or folder; None if there is none. Workers report that error."""
+    with suppress(ParamserverError):
+        return at_path(start, base / start).job if start else None
+    return None
+
+
+def _size(path: Path) -> int:
+    """Return the number of bytes of a file; 0 if there is none."""
+    with suppress(OSError):
+        return path.expanduser().stat().st_size
+    return 0
+
+
+def rows_in(path: Path) -> int:
+    """Return the number of lines of a small text file; 0 for any other source."""
+    path = path.expanduser()
+    with suppress(OSError):
+        if path.is_file() and path.stat().st_size <= _SMALL_BYTES:
+            content = path.read_bytes()
+            return 0 if b"\0" in content else content.count(b"\n")
+    return 0
+
+
+def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
+    """Choose enough epochs for a model that learns in small steps. Early stopping ends a network when it is trained."""
+    train, batch = sections.setdefault("train", {}), positive(sections["data"]["batch_size"])
+    if {"epochs", "steps"} & {*train} or sections["data"]["batch_of"] == "shard":
+        return
+    if has_layers and sections.get("stop", {}).get("early_stopping"):
+        train["epochs"] = MOST_EPOCHS
+    elif has_layers and rows and batch:
+        few, many = EPOCHS
+        train["epochs"] = max(few, min(many, NETWORK_STEPS * batch // rows))
+        if rows <= FEW_ROWS and _is_wide(sections) and sections["optimizer"].get("name", "adam") == "adam":
+            sections["optimizer"].setdefault("learning_rate", FEW_ROWS_RATE)
+    elif not has_layers and rows and sections.get("privacy") is None and not sections["task"].get("start"):
+        # More steps would spend more privacy, or forget the earlier model.
+        train["epochs"] = max(EPOCHS[0], LINEAR_STEPS * min(batch or rows, rows) // rows)
+
+
+def _is_wide(sections: Sections) -> bool:
+    hidden = sections["task"].get("options", {}).get("hidden", [WIDE])
+    return isinstance(hidden, list | tuple) and any(positive(size) >= WIDE for size in hidden)
+
+
+def _rows_of_file(data: Mapping[str, Any], base: Path) -> int:
+    """Return the exact number of rows of a small file; 0 for any other source."""
+    if not 0 < _size(base / str(data["source"])) <= _SMALL_BYTES:
+        return 0
+    choice = {key: data[key] for key in ("label", "hash", "features", "ignore", "numbers", "weight") if key in data}
+    # Workers report what is wrong with the data.
+    with suppress(ParamserverError, TypeError):
+        return open_source(str(data["source"]), access=replace(ANY_FILE, base=base), allow_missing=True, **choice).rows
+    return 0
+
+
+def _local_sgd(use: str, given: Sections, rows: int) -> Sections:
+    """Return the settings for local SGD, with which a sparse model learns one example at a time.
+
+    The result is {} for other models, and if the user has chosen another way of learning.
+    """
+    data, train, optimizer = (given.get(section, {}) for section in ("data", "train", "optimizer"))
+    if use not in _SPARSE or "local_update" in train:
+        return {}
+    if any(train[key] != TrainSection.default_of(key) for key in train.keys() - _COMPATIBLE):
+        return {}
+    if any(optimizer[key] != OptimizerSection.default_of(key) for key in optimizer.keys() - {"learning_rate"}):
+        return {}
+    shards, rate = positive(data["shards"]), optimizer.get("learning_rate", 1)
+    batch = positive(data["batch_size"]) * (shards if data["batch_of"] == "shard" else 1)
+    if not batch or not isinstance(rate, int | float) or not rate > 0:
+        # A batch size of 0 means all rows. Invalid values are reported when the job is created.
+        return {}
+    batches = max(1, _LOCAL_EXAMPLES * shards // batch)
+    epochs, usual_rate = _SPARSE[use]
+    if rows:
+        epoch = math.ceil(rows / batch)
+        if epoch <= batches:
+            epochs = max(epochs, _SMALL_DATA_EPOCHS)
+        # Training ends with an exchange, so an epoch is divided into equal parts.
+        batches = math.ceil(epoch / math.ceil(epoch / batches))
+    chosen = {
+        "local_steps": batches,
+        "local_update": "difference",
+        "local_learning_rate": optimizer.get("learning_rate", usual_rate * math.sqrt(shards)),
+    }
+    chosen |= {key: train[key] for key in chosen if key in train}
+    if not {"epochs", "steps"} & set(train):
+        chosen["epochs"] = epochs
+    return {"train": chosen, "optimizer": {"name": "sgd", "learning_rate": 1.0}}
+
+
+def positive(value: Any) -> int:
+    """Return a setting if it is a positive integer, or else 0. Invalid values are reported when the job is created."""
+    return value if isinstance(value, int) and value > 0 else 0

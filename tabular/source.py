@@ -1,0 +1,341 @@
+"""The interface of data sources, and the source for arrays."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.models.loading.error_text import quote
+from paramserver.tabular.columns.cells import Kind
+from paramserver.tabular.columns.column_roles import TrainingColumns
+from paramserver.tabular.selection import Selection
+from paramserver.tabular.sparse import HASHED_FEATURES, Features, row_range, stack_rows, with_features
+from paramserver.wire.errors import DataError
+
+#: The advice for rows without a label.
+WITHOUT_LABEL = 'Remove the rows without a label, or set missing="mean", which leaves out only these rows'
+#: The attributes of a source that describe its columns.
+COLUMN_ATTRIBUTES = (
+    "columns",
+    "label",
+    "notes",
+    "shape",
+    "categories",
+    "whole",
+    "dates",
+    "label_categories",
+    "label_type",
+)
+
+
+class EmptyCell(DataError):
+    """A value is missing. `cell` names its row and column."""
+
+    def __init__(self, cell: str, advice: str) -> None:
+        super().__init__(cell, advice)
+        self.cell, self._advice = cell, advice
+
+    def __str__(self) -> str:
+        return f"{self.cell} is empty (NaN). {self._advice}"
+
+
+class Rows(NamedTuple):
+    """Some rows: x (n, features), y (n,) or (n, labels), and the weight of each row, if it has one."""
+
+    x: Features
+    y: NDArray[Any]
+    weights: NDArray[Any] | None = None
+
+
+class SelectedRows(NamedTuple):
+    """Like `Rows`, but the features stay where they are, for example in a memory-mapped file."""
+
+    x: Selection
+    y: NDArray[Any]
+    weights: NDArray[Any] | None = None
+
+    def only(self, rows: NDArray[np.int64]) -> SelectedRows:
+        """Return these ascending rows."""
+        if len(rows) == len(self.y):
+            return self
+        return SelectedRows(self.x.only(rows), self.y[rows], None if self.weights is None else self.weights[rows])
+
+
+def all_of(rows: Rows) -> SelectedRows:
+    """Return a selection of all these rows."""
+    return SelectedRows(Selection(rows.x), rows.y, rows.weights)
+
+
+def joined(parts: Sequence[Rows]) -> Rows:
+    """Return the rows of all parts."""
+    x, y, weights = zip(*parts, strict=True)
+    return Rows(stack_rows(x), np.concatenate(y), None if weights[0] is None else np.concatenate(weights))
+
+
+def place_in(name: str) -> Callable[[int], str]:
+    """Return a function that says for error messages where a row of a source is."""
+    return lambda row: f"{name}: row {row}, counted from 0"
+
+
+class Source(ABC):
+    """A table of examples that can be read in parts."""
+
+    #: Number of examples, at least 1.
+    rows: int
+    #: Number of features, at least 1.
+    features: int
+    #: Names of the features, in order. Empty if the source has none. An svmlight file has only the index
+    #: of its first feature here.
+    columns: tuple[str, ...] = ()
+    #: Name of the label, such as "species" or "column 4". Empty if it has none.
+    label: str = ""
+    #: Assumptions that the user should check, each a whole sentence.
+    notes: tuple[str, ...] = ()
+    #: The shape of one example, such as (28, 28) for images; empty if it is (features,). `read` returns flat examples.
+    shape: tuple[int, ...] = ()
+    #: The categories of each text column, by column number in x. x holds codes, which are indices into this list. Later
+    #: reads can append categories. With `data.hash`, x holds hashes, and only the first categories are listed.
+    categories: Mapping[int, Sequence[str]] = MappingProxyType({})
+    #: The columns in `data.hash` that hold whole numbers.
+    whole: Sequence[int] = ()
+    #: The features that hold dates, as days since 1970.
+    dates: Sequence[int] = ()
+    #: The categories of the label; None if it is not text.
+    label_categories: Sequence[str] | None = None
+    #: The type of numeric labels: "bool", "integer" or "float".
+    label_type: str = "float"
+    #: Returns where a row is, for error messages.
+    place: Callable[[int], str]
+
+    def describe_column(self, column: int | None) -> str:
+        """Return how error messages refer to a feature, or to the label if `column` is None."""
+        if column is None:
+            return f"the label {self.label!r}" if self.label else "the label"
+        # With hashed columns, the other features keep their column numbers.
+        has_names = self.features in (len(self.columns), HASHED_FEATURES)
+        return f"feature {self.columns[column]!r}" if has_names else f"feature {column}"
+
+    @property
+    def known(self) -> TrainingColumns:
+        """The columns that test data and new rows must match, if this is the training data."""
+        kinds: dict[int, Kind] = dict.fromkeys(self.dates, "date")
+        if self.features != HASHED_FEATURES:
+            kinds |= dict.fromkeys(self.categories, "category")
+        return TrainingColumns(self.columns, self.label, kinds, self.label_categories is not None, self.features)
+
+    def read(self, start: int, stop: int) -> tuple[Features, NDArray[Any]]:
+        """Return x (stop − start, features) and y (stop − start,) of these rows."""
+        return self.read_rows(start, stop)[:2]
+
+    @abstractmethod
+    def read_rows(self, start: int, stop: int) -> Rows:
+        """Return these rows with their weights, without reading others."""
+
+    @abstractmethod
+    def select(self, rows: NDArray[np.int64]) -> SelectedRows:
+        """Return the rows with these numbers, which are ascending and have no repeats."""
+
+    @property
+    @abstractmethod
+    def rows_at_hand(self) -> Rows:
+        """The rows that are available without reading: all rows of an array, or the first rows of other sources."""
+
+
+class LazySource(Source):
+    """A source that reads rows when they are needed."""
+
+    @abstractmethod
+    def _part(self, start: int, stop: int) -> ArraySource:
+        """Return these rows."""
+
+    def _copy_description(self, part: Source) -> None:
+        for each in COLUMN_ATTRIBUTES:
+            setattr(self, each, getattr(part, each))
+
+    def _sample(self, rows: int) -> None:
+        """Infer the description of the columns from the first rows."""
+        first = self._part(0, min(self.rows, rows))
+        self.features = first.features
+        self._copy_description(first)
+        self._first = first.rows_at_hand
+
+    @property
+    def rows_at_hand(self) -> Rows:
+        """The rows from which the columns were inferred."""
+        return self._first
+
+    def read_rows(self, start: int, stop: int) -> Rows:
+        """Read these rows."""
+        part = self._part(start, stop)
+        part.place = lambda row: self.place(start + row)
+        part.notes = tuple(dict.fromkeys((*self.notes, *part.notes)))
+        self._copy_description(part)
+        return part.read_rows(0, part.rows)
+
+    def select(self, rows: NDArray[np.int64]) -> SelectedRows:
+        """Read each range of consecutive rows among these."""
+        ranges = np.split(rows, np.flatnonzero(np.diff(rows) > 1) + 1)
+        notes = self.notes
+        parts = [self.read_rows(int(each[0]), int(each[-1]) + 1) for each in ranges]
+        if len(parts) == 1:
+            return all_of(parts[0])
+        # A short range says little about a column, so keep the notes on the first rows.
+        self.notes = notes
+        widths = {part.x.shape[1] for part in parts}
+        if not isinstance(parts[0].x, np.ndarray):
+            parts = [part._replace(x=with_features(part.x, max(widths))) for part in parts]
+        elif len(widths) > 1:
+            row, width = next(
+                (int(each[0]), part.x.shape[1])
+                for each, part in zip(ranges, parts, strict=True)
+                if part.x.shape[1] != self.features
+            )
+            raise DataError(f"{self.place(row)}: {width} features found, but the first row has {self.features}")
+        found = joined(parts)
+        if found.y.dtype.kind == "f" and any(part.y.dtype.kind != "f" for part in parts):
+            self.label_type = "float"
+        return all_of(found)
+
+
+class ArraySource(Source):
+    """Arrays as a source. If they are memory-mapped, `read` returns a view of the file.
+
+    Args:
+        name: the source, for error messages.
+        x: the features, dense or csr. Further axes are flattened.
+        y: the labels.
+        columns: names of the features.
+        label: name of the label.
+        weights: the weights of the rows.
+        allow_missing: whether rows may have missing values, which are NaN.
+        place: see `Source.place`.
+
+    Raises:
+        DataError: if `x` and `y` are not numeric, or have different numbers of rows.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        x: Features,
+        y: NDArray[Any],
+        columns: Sequence[str] = (),
+        label: str = "",
+        *,
+        weights: NDArray[Any] | None = None,
+        allow_missing: bool = False,
+        place: Callable[[int], str] | None = None,
+    ) -> None:
+        self.place = place or place_in(name)
+        self._name, self._allow_missing = name, allow_missing
+        check_has_rows(name, x)
+        _check_array(name, "x", x, "(rows, features)", x.ndim > 1 and 0 not in x.shape)
+        self.rows, self.shape = x.shape[0], x.shape[1:] if len(x.shape) > 2 else ()
+        self._x = x.reshape(self.rows, -1) if self.shape else x
+        self.features = self._x.shape[1]
+        self.columns = tuple(columns)
+        self.set_labels(y, label)
+        self._weights: NDArray[Any] | None = None
+        if weights is not None:
+            self.set_weights(weights)
+
+    def set_labels(self, y: NDArray[Any], label: str = "") -> None:
+        """Replace the labels."""
+        self._given, self.label = y, label
+        self._y = y[:, 0] if y.ndim == 2 and y.shape[1] == 1 else y
+        _check_array(self._name, "y", y, "(rows,) or (rows, labels)", y.ndim in (1, 2) and y.size > 0)
+        if len(y) != self.rows:
+            raise DataError(f"{self._name}: x has {self.rows} rows but there are {len(y)} labels")
+        self.label_type = {"b": "bool", "f": "float"}.get(y.dtype.kind, "integer")
+
+    def set_weights(self, weights: NDArray[Any]) -> None:
+        """Replace the weights of the rows."""
+        _check_array(self._name, "the weights", weights, f"({self.rows},)", weights.shape == (self.rows,))
+        if wrong := np.flatnonzero(~(np.isfinite(weights) & (weights >= 0))).tolist():
+            value = quote(weights[wrong[0]].item())
+            raise DataError(f"{self.place(wrong[0])}: the weight is {value}; 0 or a positive number is expected")
+        self._weights = weights
+
+    def read_rows(self, start: int, stop: int) -> Rows:
+        """Return views of these rows.
+
+        Raises:
+            DataError: if a value is infinite, or missing without `allow_missing`.
+        """
+        x, y = row_range(self._x, start, stop), self._y[start:stop]
+        for part, block in Selection(x).blocks():
+            self._check_finite(block, y[part], range(start, stop)[part])
+        return Rows(x, y, None if self._weights is None else self._weights[start:stop])
+
+    def select(self, rows: NDArray[np.int64]) -> SelectedRows:
+        """Return these rows without copying their features.
+
+        Raises:
+            DataError: like `read_rows`.
+        """
+        found = all_of(self.rows_at_hand).only(rows)
+        for part, block in found.x.blocks():
+            self._check_finite(block, found.y[part], rows[part])
+        return found
+
+    @property
+    def rows_at_hand(self) -> Rows:
+        """All rows, unchecked."""
+        return Rows(self._x, self._y, self._weights)
+
+    @property
+    def arrays(self) -> tuple[NDArray[Any], NDArray[Any]] | None:
+        """Features and labels in their own types and shapes; None with sparse data, categories or weights."""
+        if not isinstance(self._x, np.ndarray) or self.categories or self.label_categories or self._weights is not None:
+            return None
+        return self._x.reshape(self.rows, *self.shape) if self.shape else self._x, self._given
+
+    def _check_finite(self, x: Features, y: NDArray[Any], rows: range | NDArray[np.int64]) -> None:
+        """Refuse infinite values, and missing values unless they are allowed. `rows` are the numbers of the rows."""
+        parts: tuple[Features, ...] = y, x
+        for part in parts:
+            is_dense = isinstance(part, np.ndarray)
+            values: NDArray[Any] = part if is_dense else part.data
+            is_bad = np.isinf(values) if self._allow_missing else ~np.isfinite(values)
+            if not is_bad.any():
+                continue
+            found: tuple[Any, ...] = np.unravel_index(is_bad.argmax(), is_bad.shape)
+            row, column = found[0], None if part is y else found[-1]
+            if not is_dense:
+                row, column = int(np.searchsorted(part.indptr, row, side="right")) - 1, int(part.indices[row])
+            cell = f"{self.place(int(rows[row]))}: {self.describe_column(column)}"
+            if np.isinf(values[found]):
+                raise DataError(
+                    f"{cell} is infinite, but a finite number is expected. Leave out such rows; numpy.isinf finds them"
+                )
+            if self.features == HASHED_FEATURES:
+                # Means are not available with `data.hash`.
+                raise EmptyCell(cell, 'Fill such cells, or set missing="drop" to leave out their rows')
+            if column is None:
+                raise EmptyCell(cell, WITHOUT_LABEL)
+            raise EmptyCell(
+                cell,
+                'Set missing="mean" to fill such cells, or missing="drop" to leave out their rows. If most cells of '
+                "the column are empty, name it in `ignore`",
+            )
+
+
+def check_has_rows(name: str, x: Features) -> None:
+    """Refuse an array without rows."""
+    if x.shape[:1] == (0,):
+        raise DataError(f"{name}: there are no rows; at least one is expected. Check the filter or query that made it")
+
+
+def _check_array(name: str, what: str, found: Features, shape: str, is_fit: bool) -> None:
+    if found.dtype.kind not in "biuf":
+        raise DataError(
+            f"{name}: {what}: {found.dtype} found; real numbers are expected, or a table such as a DataFrame"
+        )
+    if not is_fit:
+        hint = "; in numpy, x.reshape(-1, 1) makes a single feature" if what == "x" else ""
+        raise DataError(f"{name}: {what}: shape {found.shape} found; {shape} is expected{hint}")

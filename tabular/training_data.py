@@ -1,0 +1,213 @@
+"""How the workers read the data of a job: columns, classes and scaling."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Self
+
+import numpy as np
+from google.protobuf.json_format import MessageToDict
+from numpy.typing import NDArray
+
+from paramserver.models.batches import Batch
+from paramserver.models.built_in import BUILT_IN
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.model_names import load_model
+from paramserver.models.model import classifies
+from paramserver.server.controller.data_statistics import CollectedStats
+from paramserver.tabular.encoding import Encoding, Standardizer
+from paramserver.tabular.linear_units import is_converted
+from paramserver.tabular.readers.formats import open_data
+from paramserver.tabular.shards.shard import Shard
+from paramserver.tabular.sparse import hashed
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.schema import Job
+from paramserver.wire.statistics.labels import MANY_CLASSES, kind_of_labels, labels_of, listed
+from paramserver.wire.statistics.moments import Moments
+from paramserver.wire.statistics.notes import left_out
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class TrainingData:
+    """The data of a job as its workers read them. `str` gives one line: `150 rows, 4 features, 3 classes, …`."""
+
+    #: Number of rows in all shards.
+    rows: int
+    #: Number of features; 0 with `data.hash`, where the number is not fixed.
+    features: int
+    #: Names of the features in the order of θ; empty if the data have none.
+    columns: tuple[str, ...]
+    #: Name of the label; empty if the data have none.
+    label: str
+    #: Label of each class, in the order of θ and of predictions; empty if the model predicts values.
+    classes: Sequence[int] | Sequence[str]
+    #: Guesses about the data that may be wrong, in sentences.
+    notes: tuple[str, ...]
+    #: Mean of each column, float64, shape (features,), if the job standardises or fills empty cells with it. Else None.
+    mean: NDArray[np.float64] | None = None
+    #: With `data.standardize` the model sees (x − mean) / deviation. Else None.
+    deviation: NDArray[np.float64] | None = None
+    #: Names of the features of the model, if they differ from the columns: a text column has one for each category.
+    encoded: Sequence[str] = ()
+    #: With `data.hash`: the key of each category in the model's embedding tables, such as `{"city=Oslo": 3470…}`.
+    #: A column with more than `data.max_categories` categories is left out.
+    keys: Mapping[str, int] = field(default_factory=dict)
+    #: The statistics that the server has combined.
+    stats: pb.DatasetStats = field(default_factory=pb.DatasetStats)
+
+    @classmethod
+    def of(cls, status: pb.StatusResponse) -> Self:
+        """Return the data description from a status that has the `stats` field."""
+        return cls.from_stats(Job.from_json(status.job_json), status.stats, scaling_of(status))
+
+    @classmethod
+    def from_stats(cls, job: Job, stats: pb.DatasetStats, standardizer: Standardizer | None) -> Self:
+        """Return the data description from the statistics of all shards."""
+        classes: tuple[int, ...] | tuple[str, ...] = tuple(stats.names) or tuple(labels_of(stats))
+        is_class = predicts_classes(job, stats)
+        notes = [*stats.notes, *filter(None, [one_label(job, stats)])]
+        if stats.left_out_rows:
+            notes.append(left_out(job.data.missing, stats.left_out_rows))
+        options = job.task.options
+        has_guessed = options.get("output", "auto") == "auto" and options.get("loss", "squared") == "squared"
+        is_float = stats.label_type == "float"
+        if job.task.use == "mlp" and has_guessed and is_float and not is_class and 2 < len(classes) <= MANY_CLASSES:
+            notes.append(
+                f"the label has only {len(classes)} different values, but they are floats, so mlp "
+                'predicts numbers: set output="classes" if they are classes'
+            )
+        if is_class and not stats.names and len(classes) > MANY_CLASSES and 2 * len(classes) > stats.rows:
+            notes.append(
+                f"the label has {len(classes)} different numbers, and {job.task.use} takes each of them for a class: "
+                "use linear_regression or mlp to predict numbers"
+            )
+        for each in stats.categories if stats.features else ():
+            if each.rest:
+                name = repr(stats.columns[each.column]) if each.column < len(stats.columns) else str(each.column)
+                known = len(each.values)
+                effect = (
+                    f"the {known} most frequent have a feature each, and the others share one"
+                    if known
+                    else "each occurs only once, so the column has no effect. For free text, use scikit-learn's "
+                    "TfidfVectorizer"
+                )
+                notes.append(f"column {name} has many different categories: {effect}")
+        scaling = scaling_tensors(job, stats, standardizer)
+        return cls(
+            rows=stats.rows,
+            features=stats.features,
+            # Some sources name only a few of their features. With `data.hash` there are 0 features, but all names.
+            columns=tuple(stats.columns) if len(stats.columns) == stats.features or not stats.features else (),
+            label=stats.label,
+            classes=classes if is_class else (),
+            notes=tuple(notes),
+            mean=scaling.get("mean"),
+            deviation=scaling.get("deviation"),
+            encoded=Encoding(job.data, stats).feature_names() if stats.categories and stats.features else (),
+            keys=_keys(stats) if job.data.hash else {},
+            stats=stats,
+        )
+
+    def __repr__(self) -> str:
+        return f"TrainingData({self})"
+
+    def __str__(self) -> str:
+        parts = [f"{self.rows} rows"]
+        if self.features:
+            parts.append(f"{self.features} feature{'s' * (self.features != 1)}")
+        if self.classes:
+            known = ", ".join(map(str, self.classes)) if len(self.classes) <= 10 else listed(self.classes)
+            counted = f"{len(self.classes)} class{'es' * (len(self.classes) != 1)}"
+            parts.append(counted if self.classes == tuple(range(len(self.classes))) else f"{counted} ({known})")
+        else:
+            parts.append("values to predict")
+        if self.label:
+            parts.append(f"label {self.label!r}")
+        return ", ".join(parts)
+
+    def summary(self) -> dict[str, Any]:
+        """Return the content of `data.json`: everything except mean and deviation."""
+        return {
+            "rows": self.rows,
+            "features": self.features,
+            "columns": self.columns,
+            "label": self.label,
+            "classes": self.classes,
+            "encoded": self.encoded,
+            "keys": self.keys,
+            "notes": self.notes,
+            "stats": MessageToDict(self.stats),
+        }
+
+
+def encoding_of(job: Job, status: pb.StatusResponse) -> Encoding:
+    """Return the encoding of the job's data from a status that has the `stats` field."""
+    return Encoding(job.data, status.stats, scaling_of(status))
+
+
+def scaling_of(status: pb.StatusResponse) -> Standardizer | None:
+    """Return mean and deviation of every column from a status; None if the job does not need them."""
+    if not status.moments:
+        return None
+    flat = np.frombuffer(status.moments, "<f8").astype(np.float64)
+    return Standardizer.from_moments(Moments.from_flat(status.stats.rows, flat))
+
+
+def one_label(job: Job, stats: pb.DatasetStats) -> str:
+    """Warn if all labels are the same; this is known before training. Your own model may not need labels."""
+    if job.task.use not in BUILT_IN or stats.classes != 1:
+        return ""
+    found = repr(stats.names[0]) if stats.names else "the same"
+    return f"all labels are {found}, so there is nothing to learn: check the column of labels"
+
+
+def predicts_classes(job: Job, stats: pb.DatasetStats) -> bool:
+    """Return whether the labels are classes for the model of a job."""
+    kind = kind_of_labels(stats)
+    if job.task.use not in BUILT_IN:
+        return kind != "values"
+    nothing = np.empty(0)
+    return classifies(load_model(job.task.use, job.task.options), Batch(nothing, nothing, stats.classes, kind=kind))
+
+
+def read_encoding(job: Job, access: Access) -> Encoding:
+    """Read the training data of a job in this process, and return the encoding that its workers would use.
+
+    Raises:
+        DataError: if the data are malformed.
+    """
+    source, collected = open_data(job, access), CollectedStats()
+    for number in range(job.data.shards):
+        collected.hold(*Shard(job, number, source).stats())
+    stats, moments = collected.combine(job.data.needs_moments, job.data.max_categories)
+    return Encoding.from_moments(job.data, stats, moments)
+
+
+def _keys(stats: pb.DatasetStats) -> dict[str, int]:
+    """Return the keys of the categories of hashed columns."""
+    found: dict[str, int] = {}
+    for each in stats.categories:
+        name = stats.columns[each.column] if each.column < len(stats.columns) else str(each.column)
+        keys = hashed(name, each.values, np.arange(len(each.values)))
+        found |= {f"{name}={category}": key for category, key in zip(each.values, keys.tolist(), strict=True)}
+    return found
+
+
+def scaling_tensors(job: Job, stats: pb.DatasetStats, scaling: Standardizer | None) -> dict[str, NDArray[np.float64]]:
+    """Return `mean` and `deviation` of the columns, each only if the job uses it."""
+    if scaling is None:
+        return {}
+    # Sparse features are not centred, so that zeros stay zeros.
+    return {"mean": scaling.mean * (not stats.sparse)} | ({"deviation": scaling.std} if job.data.standardize else {})
+
+
+def scaling_for_export(status: pb.StatusResponse) -> dict[str, NDArray[np.float64]]:
+    """Return the statistics that are needed, besides the parameters, to predict with the job of a status."""
+    job, stats = Job.from_json(status.job_json), status.stats
+    tensors = scaling_tensors(job, stats, scaling_of(status))
+    if is_converted(job):
+        return {"mean": tensors["mean"]} if job.data.missing == "mean" else {}
+    if stats.label_deviation and not predicts_classes(job, stats):
+        tensors |= {"label_mean": np.array([stats.label_mean]), "label_deviation": np.array([stats.label_deviation])}
+    return tensors

@@ -1,0 +1,147 @@
+"""`make compose`: the commands of docs/compose.md on a real Docker engine, in a copy of this repository."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import runpy
+import secrets
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import paramserver as ps
+from tests.containers.commands import ROOT, SLOW_MODEL, Shell, wait_until
+from tests.test_architecture import ALLOWED
+
+# The first test builds the image.
+pytestmark = [pytest.mark.compose, pytest.mark.timeout(1200)]
+
+UP = "docker compose up --build --scale worker=2 --exit-code-from client"
+
+#: The owner of the copy. Root chooses somebody else, for whom the permissions of files matter.
+OWNER = (os.getuid(), os.getgid()) if os.getuid() else (4321, 8765)
+
+JOB = """
+[task]
+use = "model.py:Slow"
+
+[data]
+source = "penguins.csv"
+label = "species"
+missing = "mean"
+shards = 2
+batch_size = 32
+
+[train]
+steps = 600
+"""
+
+
+def give_to_owner(folder: Path) -> None:
+    for path in (folder, *folder.rglob("*")):
+        os.chown(path, *OWNER)
+        path.chmod(0o700 if path.is_dir() else 0o600)
+
+
+@pytest.fixture
+def clone(tmp_path: Path) -> Iterator[Shell]:
+    """A shell in a copy of the repository, whose containers, image and port disturb no others."""
+    folder, name = tmp_path / "clone", f"paramserver-test-{secrets.token_hex(4)}"
+    for part in ("src", "protos", "examples", *ALLOWED.keys() - {"v1"}):
+        shutil.copytree(ROOT / part, folder / part, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+    for part in ("pyproject.toml", "README.md", "LICENSE", "Dockerfile", ".dockerignore"):
+        shutil.copy(ROOT / part, folder)
+    text = (ROOT / "docker-compose.yml").read_text(encoding="utf-8")
+    text = text.replace("image: paramserver", f"image: {name}").replace("127.0.0.1:50051:", "127.0.0.1::")
+    (folder / "docker-compose.yml").write_text(text, encoding="utf-8")
+    give_to_owner(folder)
+    shell = Shell(folder, COMPOSE_PROJECT_NAME=name, EXTRAS="sklearn,autograd")
+    shell.run("docker info")
+    yield shell
+    shell.run("docker compose down --volumes --remove-orphans --timeout 0")
+    shell.run(f"docker image rm --force {name}")
+
+
+def wait_for_snapshot(clone: Shell) -> int:
+    """Wait until the job has trained some steps, and return the version of a snapshot that includes them."""
+    version = 0
+
+    def has_snapshot() -> bool:
+        nonlocal version
+        output = clone.run("docker compose exec -T server paramserver checkpoint", status=None)
+        version = int(found[1]) if (found := re.search(r": version (\d+)", output)) else 0
+        return version >= 5
+
+    wait_until(has_snapshot, "the job trains")
+    return version
+
+
+def interrupt(clone: Shell) -> int:
+    """Start the job, kill the server, and remove all containers. Return the version of the last snapshot."""
+    with clone.start(f"exec {UP} > up.log 2>&1") as up:
+        try:
+            wait_until(lambda: up.poll() is not None or clone.run("docker compose ps --quiet client"), "it starts")
+            assert up.poll() is None, (clone.folder / "up.log").read_text(encoding="utf-8")
+            version = wait_for_snapshot(clone)
+            clone.run("docker kill $(docker compose ps --quiet server); docker compose down")
+            up.wait()
+        finally:
+            up.kill()
+    # The exit status of `up` does not tell: it can be 0 if `down` has removed the client.
+    (result,) = clone.folder.glob("runs/*/result.json")
+    assert json.loads(result.read_bytes())["status"] == "interrupted"
+    return version
+
+
+def only_run(clone: Shell, expected: ps.Result) -> Path:
+    """Return the only run directory, which must belong to the owner and have the expected result."""
+    (run,) = (path for path in (clone.folder / "runs").iterdir() if not path.name.startswith("."))
+    assert json.loads((run / "result.json").read_bytes())["theta_sha256"] == expected.theta_sha256
+    assert {(path.stat().st_uid, path.stat().st_gid) for path in (run.parent, run, *run.rglob("*"))} == {OWNER}
+    return run
+
+
+def first_step(output: str) -> int:
+    return int(re.findall(r"train +step (\d+)/", output)[0])
+
+
+def test_an_example_continues_after_the_server_was_killed(clone: Shell) -> None:
+    calm = ps.train(ps.Job.from_toml(ROOT / "examples/digits_mlp.toml"), workers=0)
+    clone.environment["JOB"] = "digits_mlp.toml"
+    version = interrupt(clone)
+    assert first_step(clone.run(UP)) >= version
+    rows = [[float(pixel % 5) for pixel in range(64)]]
+    assert (ps.load(only_run(clone, calm)).predict_proba(rows) == calm.predict_proba(rows)).all()
+
+
+def test_a_private_folder_continues_after_the_server_was_killed(clone: Shell, tmp_path: Path) -> None:
+    mine = tmp_path / "my folder"
+    mine.mkdir()
+    shutil.copy(ROOT / "examples/penguins.csv", mine)
+    (mine / "mine.toml").write_text(JOB, encoding="utf-8")
+    (mine / "model.py").write_text(SLOW_MODEL.format(marker="/"), encoding="utf-8")
+    calm = ps.train(ps.Job.from_toml(mine / "mine.toml"), workers=0)
+    model = runpy.run_path(str(mine / "model.py"))["Slow"]
+    # The image has this library only if it installs the requirements.
+    (mine / "requirements.txt").write_text("humanize\n", encoding="utf-8")
+    (mine / "model.py").write_text("import humanize" + SLOW_MODEL.format(marker="/job/folder/fast"), encoding="utf-8")
+    give_to_owner(mine)
+    clone.environment |= {"FOLDER": str(mine), "JOB": "mine.toml"}
+    version = interrupt(clone)
+    (mine / "fast").touch()
+    assert first_step(clone.run(UP)) >= version
+    loaded, rows = ps.load(only_run(clone, calm), model=model), mine / "penguins.csv"
+    assert (loaded.predict_proba(rows) == calm.predict_proba(rows)).all()
+
+
+def test_the_file_for_two_servers_trains_the_same_model(clone: Shell) -> None:
+    page = (ROOT / "docs/compose.md").read_text(encoding="utf-8")
+    ((text, name),) = re.findall(r"```yaml\n(# (\S+)\n.*?)```", page, re.DOTALL)
+    (clone.folder / name).write_text(text, encoding="utf-8")
+    clone.environment |= {"COMPOSE_FILE": f"docker-compose.yml:{name}", "JOB": "huber.toml"}
+    clone.run(UP)
+    only_run(clone, ps.train(ps.Job.from_toml(ROOT / "examples/huber.toml"), workers=0))

@@ -1,0 +1,45 @@
+"""Watches and disturbs a script that knows nothing of the test. Variables of its environment say how."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.utils.data import BatchSampler
+
+from paramserver.frameworks.pytorch.loop.step import Step
+
+
+def install() -> None:
+    """Act on WAIT_AT and DIE_AT, which name steps, and on RECORD and REPLAY, which name a file with batches."""
+    torch.set_num_threads(1)
+    backward, batches = Step.backward, BatchSampler.__iter__
+
+    def disturbed(step: Step, *arguments: Any, **named: Any) -> None:
+        if str(step.number) == os.environ.get("DIE_AT"):
+            os.kill(os.getpid(), signal.SIGKILL)
+        if str(step.number) in os.environ.get("WAIT_AT", "").split():
+            Path(f"wait-{step.number}-{os.getpid()}").touch()
+            while not Path(f"go-{step.number}").exists():
+                time.sleep(0.01)
+        print("computes", step.number, flush=True)
+        backward(step, *arguments, **named)
+
+    def recorded(sampler: BatchSampler) -> Iterator[list[int]]:
+        epoch = list(batches(sampler))
+        with Path(os.environ["RECORD"]).open("a", encoding="utf-8") as file:
+            print(json.dumps(epoch), file=file)
+        return iter(epoch)
+
+    Step.backward = disturbed  # type: ignore[method-assign, assignment]
+    if "RECORD" in os.environ:
+        BatchSampler.__iter__ = recorded
+    if "REPLAY" in os.environ:
+        epochs = map(json.loads, Path(os.environ["REPLAY"]).read_text(encoding="utf-8").splitlines())
+        BatchSampler.__iter__ = lambda _sampler: iter(next(epochs))

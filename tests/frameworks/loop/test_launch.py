@@ -1,0 +1,89 @@
+"""`paramserver launch`, and the variables of torchrun and srun, give the result of a script that runs alone."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from paramserver.client.connection.client import Client
+from paramserver.client.progress.status import model, summary
+from paramserver.wire.errors import RequestError
+from tests.frameworks.loop.conftest import Scripts
+from tests.processes.cluster import elsewhere, listens, until
+
+pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
+
+POINTS = Path(__file__).with_name("points.py")
+
+
+@pytest.fixture(scope="module")
+def alone(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return Scripts(tmp_path_factory.mktemp("alone")).script(POINTS).result()
+
+
+def test_launch_restarts_a_process_and_a_server_that_has_lost_its_disk(tmp_path: Path, alone: str) -> None:
+    command = [sys.executable, "-m", "paramserver.client.cli", "launch", "--processes", "2", "--listen", "127.0.0.1:0"]
+    environment = elsewhere() | {"DISTURB": ",".join(f"wait update {step}" for step in (1, 11, 15, 18))}
+    output, errors, server = tmp_path / "output", tmp_path / "errors", f"@{tmp_path}/runs/points/logs/server.address"
+    with output.open("w") as stdout, errors.open("w") as stderr:
+        launch = subprocess.Popen([*command, POINTS], cwd=tmp_path, env=environment, stdout=stdout, stderr=stderr)
+
+    def waiting(step: int) -> list[int]:
+        assert launch.poll() is None, errors.read_text(encoding="utf-8")
+        return [int(mark.name.rpartition("-")[2]) for mark in tmp_path.glob(f"wait-{step}-*")]
+
+    try:
+        (main,) = until(lambda: waiting(1), "the first process", 100)
+        with Client(server, 100) as client:
+            until(lambda: len(client.status().workers) == 2, "the second process", 100)
+            (tmp_path / "go-1").touch()
+            until(lambda: len(waiting(11)) == 2, "step 11")
+            os.kill(main, signal.SIGKILL)
+            until(lambda: len({worker.pid for worker in client.status().workers} - {main}) == 2, "the restart", 100)
+            (tmp_path / "go-11").touch()
+            until(lambda: len(waiting(15)) == 2, "step 15")
+            # Not deleted, because the launcher would create it again meanwhile.
+            (tmp_path / "runs").rename(tmp_path / "lost")
+            until(lambda: "server was killed" in errors.read_text(encoding="utf-8"), "the loss to be noticed")
+            (tmp_path / "go-15").touch()
+            # One process may have been faster to find the new server. The other one then starts its script again.
+            until(lambda: waiting(18) and "part 18" in output.read_text(encoding="utf-8"), "step 18", 100)
+            status = client.status()
+            assert (model(status), summary(status)["step"], summary(status)["steps"]) == ("points.py", 19, None)
+            assert status.durability.startswith("the state after ")
+            with pytest.raises(RequestError, match="has no parameters"):
+                client.pull()
+        (tmp_path / "go-18").touch()
+        launch.wait(100)
+    finally:
+        launch.kill()
+        launch.wait()
+    lines = output.read_text(encoding="utf-8").splitlines()
+    assert launch.returncode == 0, errors.read_text(encoding="utf-8")
+    assert [line for line in lines if line.startswith("result")] == [f"result {alone}"]
+    epochs = [line.split() for line in lines if line.startswith("epoch")]
+    assert [(words[1], words[-1]) for words in epochs] == [(str(epoch), "True") for epoch in range(4)]
+    assert "was killed by signal 9; it is restarted (1 of 20)" in errors.read_text(encoding="utf-8")
+    assert "durability" not in (tmp_path / "runs/points/logs/server.log").read_text(encoding="utf-8")
+    assert not listens(client.address)
+
+
+def test_ranks_share_one_run_even_if_one_starts_after_its_end(scripts: Scripts, alone: str) -> None:
+    def rank(number: int) -> dict[str, str]:
+        return {"SLURM_PROCID": str(number), "SLURM_STEP_NUM_TASKS": "3", "DISTURB": "wait update 1"}
+
+    early = [scripts.script(POINTS, None, **rank(number)) for number in (1, 0)]
+    until(lambda: [*scripts.folder.glob("wait-1-*")], "the first step", 100)
+    with Client(f"@{scripts.folder}/runs/points/logs/server.address") as client:
+        until(lambda: len(client.status().workers) == 2, "both ranks")
+    (scripts.folder / "go-1").touch()
+    assert early[0].result() == alone
+    late = scripts.script(POINTS, None, **rank(2))
+    assert late.result() == early[1].result() == alone
+    assert [script.lines("part").count("20") for script in (*early, late)] == [2, 2, 0]
+    assert not listens(client.address)

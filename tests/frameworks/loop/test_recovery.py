@@ -1,0 +1,115 @@
+"""A user's loop ends with the same state on any number of processes, whatever dies."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.frameworks.loop.conftest import Script, Scripts
+from tests.processes.cluster import Control, until
+
+pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
+
+POINTS = Path(__file__).with_name("points.py")
+
+
+@pytest.fixture(scope="module")
+def alone(tmp_path_factory: pytest.TempPathFactory) -> Script:
+    scripts = Scripts(tmp_path_factory.mktemp("alone"))
+    script = scripts.script(POINTS)
+    assert script.result().startswith("4 ")
+    return script
+
+
+def waiting_at(scripts: Scripts, step: int, count: int = 1) -> None:
+    until(lambda: len([*scripts.folder.glob(f"wait-{step}-*")]) >= count, f"a process to wait at step {step}")
+
+
+def go(scripts: Scripts, control: Control, step: int, workers: int) -> None:
+    until(lambda: len(control.status().workers) == workers, f"{workers} processes to connect")
+    (scripts.folder / f"go-{step}").touch()
+
+
+def test_processes_join_late_and_die(scripts: Scripts, alone: Script) -> None:
+    control = scripts.server()
+    first = scripts.script(POINTS, control.address, DISTURB="wait update 3,wait update 13,die part 25")
+    waiting_at(scripts, 3)
+    second = scripts.script(POINTS, control.address, LOADERS="1")
+    go(scripts, control, 3, workers=2)
+    waiting_at(scripts, 13)
+    third = scripts.script(POINTS, control.address)
+    go(scripts, control, 13, workers=3)
+    assert second.result() == third.result() == alone.result()
+    assert first.wait() == -signal.SIGKILL
+    # The work was shared, and the late process has validated only the epochs that it has finished.
+    assert [script.lines("part").count("20") for script in (first, second, third)] in ([2, 1, 1], [1, 2, 1])
+    scores = [line.rpartition(" ")[0] for line in alone.lines("epoch")]
+    assert third.lines("epoch") == [f"{score} False" for score in scores[1:]]
+    assert [line.split()[-1] for line in second.lines("epoch")] == ["False", "False", "True", "True"]
+    assert "differed" not in second.output + third.output
+    assert control.finish().state == "done"
+    again = scripts.script(POINTS, control.address)
+    assert (again.result(), again.lines("part")) == (alone.result(), [])
+
+
+def test_the_run_continues_after_the_disk_is_lost_and_after_everything_died(scripts: Scripts, alone: Script) -> None:
+    control = scripts.server()
+    first = scripts.script(POINTS, control.address, DISTURB="wait part 12,wait update 22")
+    waiting_at(scripts, 12)
+    control.process.kill()
+    control.process.wait()
+    control = scripts.server(control.address, "--state", "state")
+    (scripts.folder / "go-12").touch()
+    waiting_at(scripts, 22)
+    for process in (first.process, control.process):
+        process.kill()
+    control.process.wait()
+    control = scripts.server(control.address, "--state", "state")
+    second = scripts.script(POINTS, control.address)
+    assert second.result() == alone.result()
+    assert 12 < int(second.lines("part")[0]) <= 22
+
+
+def test_a_process_that_missed_a_step_starts_again(scripts: Scripts, alone: Script) -> None:
+    control = scripts.server()
+    first = scripts.script(POINTS, control.address, DISTURB="wait update 1,wait update 25")
+    waiting_at(scripts, 1)
+    frozen = scripts.script(POINTS, control.address, DISTURB="freeze update 8")
+    go(scripts, control, 1, workers=2)
+    waiting_at(scripts, 25)
+    os.kill(frozen.process.pid or 0, signal.SIGCONT)
+    (scripts.folder / "go-25").touch()
+    until(lambda: "starting the script again" in frozen.output, "the process to notice that it is behind")
+    assert first.result() == alone.result()
+    assert frozen.result() == alone.result()
+    assert {line.rpartition(" ")[0] for line in frozen.lines("epoch")} <= {
+        line.rpartition(" ")[0] for line in alone.lines("epoch")
+    }
+
+
+def test_replicas_that_drift_are_brought_together_and_one_says_so(scripts: Scripts) -> None:
+    control = scripts.server()
+    first = scripts.script(POINTS, control.address, DISTURB="wait update 1")
+    waiting_at(scripts, 1)
+    second = scripts.script(POINTS, control.address, DISTURB="drift update 8")
+    go(scripts, control, 1, workers=2)
+    assert first.result() == second.result()
+    assert [each.output.count("cannot be repeated bit for bit") for each in (first, second)] == [0, 1]
+
+
+def test_another_script_is_refused_by_name_and_stop_ends_the_loop(scripts: Scripts) -> None:
+    control = scripts.server()
+    first = scripts.script(POINTS, control.address, DISTURB="wait update 1")
+    waiting_at(scripts, 1)
+    (other := scripts.folder / "other.py").write_text(POINTS.read_text(encoding="utf-8").replace("16", "32"))
+    second = scripts.script(other, control.address)
+    assert second.wait() == 1
+    assert "script: other.py (" in second.output
+    assert "model: 451 parameters (" in second.output
+    assert scripts.start("client.cli", "stop", "--server", control.address).wait(100) == 0
+    (scripts.folder / "go-1").touch()
+    assert first.wait() == 1
+    assert "the job was stopped" in first.output

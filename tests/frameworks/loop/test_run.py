@@ -1,0 +1,160 @@
+"""A loop that runs alone gives the gradients of a plain loop, and names what it cannot do."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import pytest
+
+from paramserver.wire.errors import RequestError, StateError
+
+torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
+
+from torch import nn  # noqa: E402
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset  # noqa: E402
+
+from paramserver.frameworks.pytorch.loop.batches import part_sizes  # noqa: E402
+from paramserver.torch import Variables, join  # noqa: E402
+
+X = torch.arange(48.0).reshape(16, 3).sin()
+LOADER = DataLoader(TensorDataset(X, X.sum(1, keepdim=True)), batch_size=16)
+
+
+def model_and_optimizer() -> tuple[nn.Module, torch.optim.Optimizer]:
+    model = nn.Linear(3, 1)
+    return model, torch.optim.SGD(model.parameters(), lr=0.1)
+
+
+@pytest.mark.parametrize(
+    ("rows", "full", "sizes"),
+    [(32, 32, [8] * 4), (30, 30, [8, 8, 8, 6]), (9, 32, [9]), (17, 32, [8, 9]), (5, 5, [2, 3]), (1, 1, [1])],
+)
+def test_parts_have_pairs_of_rows_and_short_batches_fewer_parts(rows: int, full: int, sizes: list[int]) -> None:
+    assert part_sizes(rows, full, shards=4) == sizes
+
+
+def test_an_unused_parameter_has_no_gradient_and_one_that_some_parts_use_has_its_share() -> None:
+    model = nn.ModuleList([nn.Linear(3, 1) for _ in range(3)])
+    plain = copy.deepcopy(model)
+
+    def loss(layers: nn.ModuleList, x: torch.Tensor) -> torch.Tensor:
+        is_first = (x == X[0]).all(1)
+        return (layers[0](x).sum() + (layers[1](x[is_first]).sum() if is_first.any() else 0)) / len(x)
+
+    for step in join(model).steps(LOADER):
+        for x, _ in step:
+            step.backward(loss(model, x))
+    (expected := loss(plain, X)).backward()
+    assert step.loss == pytest.approx(expected.item())
+    assert model[2].weight.grad is None
+    torch.testing.assert_close([p.grad for p in model[:2].parameters()], [p.grad for p in plain[:2].parameters()])
+
+
+def test_a_part_without_targets_counts_for_nothing() -> None:
+    model, labels = nn.Linear(3, 2), torch.tensor([-100] * 5 + [0, 1] * 5 + [1])
+    plain = copy.deepcopy(model)
+    for step in join(model).steps(DataLoader(TensorDataset(X, labels), batch_size=16)):
+        for x, y in step:
+            step.backward(nn.functional.cross_entropy(model(x), y), weight=(y != -100).sum())
+    nn.functional.cross_entropy(plain(X), labels).backward()
+    torch.testing.assert_close(model.weight.grad, plain.weight.grad)
+
+
+def test_a_grad_scaler_skips_a_step_in_which_one_part_overflows() -> None:
+    model, optimizer = model_and_optimizer()
+    scaler, weights = torch.amp.GradScaler("cpu", init_scale=4.0), [model.weight.detach().clone()]
+    run = join(model, optimizer, scaler)
+    for epoch in run.epochs(2):
+        for step in run.steps(LOADER):
+            for number, (x, y) in enumerate(step):
+                with torch.autocast("cpu"):
+                    loss = nn.functional.mse_loss(model(x), y)
+                step.backward(loss * (math.inf if (epoch, number) == (0, 2) else 1), scaler=scaler)
+            scaler.step(optimizer)
+            scaler.update()
+            optimizer.zero_grad()
+            weights.append(model.weight.detach().clone())
+            assert math.isnan(step.loss) == (epoch == 0)
+    assert scaler.get_scale() == 2
+    assert torch.equal(weights[0], weights[1])
+    assert 0 < (weights[2] - weights[1]).abs().max() < 1
+
+
+def test_frozen_parameters_are_not_saved_and_a_damaged_state_is_refused(tmp_path: Any) -> None:
+    model = nn.Sequential(nn.Linear(3, 100_000).requires_grad_(False), nn.Linear(1, 1))
+    run = join(model, Variables(text="marker"))
+    with (tmp_path / "state").open("w+b") as file:
+        run.save(file)
+        assert file.tell() < 10_000
+        run.load(file)
+    (tmp_path / "state").write_bytes((tmp_path / "state").read_bytes().replace(b"marker", b"market"))
+    with (tmp_path / "state").open("rb") as file, pytest.raises(StateError, match="the saved state"):
+        run.load(file)
+
+
+def test_data_with_its_own_generator_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    generator = np.random.default_rng()
+    loader = DataLoader(range(8), batch_size=8, collate_fn=lambda rows: generator.random(len(rows)))
+    run = join(nn.Linear(3, 1))
+    with caplog.at_level(logging.WARNING):
+        for _ in run.epochs(2):
+            list(run.steps(loader))
+    assert caplog.text.count("cannot be repeated") == 1
+
+
+def test_a_forgotten_scheduler_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    model, optimizer = model_and_optimizer()
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    join(model, optimizer, scheduler)
+    assert not caplog.text
+    join(model, optimizer)
+    assert "the SGD has a scheduler that was not passed to join" in caplog.text
+
+
+class Stream(IterableDataset):
+    def __iter__(self) -> Iterator[Any]:
+        yield from X
+
+
+@pytest.mark.parametrize(
+    ("loader", "words"),
+    [
+        (DataLoader(Stream(), batch_size=4), "Stream is a stream"),
+        (DataLoader(X, sampler=DistributedSampler(X, 2, 0)), "has a DistributedSampler"),
+        ([X], "got a list"),
+    ],
+)
+def test_a_loader_that_cannot_be_shared_is_refused(loader: Any, words: str) -> None:
+    with pytest.raises(RequestError, match=words):
+        next(join(nn.Linear(3, 1)).steps(loader))
+
+
+def test_mistakes_in_the_loop_are_named() -> None:
+    model, optimizer = model_and_optimizer()
+    with pytest.raises(RequestError, match="got a dict"):
+        join(model, {"best": 1})
+    with pytest.raises(RequestError, match="in none of the modules"):
+        join(nn.Linear(3, 1), optimizer)
+    with pytest.raises(RequestError, match="more than tensors"):
+        join(model, Variables(function=Stream()))
+    steps = join(model, optimizer).steps(LOADER)
+    parts = iter(next(steps))
+    next(parts)
+    with pytest.raises(RequestError, match=r"optimizer.step\(\) belongs after"):
+        optimizer.step()
+    with pytest.raises(RequestError, match="must run to its end"):
+        next(steps)
+
+
+def test_a_parameter_that_is_unfrozen_after_join_is_refused() -> None:
+    model, optimizer = model_and_optimizer()
+    model.bias.requires_grad_(False)
+    steps = join(model, optimizer).steps(LOADER)
+    model.bias.requires_grad_(True)
+    with pytest.raises(RequestError, match="'bias' was frozen when join was called"):
+        list(next(steps))

@@ -1,0 +1,116 @@
+"""Trains a job with the real controller and worker sessions in the test's process, and reads what it leaves."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import Executor
+from pathlib import Path
+from typing import Any, Self
+
+from paramserver.client.local import in_process
+from paramserver.models.loading.access import NO_CODE, Access
+from paramserver.server.controller.controller import Controller
+from paramserver.server.partition.store import Store
+from paramserver.server.partition.worker_session import Session
+from paramserver.server.storage.snapshot import Snapshot, named
+from paramserver.server.storage.state_directory import _read, _snapshots
+from paramserver.wire.errors import failure
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.layout import Array, theta_sha256
+from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
+from paramserver.worker.runner import Compute
+
+
+async def at_once(
+    computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, _out: dict[str, Array]
+) -> Gradient:
+    """Compute the gradient that the job asks for. Nothing depends on how long it takes."""
+    return shard_gradient(computation, theta, shard, step)
+
+
+class Training(in_process.Training):
+    """A job with workers w0, w1, … in this process.
+
+    Args:
+        job: the job, its sections, or a snapshot to continue from.
+        shares_memory: whether workers put gradients into shared memory instead of messages.
+        executor: runs the user's code; the calling thread if left out.
+    """
+
+    def __init__(
+        self,
+        job: Job | dict[str, Any] | Snapshot,
+        access: Access = NO_CODE,
+        on_message: Callable[[Any], object] = lambda _: None,
+        shares_memory: bool = False,
+        executor: Executor | None = None,
+    ) -> None:
+        if not isinstance(job, Snapshot):
+            job = Snapshot.first("job", job if isinstance(job, Job) else Job.from_dict(job))
+        super().__init__(job, access)
+        self.on_message, self._executor = on_message, executor or self._executor
+        welcome = self.run.welcome
+
+        def welcome_sharing(session: Session) -> None:
+            session.shares_memory = True
+            welcome(session)
+
+        if shares_memory:
+            self.run.welcome = welcome_sharing  # type: ignore[method-assign]
+
+    @property
+    def theta(self) -> dict[str, Array]:
+        """A copy of the parameters by name."""
+        assert self.run.store is not None
+        return {name: view.copy() for name, view in self.run.store.layout.views(self.run.store.theta).items()}
+
+    def finish(self, *computes: Compute | None) -> Self:
+        """Train to the end with one worker per argument: its gradient function, or None for the worker's default.
+
+        Raises:
+            Exception: if a worker session fails. A job that fails does not raise; `run.engine` has the reason.
+        """
+        asyncio.run(self.train(*computes))
+        return self
+
+    def start_worker(
+        self, name: str, compute: Compute | None = at_once, stream: in_process.LocalStream | None = None
+    ) -> asyncio.Task[None]:
+        return super().start_worker(name, compute, stream)
+
+
+def initialise(job: Job, access: Access = NO_CODE) -> tuple[Controller, GradientComputation]:
+    """Read the data of a job. Return its run, with the initial parameters, and its gradient computation.
+
+    Raises:
+        ParamserverError: if the data or the model are wrong.
+    """
+    found: list[GradientComputation] = []
+
+    async def stop(
+        computation: GradientComputation, _theta: dict[str, Array], _shard: int, _step: int, _out: dict[str, Array]
+    ) -> Gradient:
+        found.append(computation)
+        training.stop()
+        return await asyncio.Future()
+
+    training = Training(job, access)
+    engine = training.finish(stop).run.engine
+    if not found:
+        raise failure(engine.failure, engine.reason)
+    return training.run, found[0]
+
+
+def hash_parameters(store: Store) -> str:
+    """Return the hash of the bits of θ, see `Snapshot.theta_sha256`."""
+    return theta_sha256(named(store.layout, store.theta, store.copy_tables()))
+
+
+def read_snapshots(path: Path) -> list[Snapshot]:
+    """Return the undamaged snapshots of a state directory, oldest first, even while a server uses it.
+
+    Raises:
+        StateError: if one was written by a newer program.
+    """
+    return [snapshot for snapshot, _ in map(_read, _snapshots(path)) if snapshot is not None]

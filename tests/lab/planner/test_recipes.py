@@ -1,0 +1,49 @@
+"""The changes for other modes, batches and numbers of workers make valid jobs with the same global batch."""
+
+from __future__ import annotations
+
+import tomllib
+from typing import Any
+
+import pytest
+
+from paramserver import Job
+from paramserver.lab.planner.recipes import as_toml, changed, for_workers, with_batch, without_waiting
+
+
+def job(**sections: dict[str, Any]) -> Job:
+    data = {"source": "builtin:linear", "shards": 4, "batch_size": 64, **sections.pop("data", {})}
+    return Job.from_dict({"task": {"use": "linear_regression"}, "data": data, **sections}).with_all_set()
+
+
+def test_async_divides_the_learning_rate_by_the_updates_of_a_step() -> None:
+    assert without_waiting(job()) == {"train.mode": "async", "optimizer.learning_rate": 0.025}
+    assert without_waiting(job(train={"reduce": "sum"})) == {"train.mode": "async"}
+    assert without_waiting(job(train={"aggregate": "median"})) == {}
+
+
+@pytest.mark.parametrize(("optimizer", "rate"), [("sgd", 0.2), ("adam", 0.141)])
+def test_a_larger_batch_has_a_larger_learning_rate(optimizer: str, rate: float) -> None:
+    changes = with_batch(job(optimizer={"name": optimizer}), 2)
+    assert changes == {"data.batch_size": 128, "optimizer.learning_rate": rate}
+
+
+def test_all_rows_and_several_batches_between_exchanges_stay_as_they_are() -> None:
+    assert with_batch(job(data={"batch_size": 0}), 2) == {}
+    assert with_batch(job(train={"local_steps": 4}), 2) == {}
+    assert with_batch(job(data={"batch_size": 4, "batch_of": "step"}), 0.5) == {}
+
+
+@pytest.mark.parametrize("batch_of", ["shard", "step"])
+def test_more_shards_for_more_workers_keep_the_batch_of_a_step(batch_of: str) -> None:
+    before = job(data={"batch_of": batch_of})
+    after = changed(before, for_workers(before, 8))
+    assert after.data.shards == 8
+    rows = [each.data.batch_size * (each.data.shards if batch_of == "shard" else 1) for each in (before, after)]
+    assert rows[0] == rows[1]
+    assert for_workers(before, 4) == {}
+
+
+def test_changes_are_shown_as_lines_of_the_job_file() -> None:
+    changes = without_waiting(job())
+    assert tomllib.loads(as_toml(changes)) == {"train": {"mode": "async"}, "optimizer": {"learning_rate": 0.025}}

@@ -1,0 +1,91 @@
+"""`paramserver run` on separate machines."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import paramserver as ps
+from benchmarks.machines import Machine, Network, Process
+from paramserver.server.storage.run_state import newest_snapshots
+from paramserver.wire.security.keys import FILE_VARIABLE, KEY_VARIABLE, RUN_VARIABLE, new_key
+from tests.processes.cluster import DEADLINE_S, until
+
+#: Slow while the file exists, so that the job cannot end before a machine is lost.
+MODEL = """
+import os, time
+from paramserver.tabular.models.linear import LinearRegression
+
+class Model(LinearRegression):
+    def loss_and_grad(self, params, batch):
+        time.sleep(0.5 * os.path.exists(os.path.join(os.path.dirname(__file__), "slow")))
+        return super().loss_and_grad(params, batch)
+"""
+
+JOB = """
+task = { use = "model.py:Model" }
+data = { source = "builtin:linear", shards = 2, batch_size = 24 }
+train.steps = 150
+server.snapshot_every_s = 0.1
+"""
+
+
+def write_job(folder: Path) -> str:
+    """Write the job, and return the hash of its result in one process."""
+    (folder / "model.py").write_text(MODEL)
+    (folder / "job.toml").write_text(JOB)
+    return ps.train(ps.Job.from_toml(folder / "job.toml"), workers=0).theta_sha256
+
+
+def start(folder: Path, machines: Sequence[Machine], run: str, env: Mapping[str, str]) -> list[Process]:
+    """Start a rank on each machine. `run` may contain `{name}`, the name of the machine."""
+    ranks = []
+    for rank, machine in enumerate(machines):
+        arguments = "run", "job.toml", run.format(name=machine.name), "--server-per-machine"
+        own = {**env, "RANK": str(rank), "WORLD_SIZE": str(len(machines))}
+        with (folder / f"rank-{rank}.log").open("w") as log:
+            ranks.append(machine.start([sys.executable, "-m", "paramserver.client.cli", *arguments], own, stderr=log))
+    return ranks
+
+
+def outcome(folder: Path, ranks: Sequence[Process], run: str) -> tuple[str, int]:
+    """Wait for the ranks, and return the hash and the number of servers."""
+    statuses = [rank.wait(DEADLINE_S) for rank in ranks]
+    assert not any(statuses), [file.read_text() for file in folder.glob("rank-*.log")]
+    job = ps.Job.from_json((folder / run / "job.json").read_text())
+    return json.loads((folder / run / "result.json").read_text())["theta_sha256"], job.server.partitions
+
+
+def test_without_a_shared_disk_the_same_command_continues_after_a_machine_is_lost(
+    network: Network, tmp_path: Path
+) -> None:
+    undisturbed = write_job(tmp_path)
+    machines = [network.add() for _ in range(3)]
+    env = {RUN_VARIABLE: new_key(), "MASTER_ADDR": machines[0].name}
+    (tmp_path / "slow").touch()
+    start(tmp_path, machines, "run-{name}", env)
+    until(lambda: len(newest_snapshots(tmp_path / "run-machine0/state")) == 3, "a copy of all three parts")
+    for machine in machines:
+        machine.kill()
+    (tmp_path / "slow").unlink()
+    del machines[1]
+    for machine in machines:
+        machine.boot()
+    assert outcome(tmp_path, start(tmp_path, machines, "run-{name}", env), "run-machine0") == (undisturbed, 2)
+    assert "continuing the run in run-machine0 at step" in (tmp_path / "rank-0.log").read_text()
+
+
+def test_ranks_find_rank_0_over_ipv6_although_its_name_and_first_interface_lead_nowhere(
+    network6: Network, tmp_path: Path
+) -> None:
+    undisturbed = write_job(tmp_path)
+    machines = [network6.add(), network6.add()]
+    for machine in machines:
+        # As Docker's bridge, which has the same address on every machine.
+        machine.configure("ip address add 172.17.0.1/32 dev lo")
+    network6.hosts.write_text("127.0.0.1 localhost\n172.17.0.1 machine0 machine1\n")
+    ranks = start(tmp_path, machines, "run", dict.fromkeys((KEY_VARIABLE, FILE_VARIABLE), ""))
+    assert outcome(tmp_path, ranks, "run") == (undisturbed, 2)
+    assert "worker-1 joined" in (tmp_path / "run/logs/server.log").read_text()

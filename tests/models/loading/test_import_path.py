@@ -1,0 +1,109 @@
+"""Loaded code finds its neighbours whenever it imports them, and the imports of the program do not change."""
+
+from __future__ import annotations
+
+import importlib.util
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from paramserver.models.loading.access import Access, Trust
+from paramserver.models.loading.user_code import load_object
+from paramserver.wire.errors import ModelError
+
+LAZY = """
+import importlib
+
+def statement():
+    from parts.layer import value
+    return value()
+
+def call():
+    return importlib.import_module("parts.layer").value()
+"""
+
+
+@pytest.fixture(autouse=True)
+def _forget_modules() -> Iterator[None]:
+    yield
+    for name in ("lazy", "parts", "parts.layer", "constant"):
+        sys.modules.pop(name, None)
+
+
+def write_project(folder: Path, value: int) -> None:
+    """Write a module that imports from a package without `__init__.py`, which imports a module in turn."""
+    (folder / "parts").mkdir(parents=True, exist_ok=True)
+    (folder / "lazy.py").write_text(LAZY)
+    (folder / "parts/layer.py").write_text("def value():\n    import constant\n    return constant.VALUE\n")
+    (folder / "constant.py").write_text(f"VALUE = {value}\n")
+
+
+def load(name: str, base: Path) -> Any:
+    return load_object(name, Access(base, Trust.BASE), ModelError)
+
+
+@pytest.mark.parametrize("name", ["lazy.py:statement", "lazy:statement", "lazy.py:call"])
+def test_a_method_imports_its_neighbours_later_and_the_program_cannot(tmp_path: Path, name: str) -> None:
+    write_project(tmp_path, 1)
+    before = sys.path.copy()
+    function = load(name, tmp_path)
+    assert sys.path == before
+    assert importlib.util.find_spec("constant") is None
+    assert function() == 1
+
+
+@pytest.mark.parametrize("name", ["lazy.py:statement", "lazy:statement"])
+def test_the_next_job_gets_the_edited_neighbour_and_an_unchanged_module_runs_once(tmp_path: Path, name: str) -> None:
+    for value in (1, 2):
+        write_project(tmp_path, value)
+        function = load(name, tmp_path)
+        assert function() == value
+        assert load(name, tmp_path) is function
+
+
+def test_jobs_in_two_folders_get_their_own_modules_of_the_same_name(tmp_path: Path) -> None:
+    write_project(tmp_path / "a", 1)
+    write_project(tmp_path / "b", 2)
+    assert [load(f"{folder}/lazy.py:statement", tmp_path)() for folder in "aba"] == [1, 2, 1]
+
+
+SAVE = """
+import numpy as np
+import paramserver as ps
+
+class Line:
+    def init(self, rng, batch):
+        return {"w": np.zeros(1)}
+
+    def loss_and_grad(self, params, batch):
+        return 0.0, {"w": np.ones(1, batch.x.dtype)}
+
+    def predict(self, params, batch):
+        import neighbour
+        return np.full(batch.n, neighbour.VALUE)
+
+ps.train(Line(), (np.eye(4), np.arange(4.0)), steps=1, workers=0).save("model")
+"""
+
+USE = """
+import numpy as np
+import paramserver as ps
+
+model = ps.load("model")
+import config
+print(config.PROJECT, model.predict(np.eye(4))[0])
+"""
+
+
+def test_a_saved_model_finds_its_modules_and_does_not_hide_those_of_the_program_that_loads_it(tmp_path: Path) -> None:
+    for project, script in (("a", SAVE), ("b", USE)):
+        (tmp_path / project).mkdir()
+        (tmp_path / project / "config.py").write_text(f"PROJECT = {project!r}\n")
+        (tmp_path / project / "main.py").write_text(script)
+    (tmp_path / "a/neighbour.py").write_text("VALUE = 7.0\n")
+    subprocess.run([sys.executable, "a/main.py"], cwd=tmp_path, check=True)
+    assert subprocess.check_output([sys.executable, "b/main.py"], cwd=tmp_path, text=True).split() == ["b", "7.0"]

@@ -1,0 +1,82 @@
+"""Code gets the module of its own folder, even if other folders have one of the same name."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+MODEL = """
+import numpy as np
+from importlib import import_module
+
+def value():
+    {line}
+    return helper.VALUE
+
+class Model:
+    def init(self, rng, batch):
+        return {{"w": np.zeros(1, batch.x.dtype)}}
+
+    def loss_and_grad(self, params, batch):
+        return 0.0, {{"w": params["w"] - value()}}
+
+    def predict(self, params, batch):
+        return np.full(batch.n, value())
+"""
+
+START = """
+import numpy as np
+import paramserver as ps
+
+def train(name, workers=0):
+    data = np.eye(4), np.arange(4.0) / 3
+    return ps.train(f"{name}/model.py:Model", data, steps=1, workers=workers, optimizer="sgd", learning_rate=1.0)
+"""
+
+IMPORTS = pytest.mark.parametrize("line", ["import helper", "helper = import_module('helper')"])
+
+
+def run(folder: Path, line: str, script: str) -> str:
+    """Run a script beside the projects a and b. Their helpers have the values 1 and 2, and its own has 9."""
+    for name, value in (("a", 1.0), ("b", 2.0)):
+        (folder / name).mkdir()
+        (folder / name / "model.py").write_text(MODEL.format(line=line))
+        (folder / name / "helper.py").write_text(f"VALUE = {value}\n")
+    (folder / "main.py").write_text(START + script)
+    return subprocess.check_output([sys.executable, "main.py"], cwd=folder, text=True)
+
+
+@IMPORTS
+def test_each_model_trains_and_predicts_with_its_own_module_which_keeps_its_state(tmp_path: Path, line: str) -> None:
+    script = """
+import sys
+a = train("a")
+sys.modules["helper"].VALUE = 5.0
+b = train("b")
+print(a.theta["w"][0], b.theta["w"][0], *(each.predict(np.eye(4))[0] for each in (a, b, a)))
+"""
+    assert run(tmp_path, line, script).split() == ["1.0", "2.0", "5.0", "2.0", "5.0"]
+
+
+def test_the_folder_of_the_model_comes_before_that_of_the_script(tmp_path: Path) -> None:
+    (tmp_path / "helper.py").write_text("VALUE = 9.0\n")
+    script = """
+print(train("a", workers=1).theta["w"][0], (a := train("a")).theta["w"][0])
+a.save("saved")
+print(ps.load("saved").predict(np.eye(4))[0])
+import helper
+print(helper.VALUE)
+"""
+    assert run(tmp_path, "import helper", script).split() == ["1.0", "1.0", "1.0", "9.0"]
+
+
+@IMPORTS
+def test_a_namesake_that_the_script_has_imported_is_refused(tmp_path: Path, line: str) -> None:
+    (tmp_path / "helper.py").write_text("VALUE = 9.0\n")
+    script = "import helper\ntry:\n    train('a')\nexcept Exception as error:\n    print(error)\n"
+    message = run(tmp_path, line, script)
+    assert f"{tmp_path / 'a/helper.py'} cannot be imported" in message
+    assert f"already imported {tmp_path / 'helper.py'}" in message

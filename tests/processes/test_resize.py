@@ -1,0 +1,222 @@
+"""A run continues on another number of servers, with real processes that are killed."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import paramserver as ps
+from paramserver.server.storage.run_state import newest_snapshots, stored_partitions
+from paramserver.wire.errors import JobError, StateError
+from tests.processes import forked
+from tests.processes.cluster import DEADLINE_S, Cluster, elsewhere, until
+from tests.processes.test_partitions import Servers
+
+STEPS = 300
+
+#: It is slow while the file `slow` exists, and fails at a step before the one in the file `first`.
+MODEL = """
+import pathlib, time
+import numpy as np
+from paramserver import Table
+
+HERE = pathlib.Path(__file__).parent
+
+class Model:
+    def tables(self):
+        return {"bias": Table(1)}
+
+    def init(self, rng, batch):
+        return {"w": rng.normal(size=batch.x.shape[1])}
+
+    def keys(self, batch):
+        return {"bias": (batch.x[:, 0] * 5).astype(np.int64)}
+
+    def loss_and_grad(self, params, batch):
+        if (HERE / "slow").exists():
+            time.sleep(0.03)
+        if (HERE / "first").exists() and batch.n == 8:
+            assert batch.place[2] >= int((HERE / "first").read_text()), "a saved step is computed again"
+        error = batch.x @ params["w"] + params["bias"][:, 0] - batch.y
+        return float(np.mean(error**2)), {"w": 2 * error @ batch.x / batch.n, "bias": 2 * error[:, None] / batch.n}
+"""
+
+#: The write-ahead log takes no embedding tables.
+DENSE = """
+class Dense(Model):
+    def tables(self):
+        return {}
+
+    def loss_and_grad(self, params, batch):
+        loss, gradient = super().loss_and_grad(params | {"bias": np.zeros((batch.n, 1))}, batch)
+        return loss, {"w": gradient["w"]}
+"""
+
+JOB = f"""
+data = {{{{ source = "rows.npz", validation = "rows.npz", batch_size = 16, shards = 2 }}}}
+optimizer = {{{{ name = "adam", learning_rate = 0.1 }}}}
+task.use = "model.py:{{model}}"
+train = {{{{ steps = {STEPS}, dtype = "float64", mode = "{{mode}}" }}}}
+server = {{server}}
+"""
+
+SYNC = JOB.format(model="Model", mode="sync", server="{ snapshot_every_s = 0.1, table_max_age = 8 }")
+#: Its progress is only in the log.
+LOGGED = JOB.format(model="Dense", mode="async", server='{ snapshot_every_s = 1000, durability = "log" }')
+
+TRAIN = "train", "job.toml", "--run", "run"
+
+
+def write_project(folder: Path, job: str) -> ps.Job:
+    x = np.random.default_rng(0).normal(size=(100, 5))
+    np.savez(folder / "rows.npz", x=x, y=np.sin(x).sum(axis=1))
+    (folder / "model.py").write_text(MODEL + DENSE)
+    (folder / "job.toml").write_text(job)
+    return ps.Job.from_toml(folder / "job.toml")
+
+
+def saved_steps(folder: Path, servers: int) -> int:
+    snapshots = newest_snapshots(folder / "run/state")
+    return snapshots[0].finished_steps if len(snapshots) == servers else -1
+
+
+def reported_steps(folder: Path) -> int:
+    history = folder / "run/history.jsonl"
+    lines = history.read_text().split("\n")[:-1] if history.exists() else []
+    return max((json.loads(line)["step"] for line in lines), default=0)
+
+
+def _has_ended(pid: int) -> bool:
+    try:
+        is_zombie = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] == "Z"
+        return is_zombie and len(os.listdir(f"/proc/{pid}/task")) == 1
+    except OSError:
+        return True
+
+
+def kill_with_children(program: subprocess.Popen[bytes]) -> None:
+    """Kill a run so that none of its servers can take a last snapshot."""
+    program.send_signal(signal.SIGSTOP)
+    files = Path(f"/proc/{program.pid}/task").glob("*/children")
+    children = [int(pid) for file in files for pid in file.read_text().split()]
+    for child in children:
+        with suppress(ProcessLookupError):
+            os.kill(child, signal.SIGKILL)
+    # A server holds the lock on its directory until its last thread has ended. The stopped parent keeps the ids valid.
+    until(lambda: all(map(_has_ended, children)), "the end of the killed processes")
+    program.kill()
+    program.wait()
+
+
+def train_and_kill(folder: Path, servers: int, is_logged: bool) -> None:
+    """Train some more steps on this many servers, and note in the file `first` which ones must not be lost."""
+    before = reported_steps(folder)
+    command = [sys.executable, "-m", "paramserver.client.cli", *TRAIN, "--workers", "1", "--servers", str(servers)]
+    with (folder / "said.txt").open("wb") as said:
+        program = forked.Forked(command, cwd=folder, env=elsewhere(), stdout=said, stderr=said)
+
+    def has_trained() -> bool:
+        assert program.poll() is None, (folder / "said.txt").read_text()
+        return (reported_steps(folder) if is_logged else saved_steps(folder, servers)) > before + 10
+
+    try:
+        until(has_trained, "ten more steps", 90)
+    finally:
+        kill_with_children(program)
+    assert stored_partitions(folder / "run/state") == servers
+    if is_logged:
+        assert saved_steps(folder, servers) <= before + 2
+    (folder / "first").write_text(str(before + 5 if is_logged else saved_steps(folder, servers)))
+
+
+@pytest.mark.parametrize("text", [SYNC, pytest.param(LOGGED, marks=pytest.mark.long)], ids=["sync", "log"])
+def test_a_killed_run_continues_on_other_numbers_of_servers_with_the_same_bits(tmp_path: Path, text: str) -> None:
+    job = write_project(tmp_path, text)
+    undisturbed = ps.train(job, workers=0)
+    (tmp_path / "slow").touch()
+    for servers in (1, 3, 2):
+        train_and_kill(tmp_path, servers, is_logged=text == LOGGED)
+    (tmp_path / "slow").unlink()
+    result = ps.train(job, workers=1, servers=1, run=tmp_path / "run")
+    assert result.theta_sha256 == undisturbed.theta_sha256
+    assert [point.loss for point in result.history] == [point.loss for point in undisturbed.history]
+    if text == SYNC:
+        assert [each.loss for each in result.validations] == [each.loss for each in undisturbed.validations]
+    assert not [*(tmp_path / "run").glob(".state*"), *(tmp_path / "run/state").glob("server-*")]
+
+
+def test_running_servers_of_another_number_get_the_copy_of_the_client(cluster: Cluster) -> None:
+    folder = cluster.folder
+    undisturbed = ps.train(write_project(folder, SYNC), workers=0)
+    (folder / "slow").touch()
+    for count in (2, 3):
+        before = max(0, saved_steps(folder, 2))
+        servers = Servers(cluster, count)
+        workers = servers.workers("w")
+        client = cluster.start("client.cli", *TRAIN, "--server", servers.coordinator.address, "--servers", str(count))
+        until(lambda: saved_steps(folder, count) > before, "a copy")  # noqa: B023
+        if count == 2:
+            for process in (client, *workers, *(control.process for control in servers.controls)):
+                process.kill()
+                process.wait()
+            (folder / "first").write_text(str(saved_steps(folder, 2)))
+    (folder / "slow").unlink()
+    assert client.wait(DEADLINE_S) == 0, cluster.logs()
+    assert json.loads((folder / "run/result.json").read_text())["theta_sha256"] == undisturbed.theta_sha256
+
+
+def files_in(folder: Path) -> dict[Path, bytes]:
+    return {file: file.read_bytes() for file in folder.rglob("*.safetensors")}
+
+
+def test_a_part_of_the_state_is_refused_and_nothing_is_deleted(cluster: Cluster) -> None:
+    folder, state = cluster.folder, cluster.folder / "run/state"
+    job = write_project(folder, SYNC)
+    settings = {"steps": 5, "workers": 1, "run": folder / "run"}
+    ps.train(job, servers=2, **settings)
+    saved = files_in(state)
+    for part, arguments in (("server-0", ()), ("server-1", ()), ("server-1", ("--partition", "1/3"))):
+        process = cluster.start("server", "--listen", "127.0.0.1:0", "--state", str(state / part), *arguments)
+        assert process.wait(DEADLINE_S) == 2
+    assert cluster.logs().count("was saved with server.partitions = 2, but this server is one of") == 3
+    assert files_in(state) == saved
+    shutil.rmtree(state / "server-1")
+    with pytest.raises(StateError, match=r"server-0 has version 5, .*server-1 has no parameters; nothing was deleted"):
+        ps.train(job, servers=1, **settings | {"steps": 9})
+    assert files_in(state)
+
+
+@pytest.mark.parametrize("optimizer", [pytest.param("lbfgs", marks=pytest.mark.long), "adam"])
+def test_a_finished_run_becomes_longer_on_another_number_of_servers(tmp_path: Path, optimizer: str) -> None:
+    """Its last validation was an extra one, which the longer job must undo on every server."""
+    x = np.random.default_rng(0).normal(size=(100, 5)) * [1, 2, 4, 8, 16]
+    data = x, np.sin(x).sum(axis=1)
+    settings = {"validation": data, "validate_every": 2, "optimizer": optimizer, "batch_size": 0, "standardize": False}
+    ps.train("linear_regression", data, steps=3, workers=1, servers=2, run=tmp_path / "run", **settings)
+    longer = ps.train("linear_regression", data, steps=6, workers=1, servers=3, run=tmp_path / "run", **settings)
+    undisturbed = ps.train("linear_regression", data, steps=6, workers=0, **settings)
+    assert longer.theta_sha256 == undisturbed.theta_sha256
+    assert [each.loss for each in longer.validations] == [each.loss for each in undisturbed.validations]
+
+
+def test_a_job_that_needs_whole_gradients_stays_on_one_server(tmp_path: Path) -> None:
+    job, run = (
+        write_project(tmp_path, SYNC.replace(":Model", ":Dense").replace(", table_max_age = 8", "")),
+        tmp_path / "run",
+    )
+    ps.train(job, steps=5, clip_shard_norm=1.0, workers=0, run=run)
+    saved = files_in(run)
+    with pytest.raises(JobError, match=r"clip_shard_norm = 1 needs whole gradients.*or one server"):
+        ps.train(job, steps=9, clip_shard_norm=1.0, servers=2, run=run)
+    with pytest.raises(JobError, match="needs whole gradients"):
+        ps.resume(run, workers=1, servers=2)
+    assert files_in(run) == saved

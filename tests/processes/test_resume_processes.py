@@ -1,0 +1,243 @@
+"""`Client.resume` and the client's copy of a snapshot, with real servers that are killed and lose their disks."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import paramserver as ps
+from paramserver import Client
+from paramserver.client.connection.snapshot_copy import SnapshotCopier
+from paramserver.models.loading.access import Access
+from paramserver.server.storage.state_directory import folders_of, newest_state
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import Busy, JobLost, RequestError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.layout import theta_sha256
+from tests.in_process import Training, hash_parameters
+from tests.jobs import make_job
+from tests.processes.cluster import DEADLINE_S, Cluster, until
+from tests.processes.test_partitions import Servers
+
+#: Its steps are slow while the file `slow` exists, and fail while `fail` does.
+MODEL = """
+import pathlib, time
+import numpy as np
+
+class Model:
+    def init(self, rng, batch):
+        return {"w": rng.normal(size=6)}
+
+    def loss_and_grad(self, params, batch):
+        here = pathlib.Path(__file__).parent
+        if (here / "fail").exists():
+            raise ValueError("the model fails")
+        if (here / "slow").exists():
+            time.sleep(0.05)
+        error = params["w"] - batch.y.mean()
+        return float(error @ error), {"w": 2 * error}
+""".lstrip()
+
+
+def job_of(folder: Path, steps: int, servers: int = 1, **sections: dict[str, Any]) -> Job:
+    if not (folder / "model.py").exists():
+        (folder / "model.py").write_text(MODEL)
+    server = {"partitions": servers, "snapshot_every_s": 0.1} | sections.pop("server", {})
+    base = {"data": {"shards": 2}, "train": {"steps": steps}, "optimizer": {"name": "adam"}}
+    return make_job(task={"use": "model.py:Model"}, server=server, **base | sections).in_folder(folder)
+
+
+def undisturbed(folder: Path, steps: int, **sections: dict[str, Any]) -> str:
+    (folder / "slow").unlink(missing_ok=True)
+    store = Training(job_of(folder, steps, **sections), Access.unrestricted(folder)).finish(None).run.store
+    assert store is not None
+    return hash_parameters(store)
+
+
+def finish(client: Client, state: str = "done") -> str:
+    *_, last = client.watch()
+    assert last.state == state, last.status.reason
+    return theta_sha256(client.pull()[0])
+
+
+def copy_until(client: Client, job: Job, state: Path, is_over: Callable[[], object]) -> None:
+    with SnapshotCopier(client, job, state) as copier:
+        for update in client.watch():
+            copier.update(update.status)
+            if is_over():
+                return
+    raise AssertionError("the job has ended too early")
+
+
+def steps_in(state: Path, servers: int) -> int:
+    return max((each.finished_steps for each in newest_state(state, servers)[:1]), default=0)
+
+
+def pushes(client: Client) -> int:
+    return sum(worker.pushes for worker in client.status().workers)
+
+
+@pytest.mark.parametrize(("count", "lost"), [(1, [0]), (2, [0]), (2, [1]), (2, [0, 1])])
+def test_a_job_ends_with_the_same_bits_after_servers_are_lost_with_their_disks(
+    cluster: Cluster, count: int, lost: list[int]
+) -> None:
+    folder, state, servers = cluster.folder, cluster.folder / "copy", Servers(cluster, count, keep=True)
+    servers.workers("a")
+    job = job_of(folder, 100, count)
+    (folder / "slow").touch()
+    with Client(servers.coordinator.address, DEADLINE_S) as client:
+        assert not client.resume(job, "j", state)
+        client.submit(job, "j")
+        copy_until(client, job, state, lambda: steps_in(state, count) >= 3)
+        for partition in lost:
+            servers.controls[partition].process.kill()
+            servers.controls[partition].process.wait()
+            shutil.rmtree(folder / f"state-{partition}")
+        for partition in reversed(lost):
+            servers.start(partition)
+        with pytest.raises(JobLost):
+            copy_until(client, job, state, lambda: False)
+        copied = steps_in(state, count)
+        (folder / "slow").unlink()
+        assert client.resume(job, "j", state)
+        assert client.resume(job, "j", state)
+        assert finish(client) == undisturbed(folder, 100)
+        assert pushes(client) == 2 * (100 - copied)
+
+
+@pytest.mark.parametrize(("count", "keep"), [(1, False), (1, True), (2, False), (2, True)])
+def test_a_job_continues_after_a_stop_and_whenever_it_is_made_longer(cluster: Cluster, count: int, keep: bool) -> None:
+    folder, servers = cluster.folder, Servers(cluster, count, keep)
+    servers.workers("a", "b")
+    job, longer, longest = (job_of(folder, steps, count) for steps in (100, 110, 120))
+    (folder / "slow").touch()
+    with Client(servers.coordinator.address, DEADLINE_S) as client:
+        client.submit(job, "j")
+        until(lambda: client.status().version > 2, "a few steps")
+        with pytest.raises(RequestError, match=r"train\.steps = 99 is shorter"):
+            client.resume(job_of(folder, 99, count), "j")
+        with pytest.raises(RequestError, match=r"differs from the saved one in optimizer\.name"):
+            client.resume(job_of(folder, 100, count, optimizer={"name": "sgd"}), "j")
+        version = client.stop()
+        assert client.resume(job, "j")
+        assert client.status().version >= version
+        until(lambda: client.status().version > version + 2, "more steps")
+        assert client.resume(longer, "j")
+        assert client.status().version > version + 2
+        assert finish_quickly(client, folder) == undisturbed(folder, 110)
+        assert client.resume(longest, "j")
+        assert finish(client) == undisturbed(folder, 120)
+        assert pushes(client) == 2 * 10
+        if keep:
+            servers.kill(count - 1)
+            assert client.resume(longest, "j")
+            assert finish(client) == undisturbed(folder, 120)
+
+
+def finish_quickly(client: Client, folder: Path) -> str:
+    (folder / "slow").unlink()
+    return finish(client)
+
+
+@pytest.mark.parametrize(("count", "keep"), [(1, False), (1, True), (2, True)])
+def test_a_failed_job_continues_from_its_last_snapshot(cluster: Cluster, count: int, keep: bool) -> None:
+    folder, servers = cluster.folder, Servers(cluster, count, keep)
+    servers.workers("a")
+    job = job_of(folder, 100, count)
+    (folder / "slow").touch()
+    with Client(servers.coordinator.address, DEADLINE_S) as client:
+        client.submit(job, "j")
+        until(lambda: client.status().version > 2, "a few steps")
+        saved = client.checkpoint().version if keep else 0
+        (folder / "fail").touch()
+        finish(client, "failed")
+        (folder / "fail").unlink()
+        assert client.resume(job, "j")
+        assert finish_quickly(client, folder) == undisturbed(folder, 100)
+        assert pushes(client) <= 2 * (100 - saved)
+
+
+def test_an_earlier_job_continues_when_the_server_is_free(cluster: Cluster) -> None:
+    folder, servers = cluster.folder, Servers(cluster, 1, keep=True)
+    servers.workers("a")
+    with Client(servers.coordinator.address, DEADLINE_S) as client, Client(client.address, DEADLINE_S) as other:
+        client.submit(job_of(folder, 5), "j")
+        for steps in (5, 8):
+            assert finish(client) == undisturbed(folder, steps)
+            other.submit(job_of(folder, 10**6))
+            assert client.resume(job_of(folder, steps), "j")
+            assert finish(client) == undisturbed(folder, steps)
+            with pytest.raises(Busy):
+                client.resume(job_of(folder, steps + 3), "j")
+            other.stop()
+            assert client.resume(job_of(folder, steps + 3), "j")
+        assert finish(client) == undisturbed(folder, 11)
+        assert pushes(client) == 2 * 3
+
+
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize("optimizer", ["adam", "lbfgs"])
+def test_servers_start_from_the_last_copy(cluster: Cluster, count: int, optimizer: str) -> None:
+    folder, state, servers = cluster.folder, cluster.folder / "copy", Servers(cluster, count)
+    servers.workers("a")
+    job = job_of(folder, 2, count, optimizer={"name": optimizer}, data={"batch_size": 0})
+    with Client(servers.coordinator.address, DEADLINE_S) as client:
+        client.submit(job, "j")
+        with SnapshotCopier(client, job, state) as copier:
+            for update in client.watch():
+                copier.update(update.status)
+        expected = finish(client)
+    for partition, copy in enumerate(folders_of(state, count)):
+        copy.rename(folder / f"state-{partition}")
+    with Client(Servers(cluster, count, keep=True).coordinator.address, DEADLINE_S) as client:
+        assert finish(client) == expected
+
+
+def test_the_snapshot_of_a_private_job_is_not_given_out_but_can_be_uploaded(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    folder, servers = cluster.folder, Servers(cluster, 1, keep=True)
+    servers.workers("a")
+    job = make_job(data={"batch_of": "step"}, train={"steps": 3}, privacy={"noise": 1.0})
+    with Client(servers.coordinator.address, DEADLINE_S) as client:
+        client.submit(job, "j")
+        with SnapshotCopier(client, job, folder / "copy") as copier:
+            for update in [*client.watch(), *client.watch()]:
+                copier.update(update.status)
+        with pytest.raises(Exception, match="does not give out snapshots of a private job"):
+            list(servers.coordinator.stub.ReadSnapshot(pb.ReadSnapshotRequest()))
+        expected = finish(client)
+    assert caplog.text.count("back up its state directory") == 1
+    assert not (folder / "copy").exists()
+    with Client(cluster.server().address, DEADLINE_S) as client:
+        assert client.resume(job, "j", folder / "state-0")
+        assert finish(client) == expected
+
+
+def test_a_private_run_that_moved_to_a_server_does_not_continue_from_its_outdated_snapshot(cluster: Cluster) -> None:
+    servers = Servers(cluster, 1)
+    servers.workers("a")
+    given: dict[str, Any] = {"privacy": {"noise": 1.0}, "run": cluster.folder / "run"}
+    ps.train("linear_regression", "builtin:linear", steps=3, workers=0, **given)
+    result = ps.train("linear_regression", "builtin:linear", steps=6, server=servers.coordinator.address, **given)
+    assert result.steps == 6
+    with pytest.raises(ps.RequestError, match=r"the private run .* cannot continue"):
+        ps.train("linear_regression", "builtin:linear", steps=7, workers=0, **given)
+
+
+def test_a_copy_that_cannot_be_written_warns_once(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+    folder, servers = cluster.folder, Servers(cluster, 1)
+    servers.workers("a")
+    job = job_of(folder, 8)
+    (folder / "slow").touch()
+    with Client(servers.coordinator.address, DEADLINE_S) as client:
+        client.submit(job)
+        with SnapshotCopier(client, job, folder / "model.py" / "copy") as copier:
+            for update in client.watch():
+                copier.update(update.status)
+    assert update.state == "done"
+    assert caplog.text.count("no recent copy") == 1

@@ -1,0 +1,86 @@
+"""Snapshots that fail are told, and tried again until one is there."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from paramserver.server.controller.controller import Controller
+from paramserver.server.engine import events as ev
+from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.wire.errors import StateError
+from paramserver.wire.job.schema import Job
+from tests.in_process import at_once
+from tests.server.storage.test_wal import Logged, job
+from tests.single_process import DEADLINE_S
+
+
+def often(**changes: Any) -> Job:
+    return job(train__mode="sync", server__snapshot_every_s=0.05, **changes)
+
+
+class Saved(Logged):
+    """A training whose snapshots are taken by its checkpointer alone."""
+
+    def look(self) -> None:
+        self.checkpointer.save_if_due()
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    async with asyncio.timeout(DEADLINE_S):
+        while not condition():
+            await asyncio.sleep(0.001)
+
+
+def test_a_copy_that_fails_once_does_not_end_the_snapshots(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    training = Saved(tmp_path / "state", often(train__steps=1_000_000))
+    snapshot, has_memory = Controller.snapshot, True
+
+    def copied(run: Controller) -> Any:
+        if not has_memory:
+            raise MemoryError("Unable to allocate 191. MiB")
+        return snapshot(run)
+
+    monkeypatch.setattr(Controller, "snapshot", copied)
+
+    async def scenario() -> None:
+        nonlocal has_memory
+        running = asyncio.create_task(training.train(at_once))
+        await until(lambda: training.run.engine.version > 3 and training.checkpointer._last is not None)
+        has_memory = False
+        await until(lambda: "failed" in training.checkpointer.describe())
+        said = training.checkpointer.describe()
+        assert said.startswith("snapshots have failed for 0 s: no snapshot: MemoryError: Unable to allocate 191. MiB")
+        assert "the newest is of version" in said
+        with pytest.raises(StateError, match="Unable to allocate"):
+            await training.checkpointer.save()
+        has_memory = True
+        await until(lambda: "failed" not in training.checkpointer.describe())
+        training.run.feed(ev.StopRequested("that will do"))
+        await running
+
+    asyncio.run(scenario())
+
+
+def test_the_last_theta_is_saved_once_there_is_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    save, is_full = StateDirectory.save, True
+
+    def saved(directory: StateDirectory, snapshot: Any, common: int | None = None) -> Any:
+        if is_full and snapshot.engine is not None:
+            raise StateError(f"snapshot in {directory.path}: No space left on device")
+        return save(directory, snapshot, common)
+
+    monkeypatch.setattr(StateDirectory, "save", saved)
+
+    class Ended(Saved):
+        async def ended(self) -> None:
+            nonlocal is_full
+            await until(lambda: "No space left on device" in self.checkpointer.describe())
+            is_full = False
+            await until(lambda: f"snapshot of version {self.run.engine.version}," in self.checkpointer.describe())
+
+    Ended(tmp_path / "state", often()).finish(at_once)

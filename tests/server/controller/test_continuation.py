@@ -1,0 +1,266 @@
+"""A job that was stopped or made longer ends as an undisturbed run does."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from paramserver.models.loading.access import Access
+from paramserver.server.controller.continuation import continue_in, continued
+from paramserver.server.controller.controller import Controller
+from paramserver.server.engine import events as ev
+from paramserver.server.storage.snapshot import Snapshot, named, parse
+from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.server.storage.wal_format import SegmentName, commit_record, opening
+from paramserver.server.storage.wal_reader import acknowledged, policy_of
+from paramserver.wire.errors import RequestError, StateError
+from paramserver.wire.job.methods import load_nothing
+from paramserver.wire.job.schema import Job
+from tests.in_process import Training, at_once, read_snapshots
+from tests.jobs import make_job
+from tests.server.severalservers import Servers
+from tests.single_process import DEADLINE_S
+
+Sections = dict[str, dict[str, Any]]
+
+VALIDATED = {"validation": "builtin:linear", "batch_size": 0, "validate_every": 3}
+WORDS = {"source": "tests.server.sparsetask:words", "batch_size": 0}
+JOBS: dict[str, Sections] = {
+    "adam": {"optimizer": {"name": "adam"}},
+    "validation": {"data": VALIDATED, "optimizer": {"name": "sgd", "momentum": 0.9, "learning_rate": 0.3}},
+    "early stopping": {
+        "data": VALIDATED | {"validate_every": 2},
+        "optimizer": {"name": "sgd", "momentum": 0.9, "learning_rate": 0.3},
+        "stop": {"early_stopping": 1},
+    },
+    "lbfgs": {"data": VALIDATED, "optimizer": {"name": "lbfgs"}},
+    "small gradient": {"data": {"batch_size": 0}, "optimizer": {"learning_rate": 0.7}, "stop": {"tolerance": 0.5}},
+    "flat loss": {"data": {"batch_size": 0}, "optimizer": {"learning_rate": 1e-4}, "stop": {"tolerance": 0.01}},
+    "tables": {
+        "task": {"use": "tests.server.sparsetask:LogisticRows"},
+        "data": WORDS | {"validation": "tests.server.sparsetask:words", "validate_every": 3},
+        "optimizer": {"name": "adagrad", "learning_rate": 0.5},
+    },
+    "privacy": {"data": {"batch_of": "step"}, "privacy": {"noise": 1.0}},
+}
+STEPS = 12
+
+
+def job_of(name: str, steps: int, **more: dict[str, Any]) -> Job:
+    return make_job(**JOBS[name] | {"train": {"steps": steps}} | more)
+
+
+def trained(start: Snapshot, stop_at: int | None = None) -> Snapshot:
+    """Train from a snapshot, and return the last one as a server would read it from its disk."""
+
+    def on_message(training: Training) -> None:
+        if stop_at is not None and training.run.engine.version >= stop_at:
+            training.run.feed(ev.StopRequested("enough"))
+
+    training = Training(start, on_message=on_message, access=Access.unrestricted())
+    if not training.run.engine.ended:
+        training.finish(None)
+    assert training.run.engine.phase != "failed", training.run.engine.reason
+    return parse(memoryview(b"".join(training.run.snapshot().pieces(""))))
+
+
+def beginning(job: Job) -> Snapshot:
+    return Snapshot("job", job, secret=bytes(32) if job.privacy else b"")
+
+
+def outcome(snapshot: Snapshot) -> dict[str, Any]:
+    p, state, history = snapshot.parameters, snapshot.engine, snapshot.history
+    assert p is not None
+    assert state is not None
+    assert history is not None
+    best = {} if p.best is None else named(p.layout, p.best.theta, p.best.tables)
+    return {
+        "end": (state.phase, state.version, state.total_steps, state.reason.split()[0].rstrip(":")),
+        "theta": snapshot.theta_sha256,
+        "optimizer": {name: array.tobytes() for name, array in p.optimizer_state.items()},
+        "best": (state.validation, {name: array.tobytes() for name, array in best.items()}),
+        "validations": [(each.version, each.step, each.loss) for each in snapshot.validations],
+        "losses": history["loss"].tobytes(),
+    }
+
+
+@pytest.mark.parametrize("name", JOBS)
+def test_a_job_that_is_made_longer_at_any_step_ends_as_an_undisturbed_one(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A private job that was done draws a new secret. Nothing else may differ.
+    monkeypatch.setattr("paramserver.server.controller.continuation.new_secret", lambda job: beginning(job).secret)
+    job = job_of(name, STEPS)
+    expected = outcome(trained(beginning(job)))
+    for steps in range(1, STEPS):
+        shorter = trained(beginning(job_of(name, steps)))
+        assert outcome(trained(continued(shorter, job))) == expected, steps
+
+
+@pytest.mark.parametrize("name", JOBS)
+def test_a_job_that_is_stopped_at_any_step_ends_as_an_undisturbed_one(name: str) -> None:
+    job = job_of(name, STEPS)
+    expected = outcome(trained(beginning(job)))
+    for version in range(STEPS + 1):
+        again = continued(trained(beginning(job), stop_at=version), job)
+        assert continued(again, job) is again
+        assert outcome(trained(again)) == expected, version
+
+
+@pytest.mark.parametrize("name", ["early stopping", "small gradient", "flat loss"])
+def test_a_job_that_has_ended_by_itself_stays_done(name: str) -> None:
+    done = trained(beginning(job_of(name, STEPS)))
+    assert done.version < STEPS
+    state = continued(done, job_of(name, 100)).engine
+    assert state is not None
+    assert (state.phase, state.version, state.total_steps) == ("done", done.version, 100)
+
+
+def test_a_shorter_job_is_refused_with_both_lengths() -> None:
+    for snapshot in (beginning(job_of("adam", 5)), trained(beginning(job_of("adam", 5)))):
+        with pytest.raises(RequestError, match=r"train\.steps = 4 is shorter than train\.steps = 5"):
+            continued(snapshot, job_of("adam", 4))
+
+
+def test_a_switched_policy_stays_with_the_new_length() -> None:
+    done = trained(beginning(job_of("adam", 3)))
+    switched = replace(done, train=done.job.train.model_copy(update={"mode": "async"}))
+    run = Controller(continued(switched, job_of("adam", 6)), {}, time.monotonic, 0, load_nothing)
+    assert (run.job.train.mode, run.job.train.steps, run.engine.total_steps) == ("async", 6, 6)
+
+
+def saved(path: Path, *snapshots: Snapshot) -> str:
+    directory = StateDirectory(path)
+    for snapshot in snapshots:
+        directory.save(snapshot)
+    directory.close()
+    return directory.tag
+
+
+def files(path: Path) -> dict[str, tuple[int, int]]:
+    return {file.name: (file.stat().st_ino, file.stat().st_mtime_ns) for file in path.iterdir()}
+
+
+def test_a_directory_is_written_only_if_something_changes(tmp_path: Path) -> None:
+    job = job_of("adam", 3)
+    continue_in(tmp_path / "missing", job)
+    continue_in(tmp_path, job)
+    assert not files(tmp_path)
+    saved(tmp_path, beginning(job), trained(beginning(job)))
+    before = files(tmp_path)
+    continue_in(tmp_path, job)
+    with pytest.raises(RequestError, match="shorter"):
+        continue_in(tmp_path, job_of("adam", 2))
+    assert files(tmp_path) == before
+
+
+def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
+    directory = StateDirectory(tmp_path)
+    directory.save(beginning(job_of("adam", 3)))
+    with pytest.raises(StateError, match="another server uses it"):
+        continue_in(tmp_path, job_of("adam", 4))
+    directory.close()
+
+
+@pytest.mark.parametrize("deletions", [0, 1])
+def test_a_call_that_was_killed_can_be_repeated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, deletions: int
+) -> None:
+    job, longer = job_of("lbfgs", 2), job_of("lbfgs", STEPS)
+    saved(tmp_path, beginning(job), trained(beginning(job)))
+    unlink, left = Path.unlink, iter(range(deletions))
+
+    def killing(file: Path, missing_ok: bool = False) -> None:
+        if file.suffix == ".safetensors" and next(left, None) is None:
+            raise KeyboardInterrupt
+        unlink(file, missing_ok)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "unlink", killing)
+        with pytest.raises(KeyboardInterrupt):
+            continue_in(tmp_path, longer)
+    continue_in(tmp_path, longer)
+    older, newer = read_snapshots(tmp_path)
+    assert older.job == longer
+    assert outcome(trained(newer)) == outcome(trained(beginning(longer)))
+
+
+def test_no_file_names_the_code_of_the_old_job_afterwards(tmp_path: Path) -> None:
+    old, new = (make_job(train={"steps": n, "mode": f"{file}.py:Mode"}) for n, file in ((3, "old"), (4, "new")))
+    tag = saved(tmp_path, replace(beginning(old), train=old.train))
+    name = SegmentName(1, tag, 0, bytes(8))
+    log = tmp_path / str(name)
+    log.write_bytes(b"".join([*opening(name, old.train, 0), commit_record(name.segment_id, 0)]))
+    continue_in(tmp_path, new)
+    assert not [file for file in tmp_path.iterdir() if b"old.py" in file.read_bytes()]
+    assert (policy_of(name, log), acknowledged([(name, log)])) == (new.train, 0)
+    log.write_bytes(b"".join(opening(name, old.train, 0)))
+    with pytest.raises(RequestError, match=r"old\.py:Mode"):
+        continue_in(tmp_path, new)
+
+
+def on_two_servers(monkeypatch: pytest.MonkeyPatch, job: Job, folder: Path) -> list[Snapshot]:
+    """Train or continue a job, and return the last snapshot of each server."""
+
+    async def run() -> None:
+        servers = Servers(2, folder)
+        monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
+        try:
+            async with asyncio.timeout(DEADLINE_S):
+                await servers.train(job, {"a": at_once}, {})
+                await servers.coordinator.until_idle()
+        finally:
+            await servers.close()
+
+    asyncio.run(run())
+    return [read_snapshots(folder / name)[-1] for name in "01"]
+
+
+def vectors(*parts: Snapshot) -> tuple[bytes, bytes]:
+    """Return θ and the best θ."""
+    found = [part.parameters for part in parts if part.parameters is not None]
+    return b"".join(p.theta.tobytes() for p in found), b"".join(p.best.theta.tobytes() for p in found if p.best)
+
+
+@pytest.mark.parametrize(
+    ("name", "more"),
+    [
+        ("validation", {}),
+        ("lbfgs", {"data": {"batch_size": 0}}),
+        ("adam", {"optimizer": {"name": "adam", "schedule": "cosine"}}),
+    ],
+)
+def test_several_servers_continue_as_one_does(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, more: Sections
+) -> None:
+    job, longer = (job_of(name, steps, server={"partitions": 2}, **more) for steps in (2, 3))
+    before, _ = on_two_servers(monkeypatch, job, tmp_path)
+    continue_in(tmp_path / "0", longer)
+    found = on_two_servers(monkeypatch, longer, tmp_path)
+    alone = trained(continued(trained(beginning(job_of(name, 2, **more))), job_of(name, 3, **more)))
+    assert vectors(*found) == vectors(alone)
+    # The first steps were not trained again.
+    assert before.history is not None
+    assert found[0].history is not None
+    assert found[0].history["seconds"][:2].tolist() == before.history["seconds"].tolist()
+
+
+def test_a_job_with_a_log_continues(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    server = {"partitions": 2, "durability": "log"}
+    job, longer = (make_job(train={"steps": steps, "mode": "async"}, server=server) for steps in (4, 6))
+    before, _ = on_two_servers(monkeypatch, job, tmp_path)
+    (tmp_path / "0").rename(tmp_path / "server-0")
+    # Without the last snapshot, the gradients come from the log.
+    max((tmp_path / "server-0").glob("*.safetensors")).unlink()
+    continue_in(tmp_path, longer)
+    (tmp_path / "server-0").rename(tmp_path / "0")
+    last, _ = on_two_servers(monkeypatch, longer, tmp_path)
+    assert (last.version, (last.train or last.job.train).steps) == (6 * job.data.shards, 6)
+    assert before.history is not None
+    assert last.history is not None
+    assert last.history["seconds"][:4].tolist() == pytest.approx(before.history["seconds"].tolist(), abs=1e-9)

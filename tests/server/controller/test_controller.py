@@ -1,0 +1,113 @@
+"""What a controller with remote partitions waits for, and what it no longer waits for."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from paramserver.server.controller.controller import Action, Controller
+from paramserver.server.controller.followers import begin_on_remotes
+from paramserver.server.engine import events as ev
+from paramserver.server.engine.validation import ValidationState
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import NotReady, Unreachable
+from paramserver.wire.job.methods import load_nothing
+from paramserver.wire.job.schema import Job
+
+JOB = Job.from_dict({"task": {"use": "t"}, "data": {"source": "d"}, "server": {"partitions": 2}})
+
+
+class Remote:
+    """Answers `Begin` with the version of its best θ."""
+
+    def __init__(self, partition: int = 1, best: int = 0) -> None:
+        self.partition, self.name = partition, f"server {partition}"
+        self._begun = pb.FollowResponse(begun=pb.Begun(best=best))
+
+    async def ask(self, *_: object) -> pb.FollowResponse:
+        return self._begun
+
+
+def controller(*remotes: Any) -> Controller:
+    return Controller(Snapshot("j", JOB), {}, lambda: 0.0, 0, load_nothing, remotes)
+
+
+def waiting(run: Controller) -> asyncio.Future[pb.FollowResponse]:
+    """Let a controller wait for an answer, and return the future for it."""
+    answer: asyncio.Future[pb.FollowResponse] = asyncio.get_running_loop().create_future()
+
+    def wait() -> Action[None]:
+        yield answer
+
+    run._do(wait())
+    return answer
+
+
+def test_the_first_theta_of_a_worker_that_died_does_not_hold_up_the_next_one_of_its_name() -> None:
+    run = controller(Remote())
+    run.feed(ev.Joined("w0"))
+    # It is in here, and not on the other server.
+    run.feed(ev.Initialised("w0", 0, run.engine.shards[0].term))
+    run.feed(ev.Pulled("w0"))
+    assert not run.engine.workers["w0"].assigned
+    run.feed(ev.Left("w0", "it was killed"))
+    run.feed(ev.Joined("w0"))
+    run.feed(ev.Pulled("w0"))
+    assert run.engine.workers["w0"].assigned
+
+
+def test_events_wait_for_a_missing_answer_and_keep_their_order() -> None:
+    async def scenario() -> None:
+        run = controller(Remote())
+        answer = waiting(run)
+        run.feed(ev.Joined("a"))
+        between = run.between_events(lambda: [*run.engine.workers])
+        run.feed(ev.Joined("b"))
+        assert not run.engine.workers
+        answer.set_result(pb.FollowResponse())
+        assert await between == ["a"]
+        assert [*run.engine.workers] == ["a", "b"]
+
+    asyncio.run(scenario())
+
+
+def test_a_lost_answer_abandons_the_controller_and_does_not_fail_the_job() -> None:
+    async def scenario() -> None:
+        run = controller(Remote())
+        waiting(run).set_exception(Unreachable("server 1 is gone"))
+        with pytest.raises(Unreachable, match="server 1 is gone"):
+            await run.until_handled()
+        assert not run.engine.ended
+
+    asyncio.run(scenario())
+
+
+def test_a_job_that_makes_room_for_the_next_sends_no_more_commands() -> None:
+    async def scenario() -> None:
+        run, sent = controller(Remote()), []
+        answer = waiting(run)
+        released = asyncio.create_task(run.release_remotes())
+        await asyncio.sleep(0)
+        # It comes before the room is made, and would be sent after it.
+        asked = run.between_events(lambda: sent.append("command"))
+        answer.set_result(pb.FollowResponse())
+        await released
+        for late in (asked, run.until_handled()):
+            with pytest.raises(NotReady, match="job j has made room"):
+                await late
+        assert not sent
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(("kept", "best"), [((5, 5), 5), ((5, 7), 0), ((0, 5), 0)])
+def test_the_best_theta_is_given_up_if_the_servers_keep_parts_of_different_ones(
+    kept: tuple[int, int], best: int
+) -> None:
+    run = controller(*(Remote(partition, version) for partition, version in enumerate(kept, start=1)))
+    run.engine.validation.state = ValidationState(step=6, version=6, best_version=5, best_loss=0.1)
+    asyncio.run(begin_on_remotes(run, 8))
+    assert run.engine.validation.state.best_version == best

@@ -1,0 +1,133 @@
+"""What a server knows of its earlier jobs, for clients and workers that come back late."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from paramserver.models.loading.access import Access
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.earlier_jobs import End
+from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.engine import events as ev
+from paramserver.server.partition.worker_session import Session
+from paramserver.server.storage.state_directory import FINISHED, StateDirectory
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import JobFailed
+from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import to_word
+from paramserver.wire.transport.features import PROTOCOL
+from paramserver.wire.transport.framing import decode_server_message, whole
+from paramserver.worker.identity import Identity
+from paramserver.worker.session import WorkerSession
+from tests.jobs import make_job
+from tests.server.severalservers import LocalStream
+from tests.single_process import DEADLINE_S
+
+DONE = End("done", "all 3 steps are complete")
+
+
+def job(steps: int = 3, durability: str = "snapshot") -> Job:
+    return make_job(data={"shards": 1}, train={"steps": steps}, server={"durability": durability})
+
+
+@asynccontextmanager
+async def serving(state: Path | None) -> AsyncIterator[JobManager]:
+    """A server with one worker."""
+    directory = None if state is None else StateDirectory(state)
+    jobs = JobManager(directory)
+    working = asyncio.create_task(
+        WorkerSession(Identity("w"), access=Access.unrestricted()).follow(LocalStream(jobs, "in process", False))
+    )
+    yield jobs
+    working.cancel()
+    await asyncio.gather(working, return_exceptions=True)
+    await jobs.close()
+    if directory is not None:
+        directory.close()
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    async with asyncio.timeout(DEADLINE_S):
+        while not condition():
+            await asyncio.sleep(0.001)
+
+
+async def ended(jobs: JobManager, job_id: str, wanted: Job) -> Controller:
+    await jobs.submit(job_id, wanted)
+    run = jobs.run
+    assert run is not None
+    await until(lambda: run.engine.ended)
+    return run
+
+
+async def broken(jobs: JobManager, job_id: str) -> End:
+    """Let a job fail that has a snapshot."""
+    await jobs.submit(job_id, job(steps=10**9))
+    run = jobs.run
+    assert run is not None
+    await until(lambda: run.engine.version > 3)
+    await jobs.save()
+    run.feed(ev.Broken("a file is gone", "data"))
+    return End("failed", "a file is gone", "data")
+
+
+async def told(jobs: JobManager, job_id: str) -> tuple[str, str]:
+    """Return what a worker is told that comes back after a job."""
+    session = Session(pb.Join(protocol=PROTOCOL, worker="late", job_id=job_id))
+    jobs.join(session)
+    message, _ = decode_server_message(whole((await session.next_answer())[0]))
+    assert message.ended.job_id == job_id
+    return to_word(pb.JobState, message.ended.status), message.ended.reason
+
+
+def test_each_job_keeps_its_end_and_its_parameters(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with serving(tmp_path) as jobs:
+            first = await ended(jobs, "first", job())
+            assert first.store is not None
+            theta = first.store.theta.copy()
+            failed = await broken(jobs, "broken")
+            await ended(jobs, "last", job())
+            assert await told(jobs, "first") == DONE[:2]
+            assert await told(jobs, "broken") == failed[:2]
+            status, reason = await told(jobs, "unknown")
+            assert (status, reason.split(":")[0]) == ("failed", "it is unknown how job unknown ended")
+            run = await jobs.find("broken")
+            assert run is not None
+            assert End(run.engine.phase, run.engine.reason, run.engine.failure) == failed
+            # Submitted again, it would have a store of its own.
+            await jobs.submit("first", job())
+            assert jobs.run is not None
+            assert jobs.run.job_id == "last"
+        (tmp_path / FINISHED / "notes.txt").write_text("not a snapshot")
+        async with serving(tmp_path) as jobs:
+            assert jobs.earlier.ends == {"first": DONE, "broken": End("failed", "the reason was not saved")}
+            run = await jobs.find("first")
+            assert run is not None
+            assert b"".join([bytes(piece) async for piece in (await run.capture()).theta]) == theta.tobytes()
+            assert End(run.engine.phase, run.engine.reason) == DONE
+
+    asyncio.run(scenario())
+
+
+def test_a_result_that_is_gone_is_an_error_and_no_reason_to_train_again(tmp_path: Path) -> None:
+    async def scenario(state: Path | None, durability: str) -> None:
+        async with serving(state) as jobs:
+            await ended(jobs, "first", job(durability=durability))
+            await ended(jobs, "last", job())
+            for file in tmp_path.glob(f"*/{FINISHED}/*"):
+                file.unlink()
+            for call in (jobs.find("first"), jobs.submit("first", job(durability=durability))):
+                with pytest.raises(JobFailed, match=r"first is over \(done: .*\), and the server no longer has its"):
+                    await call
+            assert jobs.run is not None
+            assert jobs.run.job_id == "last"
+
+    asyncio.run(scenario(None, "snapshot"))
+    asyncio.run(scenario(tmp_path / "a", "none"))
+    asyncio.run(scenario(tmp_path / "b", "snapshot"))

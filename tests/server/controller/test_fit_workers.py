@@ -1,0 +1,141 @@
+"""Which workers a job is given to, and what is refused because the job has no place for it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import numpy as np
+import pytest
+
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.partition.worker_session import Session
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.methods import load_nothing
+from paramserver.wire.job.schema import Job
+from paramserver.wire.transport.features import FEATURES, PROTOCOL
+from paramserver.wire.transport.framing import decode_server_message, whole
+
+
+def make_job(**tables: dict[str, Any]) -> Job:
+    data = {"source": "the worker's own", "shards": 1}
+    return Job.from_dict({"task": {"use": "any"}, "data": data, "train": {"steps": 2, "dtype": "float64"}} | tables)
+
+
+def answers(session: Session) -> list[pb.TrainResponse]:
+    """Return what a worker was told since the last call."""
+    told = []
+    while session._outbox:
+        told += [decode_server_message(whole(message))[0] for message in session._outbox.popleft()]
+    return told
+
+
+class Workers:
+    """A run with workers that say what the test says."""
+
+    def __init__(self, job: Job, **joins: pb.Join) -> None:
+        for name, join in joins.items():
+            join.protocol, join.worker = 1, name
+        self.sessions = {name: Session(join) for name, join in joins.items()}
+        self.run = Controller(Snapshot("job", job), self.sessions, clock=lambda: 0.0, term=0, load=load_nothing)
+        for session in self.sessions.values():
+            self.run.welcome(session)
+
+    def say(self, name: str, payload: bytes = b"", **kind: Any) -> list[pb.TrainResponse]:
+        self.run.take(self.sessions[name], pb.TrainRequest(**kind), memoryview(payload))
+        return answers(self.sessions[name])
+
+    def begin(self, name: str, **initial: Any) -> pb.Assignment:
+        """Take a job with one shard and one parameter to its first gradient."""
+        self.say(name, pull=pb.PullWork())
+        term = self.run.engine.shards[0].term
+        self.say(name, shard_stats=pb.ShardStats(term=term, rows=9, features=1))
+        self.say(name, pull=pb.PullWork())
+        tensors = [pb.Tensor(name="b", shape=[1])]
+        self.say(name, np.zeros(1).tobytes(), initial=pb.Initial(term=term, tensors=tensors, **initial))
+        *_, message = self.say(name, pull=pb.PullWork())
+        assignment: pb.Assignment = message.work.assignments[0]
+        return assignment
+
+
+def refused(message: pb.TrainResponse) -> str:
+    assert message.ended.status == pb.JOB_STATE_REFUSED, message
+    return message.ended.reason
+
+
+def test_a_worker_that_lacks_a_feature_gets_no_work_and_others_go_on() -> None:
+    job = make_job(train={"steps": 1, "local_steps": 4, "dtype": "float64"})
+    workers = Workers(job, old=pb.Join(), new=pb.Join(features=FEATURES))
+    [told] = answers(workers.sessions["old"])
+    assert refused(told) == "the job needs train.local_steps, which this worker does not support"
+    assert workers.run.engine.workers["old"].failure == refused(told)
+    assert workers.say("old", pull=pb.PullWork()) == []
+    assignment = workers.begin("new")
+    push = pb.Push(term=assignment.term, samples=1, loss=1.0, pull=True)
+    *_, ended = workers.say("new", np.ones(1).tobytes(), push=push)
+    assert ended.ended.status == pb.JOB_STATE_DONE
+    assert answers(workers.sessions["old"]) == []
+
+
+def test_a_worker_without_tables_leaves_a_job_that_turns_out_to_have_some() -> None:
+    workers = Workers(make_job(), new=pb.Join(features=FEATURES), old=pb.Join())
+    assert [message.WhichOneof("kind") for message in answers(workers.sessions["old"])] == ["job"]
+    workers.begin("new", tables=[pb.Table(name="t", dim=2)])
+    _dataset_stats, told = answers(workers.sessions["old"])
+    assert "needs tables" in refused(told)
+
+
+def test_a_worker_for_shards_that_the_job_lacks_is_told_which_there_are() -> None:
+    workers = Workers(make_job(), w=pb.Join(accepts=[1]))
+    [told] = answers(workers.sessions["w"])
+    assert refused(told) == "the worker takes only shard 1, but the last shard of the job is 0"
+
+
+@pytest.mark.parametrize(
+    ("payload", "kind"),
+    [
+        (np.ones(1).tobytes(), {"push": pb.Push(samples=1, loss=1.0, rows=3)}),
+        (bytes(16), {"push_rows": pb.PushRows(count=1)}),
+        (b"", {"pull_rows": pb.PullRows()}),
+    ],
+    ids=["rows of a push", "push rows", "pull rows"],
+)
+def test_rows_are_refused_where_there_are_no_tables(payload: bytes, kind: dict[str, Any]) -> None:
+    workers = Workers(make_job(), w=pb.Join())
+    assignment = workers.begin("w")
+    [message] = kind.values()
+    message.term = assignment.term
+    [told] = workers.say("w", payload, **kind)
+    assert told.refusal.code == pb.Refusal.CODE_INVALID
+    assert "the job has no tables" in told.refusal.reason
+    assert workers.run.engine.version == 0
+
+
+def test_moments_are_refused_where_nothing_is_standardized() -> None:
+    workers = Workers(make_job(), w=pb.Join())
+    workers.say("w", pull=pb.PullWork())
+    shard_stats = pb.ShardStats(term=workers.run.engine.shards[0].term, rows=9, features=1)
+    [told] = workers.say("w", np.ones(2).tobytes(), shard_stats=shard_stats)
+    assert "means and deviations" in told.refusal.reason
+
+
+def test_a_worker_that_comes_back_hears_how_its_job_ended() -> None:
+    async def ends() -> list[pb.JobEnded]:
+        jobs = JobManager()
+        told = []
+        for number, job_id in enumerate(["", "mine", "another"]):
+            if number == 1:
+                await jobs.submit("mine", make_job())
+                await jobs.stop("enough")
+            session = Session(pb.Join(protocol=PROTOCOL, worker=f"w{number}", job_id=job_id))
+            jobs.join(session)
+            told += [message.ended for message in answers(session)]
+        await jobs.close()
+        return told
+
+    mine, another = asyncio.run(ends())
+    assert (mine.job_id, mine.status, mine.reason) == ("mine", pb.JOB_STATE_STOPPED, "enough")
+    assert (another.job_id, another.status) == ("another", pb.JOB_STATE_FAILED)
+    assert another.reason == "it is unknown how job another ended: the server has another job now"

@@ -1,0 +1,78 @@
+"""What a worker sent before it heard of a new job is about the old one."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from paramserver.server.controller.controller import Controller
+from paramserver.server.engine import events as ev
+from paramserver.server.partition.worker_session import Session
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.methods import load_nothing
+from paramserver.wire.job.schema import Job
+from paramserver.wire.transport.features import PROTOCOL
+from paramserver.wire.transport.framing import decode_server_message
+
+JOB = Job.from_dict({"task": {"use": "t"}, "data": {"source": "d", "shards": 1}})
+
+
+class TwoJobs:
+    """A worker whose stream has just gone from one job to the next."""
+
+    def __init__(self) -> None:
+        self.session = Session(pb.Join(protocol=PROTOCOL, worker="w"))
+        for number in (1, 2):
+            self.run = Controller(
+                Snapshot(f"job {number}", JOB), {"w": self.session}, clock=lambda: 0.0, term=number, load=load_nothing
+            )
+            self.run.welcome(self.session)
+        self.session._outbox.clear()
+
+    def take(self, **kind: object) -> None:
+        self.run.take(self.session, pb.TrainRequest(**kind), memoryview(b""))
+
+    @property
+    def works(self) -> int:
+        sent = [message for answer in self.session._outbox for message in answer]
+        return sum(decode_server_message(data)[0].HasField("work") for data in sent)
+
+
+LATE = {
+    "a pull": {"pull": pb.PullWork()},
+    "a pull by name": {"pull": pb.PullWork(job_id="job 1")},
+    "a failure": {"failure": pb.Failure(reason="no data")},
+    "a push that pulls": {"push": pb.Push(shard=0, term=2, pull=True)},
+}
+
+
+@pytest.mark.parametrize("late", LATE.values(), ids=LATE)
+def test_what_belongs_to_the_job_before_changes_nothing(late: dict[str, object]) -> None:
+    jobs = TwoJobs()
+    jobs.take(**late)
+    assert jobs.works == 0
+    assert jobs.run.engine.phase == "statistics"
+    jobs.take(pull=pb.PullWork(job_id="job 2"))
+    assert jobs.works == 1
+
+
+def test_the_first_job_of_a_stream_needs_no_name() -> None:
+    session = Session(pb.Join(protocol=PROTOCOL, worker="w"))
+    run = Controller(Snapshot("job", JOB), {"w": session}, clock=lambda: 0.0, term=0, load=load_nothing)
+    run.welcome(session)
+    run.take(session, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
+    assert run.engine.shards[0].busy
+
+
+def test_memory_that_a_worker_offered_too_late_is_not_looked_for() -> None:
+    """The worker has heard that the job is over, and has freed its memory."""
+    session = Session(pb.Join(protocol=PROTOCOL, worker="w"))
+    run = Controller(Snapshot("job", JOB), {"w": session}, clock=lambda: 0.0, term=0, load=load_nothing)
+    run.welcome(session)
+    run.take(session, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
+    run.feed(ev.StopRequested("enough"))
+    memory = pb.SharedMemory(pid=os.getpid(), descriptor=2**20)
+    run.take(session, pb.TrainRequest(slot=pb.Slot(number=0, memory=memory)), memoryview(b""))
+    assert not session.slots

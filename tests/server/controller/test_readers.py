@@ -1,0 +1,98 @@
+"""The next job waits for clients that still need the last one, and for no others."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import pytest
+
+from paramserver.server.controller.readers import GRACE_S, LONGEST_S, Readers
+from paramserver.wire.errors import Busy
+
+
+class Skipping(asyncio.SelectorEventLoop):
+    """A loop whose clock jumps to the next timer, so that nobody waits."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._now = 0.0
+        selector: Any = self._selector  # type: ignore[attr-defined]
+        select = selector.select
+
+        def skip(timeout: float | None = None) -> Any:
+            found = select(0)
+            self._now += 0.0 if found else timeout or 0.0
+            return found
+
+        selector.select = skip
+
+    def time(self) -> float:
+        return self._now
+
+
+def waited_s(scenario: Callable[[Readers], Coroutine[Any, Any, None]]) -> float:
+    """Return how long the next job waits while a scenario is under way."""
+
+    async def run() -> float:
+        readers, loop = Readers(), asyncio.get_running_loop()
+        under_way = asyncio.create_task(scenario(readers))
+        await asyncio.sleep(0)
+        began = loop.time()
+        try:
+            await readers.until_gone("j")
+            return loop.time() - began
+        finally:
+            under_way.cancel()
+            await asyncio.gather(under_way, return_exceptions=True)
+
+    with asyncio.Runner(loop_factory=Skipping) as runner:
+        return runner.run(run())
+
+
+async def nobody(_readers: Readers) -> None:
+    pass
+
+
+async def watch_and_pull(readers: Readers) -> None:
+    with readers.watching():
+        pass
+    await asyncio.sleep(GRACE_S / 4)
+    with readers.pulling() as sent:
+        for _ in range(10):
+            await asyncio.sleep(GRACE_S / 8)
+            sent()
+
+
+async def watch_only(readers: Readers) -> None:
+    with readers.watching():
+        pass
+
+
+async def stop_reading(readers: Readers) -> None:
+    with readers.pulling():
+        await asyncio.sleep(3600)
+
+
+async def read_for_long(readers: Readers) -> None:
+    with readers.pulling() as sent:
+        while True:
+            await asyncio.sleep(GRACE_S / 8)
+            sent()
+
+
+def test_it_waits_until_the_parameters_are_read_and_no_longer() -> None:
+    assert waited_s(nobody) == 0.0
+    assert waited_s(watch_and_pull) == pytest.approx(1.5 * GRACE_S)
+
+
+@pytest.mark.parametrize("scenario", [watch_only, stop_reading])
+def test_a_client_that_is_gone_does_not_hold_it_up(scenario: Callable[[Readers], Coroutine[Any, Any, None]]) -> None:
+    assert waited_s(scenario) == pytest.approx(GRACE_S)
+
+
+def test_parameters_that_take_long_to_read_are_not_taken_away() -> None:
+    with pytest.raises(Busy, match="job j is over, but a client still reads"):
+        waited_s(read_for_long)
+    assert LONGEST_S < 10.0, "a client waits that long for an answer"

@@ -1,0 +1,68 @@
+"""Several servers, one of which can no longer read its snapshots: none starts the job again or deletes a file."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.wire.errors import StateError
+from paramserver.wire.job.schema import Job
+from tests.in_process import at_once
+from tests.server.follower.test_lost_state import until
+from tests.server.severalservers import DEADLINE_S, Servers
+from tests.server.storage.test_fresh_start import flip
+from tests.server.storage.test_wal import job
+
+
+def files(folder: Path) -> list[str]:
+    return sorted(
+        str(file.relative_to(folder)) for file in folder.glob("*/*") if file.suffix in (".safetensors", ".log")
+    )
+
+
+@pytest.mark.parametrize("durability", ["snapshot", "log"])
+@pytest.mark.parametrize("damaged", [0, 1])
+def test_a_damaged_snapshot_is_not_taken_for_an_absent_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, durability: str, damaged: int
+) -> None:
+    tables = job(train__steps=1_000_000, server__durability=durability).model_dump()
+    tables["server"]["partitions"] = 2
+
+    async def scenario() -> None:
+        servers = Servers(2, tmp_path)
+        monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
+        try:
+            await until(lambda: servers.coordinator.followers.is_open)
+            await servers.coordinator.submit("job", Job.from_dict(tables))
+            servers.workers = {"a": asyncio.create_task(servers.work("a", at_once))}
+            run = servers.coordinator.run
+            assert run is not None
+            await until(lambda: run.engine.version >= 20)
+            await servers.coordinator.until_idle()
+            await servers.until_durable()
+            servers.workers["a"].cancel()
+            await asyncio.gather(servers.workers["a"], return_exceptions=True)
+            await servers.until_durable()
+            before = files(tmp_path)
+            newest = max((tmp_path / str(damaged)).glob("*.safetensors"))
+            flip(newest)
+
+            # The servers look again at what they have when one is lost.
+            for call in servers._calls[0]:
+                call.cancel()
+            await until(lambda: f"snapshot {newest} is damaged" in servers.coordinator.waits_for)
+        finally:
+            await servers.close()
+        # A server that is started again refuses by itself.
+        with pytest.raises(StateError, match="nothing was deleted"):
+            StateDirectory(tmp_path / str(damaged))
+        assert files(tmp_path) == before
+
+    async def bounded() -> None:
+        async with asyncio.timeout(DEADLINE_S):
+            await scenario()
+
+    asyncio.run(bounded())

@@ -1,0 +1,176 @@
+"""A follower holds gradients under a valid lease, and applies an update once it has all of them."""
+
+from __future__ import annotations
+
+import random
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from paramserver.server.engine import events as ev
+from paramserver.server.engine.events import Code, GradientHeader
+from paramserver.server.follower.follower_engine import Effect, Fetch, FollowerEngine, Measure, SendParameters
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.schema import Job
+
+
+def make_engine(shards: int = 2, **train: object) -> FollowerEngine:
+    tables = {
+        "task": {"use": "linear_regression"},
+        "data": {"source": "x.npz", "shards": shards},
+        "train": train,
+        "server": {"partitions": 2},
+    }
+    engine = FollowerEngine(Job.from_dict(tables))
+    engine.prepare(total_steps=10)
+    assert engine.start_training() == []
+    return engine
+
+
+def header(shard: int = 0, step: int = 0, term: int = 1, version: int = 0, worker: str = "w") -> GradientHeader:
+    return GradientHeader(worker, shard, term, step, version, samples=4, loss=1.0)
+
+
+def push(engine: FollowerEngine, *gradients: GradientHeader) -> list[Effect]:
+    return [effect for c in gradients for effect in engine.push(c)]
+
+
+def refused(effects: list[Effect]) -> Code:
+    (refusal,) = effects
+    assert isinstance(refusal, ev.Refuse)
+    return refusal.code
+
+
+def test_a_gradient_that_has_arrived_is_accepted() -> None:
+    engine = make_engine()
+    c = header()
+    assert push(engine, c) == [ev.Accept(0, 0)]
+
+
+def test_a_higher_epoch_takes_over_and_a_lower_one_is_refused() -> None:
+    engine = make_engine()
+    push(engine, header(term=1, worker="dead"))
+    again = header(term=3, worker="heir")
+    assert push(engine, again) == [ev.Accept(0, 0)]
+    assert refused(push(engine, header(term=2, worker="zombie"))) is Code.FENCED
+    # A lease is on one shard.
+    assert push(engine, header(shard=1, term=2)) != []
+
+
+def test_what_was_applied_is_a_duplicate() -> None:
+    engine = make_engine(shards=1)
+    c = header()
+    push(engine, c)
+    apply = ev.Apply(1, 1, (c,))
+    assert engine.command(apply) == [apply]
+    assert (engine.version, engine.clocks) == (1, [1])
+    assert refused(push(engine, c)) is Code.DUPLICATE
+    assert refused(push(engine, header(step=1, version=2))) is Code.INVALID
+
+
+def test_an_update_waits_for_its_gradients_and_everything_behind_it_waits_too() -> None:
+    engine = make_engine()
+    first, second = header(shard=0), header(shard=1)
+    apply = ev.Apply(1, 1, (first, second))
+    engine.fetch(Fetch("w", 1))
+    push(engine, first)
+    assert engine.command(apply) == []
+    assert engine.command(pb.Save()) == []
+    # Of another version, thus perhaps of other values.
+    assert engine.version == 0
+    effects = push(engine, second)
+    assert effects == [ev.Accept(1, 0), apply, pb.Save(), SendParameters("w")]
+
+
+def test_an_update_takes_no_other_computation_of_the_step() -> None:
+    engine = make_engine(shards=1, mode="async")
+    for step in range(2):
+        c = header(step=step, version=step)
+        push(engine, c)
+        engine.command(ev.Apply(step + 1, 1, (c,)))
+    stale, fresh = header(step=2, version=1), header(step=2, version=2)
+    push(engine, stale)
+    apply = ev.Apply(3, 1, (fresh,))
+    assert engine.command(Measure(apply)) == []
+    assert engine.command(apply) == []
+    assert push(engine, fresh) == [ev.Accept(0, 2), Measure(apply), apply]
+
+
+def test_parameters_are_supplied_when_they_have_the_version() -> None:
+    engine = make_engine(shards=1)
+    assert engine.fetch(Fetch("a", 0)) == [SendParameters("a")]
+    assert engine.fetch(Fetch("b", 1)) == []
+    engine.fetch(Fetch("gone", 1))
+    engine.leave("gone")
+    c = header()
+    push(engine, c)
+    apply = ev.Apply(1, 1, (c,))
+    assert engine.command(apply) == [apply, SendParameters("b")]
+
+
+def test_after_the_end_parameters_are_supplied_and_nothing_is_taken() -> None:
+    engine = make_engine(shards=1)
+    end = ev.End("done", "enough")
+    assert engine.command(end) == [end]
+    assert refused(push(engine, header())) is Code.FENCED
+    assert engine.fetch(Fetch("a", 0)) == [SendParameters("a")]
+    assert engine.command(pb.Save(common=3)) == [pb.Save(common=3)]
+
+
+def test_a_push_for_an_unknown_shard_is_invalid() -> None:
+    engine = make_engine()
+    assert refused(push(engine, header(shard=7))) is Code.INVALID
+
+
+@given(seed=st.integers(0, 2**32), shards=st.integers(1, 4), rounds=st.integers(1, 5))
+def test_in_any_order_of_arrival_the_updates_are_those_of_the_coordinator(seed: int, shards: int, rounds: int) -> None:
+    """Orders come in order, gradients in any order before and after; some come again under a higher term."""
+    chance = random.Random(seed)
+    engine = make_engine(shards)
+    applied: list[ev.Apply] = []
+    orders: list[ev.Apply] = []
+    epochs = [1] * shards
+    for step in range(rounds):
+        epochs = [term + chance.randint(0, 2) for term in epochs]
+        round_ = tuple(header(shard, step, epochs[shard], version=step) for shard in range(shards))
+        orders.append(ev.Apply(step + 1, step + 1, round_))
+        events: list[GradientHeader | ev.Apply] = list(round_)
+        zombies = [c._replace(term=c.term - 1, worker="zombie") for c in round_ if chance.random() < 0.3]
+        events += zombies
+        chance.shuffle(events)
+        events.insert(chance.randint(0, len(events)), orders[-1])
+        for event in events:
+            effects = engine.push(event) if isinstance(event, GradientHeader) else engine.command(event)
+            applied += [e for e in effects if isinstance(e, ev.Apply)]
+        assert applied == orders
+        assert engine.clocks == [step + 1] * shards
+
+
+def test_leases_of_the_job_before_mean_nothing() -> None:
+    engine = FollowerEngine(Job.from_dict({"task": {"use": "linear_regression"}, "data": {"source": "x.npz"}}), term=7)
+    engine.prepare(total_steps=10)
+    refusal = engine.check("w", 0, 7, 0)
+    assert refusal is not None
+    assert refusal.code is Code.FENCED
+    assert engine.check("w", 0, 8, 0) is None
+
+
+def test_a_pull_that_comes_late_does_not_take_the_place_of_a_newer_one() -> None:
+    engine = make_engine()
+    assert engine.fetch(Fetch("w", 1, number=2)) == []
+    assert engine.fetch(Fetch("w", 0, number=1)) == []
+    push(engine, c := header())
+    supplied = [e for e in engine.command(ev.Apply(1, 1, (c,))) if isinstance(e, SendParameters)]
+    assert [supply.worker for supply in supplied] == ["w"]
+
+
+def test_a_newer_pull_takes_the_place_of_one_for_a_later_version() -> None:
+    """The worker asked ahead, and was then given another shard of the round that is not over."""
+    engine = make_engine()
+    assert engine.fetch(Fetch("w", 1, number=1)) == []
+    assert engine.fetch(Fetch("w", 0, number=2)) == [SendParameters("w")]
+    first, second = header(shard=0), header(shard=1)
+    push(engine, first)
+    push(engine, second)
+    apply = ev.Apply(1, 1, (first, second))
+    assert engine.command(apply) == [apply]

@@ -1,0 +1,165 @@
+"""Several servers of which one comes back without its state: the others keep theirs, and say what is missing."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from paramserver.server.storage import state_directory as snapshots
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.wire.errors import Unreachable
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.layout import Array
+from paramserver.worker.compute import Gradient, GradientComputation
+from tests.in_process import at_once
+from tests.server.severalservers import DEADLINE_S, Servers, train
+from tests.server.storage.test_wal import job
+
+COUNT = 3
+
+
+def files(folder: Path) -> list[str]:
+    return sorted(str(file.relative_to(folder)) for file in folder.glob("*/*.safetensors"))
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    while not condition():
+        await asyncio.sleep(0.001)
+
+
+class Lost(Servers):
+    """Servers that share θ, and can lose their state directories and have them back."""
+
+    def lose(self, number: int) -> None:
+        """Start a server again with an empty directory."""
+        assert self._folder is not None
+        (self._folder / str(number)).rename(self._folder / f"{number}-away")
+        self.kill(number)
+
+    def find(self, number: int) -> None:
+        """Start it again with the one that it had."""
+        assert self._folder is not None
+        shutil.rmtree(self._folder / str(number))
+        (self._folder / f"{number}-away").rename(self._folder / str(number))
+        self.kill(number)
+
+    def says(self, *words: str) -> Callable[[], bool]:
+        return lambda: all(word in self.coordinator.waits_for for word in words)
+
+
+@pytest.fixture
+def reads(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
+    """Return which snapshots were read; it fills up later."""
+    found: list[Path] = []
+    read = snapshots._read
+
+    def note(file: Path) -> tuple[Snapshot | None, str]:
+        found.append(file)
+        return read(file)
+
+    monkeypatch.setattr(snapshots, "_read", note)
+    return found
+
+
+def test_nothing_is_deleted_because_one_server_has_lost_its_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reads: list[Path]
+) -> None:
+    plain = job(train__mode="sync", server__durability="snapshot", optimizer__name="sgd").model_dump()
+    undisturbed = train(monkeypatch, plain, 1)
+    plain["server"]["partitions"] = COUNT
+    middle, found = 3, {}
+
+    async def scenario() -> None:
+        may_go_on = asyncio.Event()
+
+        async def compute(
+            computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, out: Any
+        ) -> Gradient:
+            if step >= middle:
+                await may_go_on.wait()
+            return await at_once(computation, theta, shard, step, out)
+
+        servers = Lost(COUNT, tmp_path)
+        monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
+        try:
+            await until(lambda: servers.coordinator.followers.is_open)
+            await servers.coordinator.submit("job", Job.from_dict(plain))
+            servers.workers = {"a": asyncio.create_task(servers.work("a", compute))}
+            run = servers.coordinator.run
+            assert run is not None
+            await until(lambda: run.engine.version == middle)
+            await servers.coordinator.save()
+            kept = files(tmp_path)
+
+            servers.lose(1)
+            await until(
+                servers.says("partition 1 at 1 has no readable state of job job", "--state", f"version {middle}")
+            )
+            with pytest.raises(Unreachable, match="partition 1 at 1 has no readable state"):
+                await servers.coordinator.submit("next", Job.from_dict(plain))
+            # However often the coordinator tries, nobody reads the same files again.
+            seen = len(reads)
+            for _ in range(3):
+                cluster = servers.coordinator.cluster
+                await until(lambda before=cluster: servers.coordinator.cluster != before)  # type: ignore[misc]
+            assert len(reads) == seen
+            assert files(tmp_path) == sorted(name.replace("1/", "1-away/") for name in kept)
+            servers.find(1)
+            await until(lambda: servers.coordinator.followers.is_open)
+
+            # The coordinator itself: it has no job then, and names those who have.
+            servers.lose(0)
+            await until(servers.says("the coordinator has no job", f"version {middle} of job job"))
+            servers.find(0)
+            await until(lambda: servers.coordinator.followers.is_open and servers.coordinator.run is not None)
+
+            may_go_on.set()
+            await until(servers._ended)
+            found.update(await servers.theta())
+        finally:
+            await servers.close()
+
+    async def bounded() -> None:
+        async with asyncio.timeout(DEADLINE_S):
+            await scenario()
+
+    asyncio.run(bounded())
+    assert {name: values.tobytes() for name, values in found.items()} == undisturbed
+
+
+def test_the_state_of_another_server_is_not_taken_for_ones_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    tables = job(train__mode="sync", server__durability="snapshot", optimizer__name="sgd").model_dump()
+    tables["server"]["partitions"] = COUNT
+
+    async def train_and_save() -> None:
+        servers = Servers(COUNT, tmp_path)
+        monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
+        try:
+            await servers.train(Job.from_dict(tables), {"a": at_once}, {})
+            # Otherwise the last snapshot may not be on all disks yet, and the job would just begin again.
+            await servers.coordinator.save()
+        finally:
+            await servers.close()
+
+    asyncio.run(train_and_save())
+    (tmp_path / "1").rename(tmp_path / "x")
+    (tmp_path / "2").rename(tmp_path / "1")
+    (tmp_path / "x").rename(tmp_path / "2")
+
+    async def scenario() -> None:
+        servers = Lost(COUNT, tmp_path)
+        monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
+        try:
+            async with asyncio.timeout(DEADLINE_S):
+                await until(servers.says("partition 1 at 1", "is that of another server"))
+        finally:
+            await servers.close()
+
+    before = files(tmp_path)
+    asyncio.run(scenario())
+    assert files(tmp_path) == before

@@ -1,0 +1,115 @@
+"""Workers and several servers that share memory."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+from typing import Any
+
+import numpy as np
+import pytest
+
+from paramserver.models.model import Params
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.worker.compute import Gradient, GradientComputation
+from tests.in_process import at_once
+from tests.server.severalservers import Call, Deed, Servers, train
+
+#: θ is cut at 65,536, in the middle of the one tensor.
+SIZE = 100_000
+
+
+class Wide:
+    """A task whose gradient depends on θ everywhere, and on the shard."""
+
+    def init(self, rng: np.random.Generator, _batch: Any) -> Params:
+        return {"w": rng.normal(size=SIZE)}
+
+    def loss_and_grad(self, params: Params, batch: Any) -> tuple[float, Params]:
+        return 0.0, {"w": np.sin(params["w"]) + batch.y.mean()}
+
+
+def make_job(**tables: Any) -> dict[str, Any]:
+    job = {
+        "task": {"use": f"{__name__}:Wide"},
+        "data": {"source": "builtin:linear", "shards": 2, "batch_size": 8},
+        "train": {"steps": 6, "dtype": "float32"},
+        "optimizer": {"name": "sgd", "learning_rate": 0.1, "momentum": 0.9},
+    }
+    return {name: {**job.get(name, {}), **tables.get(name, {})} for name in {**job, **tables}}
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {},
+        {"train": {"aggregate": "median"}, "data": {"shards": 5}},
+        {"wire": {"push": "int8"}},
+        {"optimizer": {"clip_norm": 0.3}},
+    ],
+    ids=["plain", "median", "int8", "clip_norm"],
+)
+@pytest.mark.parametrize("count", [2, 3])
+def test_the_bits_are_those_of_one_server(monkeypatch: pytest.MonkeyPatch, tables: dict[str, Any], count: int) -> None:
+    job = make_job(**tables)
+    expected = train(monkeypatch, job, 1)
+    assert train(monkeypatch, job, count, shares=True) == expected
+
+
+def test_no_descriptor_stays_open_for_workers_that_are_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+    job = make_job(train={"steps": 40})
+
+    def count(_servers: Servers) -> None:
+        gc.collect()
+        found.append(len(os.listdir("/proc/self/fd")))
+
+    found: list[int] = []
+    deeds: dict[int, Deed] = {version: lambda servers: servers.kill_worker("b") for version in range(6, 36, 2)}
+    deeds |= {9: count, 35: count}
+    # Nobody else takes a shard meanwhile, and keeps a slot for it.
+    train(monkeypatch, job, 2, deeds=deeds, computes={"b": at_once}, shares=True)
+    early, late = found
+    assert late == early
+
+
+def test_whoever_shares_memory_and_takes_over_from_whom_the_bits_are_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+    job = make_job(train={"steps": 12})
+    expected = train(monkeypatch, job, 1)
+    deeds: dict[int, Deed] = {
+        2: lambda servers: servers.workers["b"].cancel(),
+        4: lambda servers: servers.kill_worker("b"),
+        6: lambda servers: servers.workers["a"].cancel(),
+        8: lambda servers: servers.kill_worker("a"),
+    }
+    assert train(monkeypatch, job, 2, deeds=deeds, shares=True, strangers=["b"]) == expected
+
+
+def test_work_comes_when_the_others_have_its_version_however_long_they_take(monkeypatch: pytest.MonkeyPatch) -> None:
+    job = make_job()
+    expected = train(monkeypatch, job, 1)
+
+    async def write(call: Call, order: pb.FollowRequest) -> None:
+        asyncio.get_running_loop().call_later(0.002, call._orders.put_nowait, order.SerializeToString())
+
+    monkeypatch.setattr(Call, "write", write)
+    for strangers in ([], ["b"]):
+        assert train(monkeypatch, job, 2, shares=True, strangers=strangers) == expected
+
+
+async def sometimes_nan(
+    computation: GradientComputation, theta: Params, shard: int, step: int, out: Params
+) -> Gradient:
+    gradient = await at_once(computation, theta, shard, step, out)
+    if (shard, step) == (1, 3):
+        gradient.arrays["w"][SIZE - 5] = np.nan
+    return gradient
+
+
+@pytest.mark.parametrize("shares", [True, False])
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_worker_owns_up_to_what_servers_refuse(monkeypatch: pytest.MonkeyPatch, count: int, shares: bool) -> None:
+    """It did not look before the servers did, and whose part is wrong makes no difference."""
+    job = make_job(server={"max_bad_pushes": 1000})
+    with pytest.raises(AssertionError, match="shard 1, step 3: gradient 'w' holds nan"):
+        train(monkeypatch, job, count, computes=dict.fromkeys("ab", sometimes_nan), shares=shares)

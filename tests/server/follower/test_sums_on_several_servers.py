@@ -1,0 +1,103 @@
+"""The norm of the whole gradient: the bits of one server, however θ is cut."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from paramserver.wire.errors import JobError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.layout import Array
+from paramserver.worker.compute import Gradient, GradientComputation
+from tests.in_process import at_once
+from tests.server.severalservers import train
+
+
+class Wide:
+    """A made-up loss over tensors that are cut between servers, and within one."""
+
+    def init(self, rng: np.random.Generator, batch: Any) -> dict[str, Array]:  # noqa: ARG002
+        return {"a": rng.normal(size=90_000).astype(np.float32), "b": rng.normal(size=(200, 700)).astype(np.float32)}
+
+    def loss_and_grad(self, params: dict[str, Array], batch: Any) -> tuple[float, dict[str, Array]]:
+        shift = np.float32(batch.x.mean())
+        grad = {name: value * np.float32(0.1) + shift for name, value in params.items()}
+        return float(sum(np.square(g[:9]).sum() for g in grad.values())), grad
+
+
+FEATURES: list[dict[str, Any]] = [
+    {"optimizer": {"name": "adam", "clip_norm": 20.0}},
+    {"train": {"aggregate": "trimmed_mean", "trim": 1}, "stop": {"tolerance": 1e-9}},
+    {"train": {"aggregate": "median"}, "optimizer": {"clip_norm": 20.0}},
+]
+
+
+def make_job(task: str, feature: dict[str, Any]) -> Job:
+    sections = {
+        "task": {"use": task, "options": {"hidden": [3]} if task == "mlp" else {}},
+        "data": {"source": "tests.conformance.models:points", "shards": 5, "batch_size": 8},
+        "server": {"snapshot_every_s": 0.01},
+    }
+    base = {"steps": 4 if task != "mlp" else 8}
+    return Job.from_dict(sections | feature | {"train": base | feature.get("train", {})})
+
+
+@pytest.mark.parametrize("feature", FEATURES, ids=lambda f: str(next(iter(next(iter(f.values())).values()))))
+def test_the_bits_are_those_of_one_server(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, feature: dict[str, Any]
+) -> None:
+    wide = make_job("tests.server.follower.test_sums_on_several_servers:Wide", feature)
+    one = train(monkeypatch, wide, 1)
+    assert train(monkeypatch, wide, 2) == one
+    assert train(monkeypatch, wide, 3, shares=True) == one
+    # A small θ is cut anywhere, and one of the servers is killed.
+    small = make_job("mlp", feature)
+    deeds = {3: lambda servers: servers.kill(1), 5: lambda servers: servers.kill_worker("a")}
+    assert train(monkeypatch, small, 3, tmp_path, deeds) == train(monkeypatch, small, 1)
+
+
+def test_a_gradient_of_too_large_a_norm_is_refused_and_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One worker sends gradients that are much too long."""
+
+    async def hostile(
+        computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, out: dict[str, Array]
+    ) -> Gradient:
+        right = await at_once(computation, theta, shard, step, out)
+        return Gradient(right.loss, {name: 40 * g for name, g in right.arrays.items()}, right.samples)
+
+    job = make_job("mlp", {"train": {"refuse_norm": 4.0}})
+    expected = train(monkeypatch, job, 1)
+    counted: list[dict[str, int]] = []
+
+    def look(servers: Any) -> None:
+        counted.append(dict(servers.coordinator.run.engine.leases.rejected()))
+
+    found = train(monkeypatch, job, 1, deeds={8: look}, computes={"bad": hostile, "good": at_once})
+    assert found == expected
+    # After this many the other worker takes its shards over.
+    assert counted[0]["norm"] == job.server.max_bad_pushes
+
+
+@pytest.mark.parametrize(
+    ("feature", "message"),
+    [
+        ({"train": {"aggregate": "krum"}}, "train.aggregate = 'krum' needs whole gradients"),
+        ({"train": {"clip_shard_norm": 1.0}}, "use optimizer.clip_norm, or one server"),
+        ({"train": {"refuse_norm": 1.0}}, "train.refuse_norm = 1 needs whole gradients"),
+        (
+            {"optimizer": {"name": "lamb.py:Lamb"}},
+            "with server.partitions = 2 each server holds a part of them: use 'sgd'",
+        ),
+        ({"wire": {"push": "top_k.py:TopK"}}, "use 'int8', or one server"),
+        ({"wire": {"pull": "int4"}, "optimizer": {"clip_norm": 1.0}}, "with wire.pull = 'int4' needs whole gradients"),
+    ],
+)
+def test_several_servers_refuse_by_name_what_needs_whole_gradients(feature: dict[str, Any], message: str) -> None:
+    tables = make_job("mlp", feature).model_dump()
+    tables["server"]["partitions"] = 2
+    with pytest.raises(JobError, match=re.escape(message)):
+        Job.from_dict(tables)

@@ -1,0 +1,94 @@
+"""Counts the situations that a run has been in, to show that the simulation reaches them. It checks nothing."""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import pairwise
+
+from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.engine import events as ev
+from paramserver.server.engine.engine import Engine
+from paramserver.server.follower.follower import Follower
+from paramserver.server.partition.worker_session import Session
+
+SITUATIONS = (
+    "a sum counts",
+    "a worker has several processes",
+    "several sums come in one message",
+    "a sum is refused",
+    "a sum is partly a duplicate",
+    "a stream ends in the middle of a sum",
+    "sums overlap on a follower",
+    "a switch takes a sum back",
+    "a pinned worker joins while a sum is on its way",
+    "workers trade shards",
+    "shards move by speed",
+    "shards are taken over within a round",
+)
+
+
+class Situations:
+    """How often one run has been in each of `SITUATIONS`."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[str] = Counter()
+        #: The sessions that are receiving a sum, by server.
+        self._receiving: dict[int, list[Session]] = {}
+        self._overlapping: set[int] = set()
+
+    def engine_class(self) -> type[Engine]:
+        """Return the real engine, observed."""
+        situations = self
+
+        class ObservedEngine(Engine):
+            def handle(self, event: ev.Event, now: float) -> list[ev.Effect]:
+                situations._before(self, event)
+                effects = super().handle(event, now)
+                situations._after(event, effects)
+                return effects
+
+        return ObservedEngine
+
+    def _before(self, engine: Engine, event: ev.Event) -> None:
+        match event:
+            case ev.PolicyChanged():
+                self.counts["a switch takes a sum back"] += sum(bool(c.rest) for c in engine._pushes)
+            case ev.Joined(pinned=pinned) if engine.phase == "train" and engine.policy.sums:
+                for worker in engine.workers.values():
+                    busy = [shard for shard in worker.shards if engine.shards[shard].busy]
+                    sums = [range(first, first + count) for first, count in engine._tree.cover(busy) if count > 1]
+                    is_hit = any(pinned.intersection(shards) for shards in sums)
+                    self.counts["a pinned worker joins while a sum is on its way"] += is_hit
+            case ev.Pushed(gradients):
+                self.counts["several sums come in one message"] += len(gradients) > 1 and bool(gradients[0].rest)
+                for c in gradients:
+                    counted = {each.step < engine.clocks[each.shard] for each in (c, *c.rest)}
+                    self.counts["a sum is partly a duplicate"] += len(counted) > 1
+
+    def _after(self, event: ev.Event, effects: list[ev.Effect]) -> None:
+        for effect in effects:
+            match effect:
+                case ev.Apply():
+                    self.counts["a sum counts"] += sum(bool(c.rest) for c in effect.gradients)
+                case ev.Refuse() if isinstance(event, ev.Pushed):
+                    self.counts["a sum is refused"] += any(c.rest and c.shard == effect.shard for c in event.gradients)
+                case ev.Revoke():
+                    self.counts["workers trade shards"] += "can add it" in effect.reason
+                case ev.Dealt() if isinstance(event, ev.Tick):
+                    self.counts["shards are taken over within a round"] += 1
+                case ev.Dealt():
+                    self.counts["shards move by speed"] += 1
+        self.counts["a worker has several processes"] += isinstance(event, ev.Joined) and event.processes > 1
+
+    def look(self, number: int, jobs: JobManager | Follower) -> None:
+        """Look at a server after one of its events."""
+        sessions = list(jobs.sessions.values())
+        ended = [session for session in self._receiving.get(number, ()) if session not in sessions]
+        self.counts["a stream ends in the middle of a sum"] += len(ended)
+        self._receiving[number] = [each for each in sessions if each.push is not None and each.push.header.rest]
+        if isinstance(jobs, Follower) and jobs.run is not None:
+            if not any(first + count > after for (first, count), (after, _) in pairwise(sorted(jobs.run.engine._held))):
+                self._overlapping.discard(number)
+            elif number not in self._overlapping:
+                self._overlapping.add(number)
+                self.counts["sums overlap on a follower"] += 1

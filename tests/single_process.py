@@ -1,0 +1,33 @@
+"""What tests of whole trainings share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+
+from paramserver.wire.tensors.layout import Array
+from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
+from paramserver.worker.runner import Compute
+from tests.in_process import Training
+
+#: Nothing in these tests takes this long unless it hangs.
+DEADLINE_S = 30.0
+
+
+def slower(turns: int) -> Compute:
+    """Compute the job's gradient at θ as it was, and hand it in so many turns of the event loop later."""
+
+    async def compute(
+        computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, _out: dict[str, Array]
+    ) -> Gradient:
+        computed = shard_gradient(computation, theta, shard, step)
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        return computed
+
+    return compute
+
+
+def refusals(training: Training) -> Counter[str]:
+    """Count the refused pushes by reason."""
+    return sum((Counter(worker.rejected) for worker in training.run.engine.workers.values()), Counter())

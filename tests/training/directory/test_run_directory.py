@@ -1,0 +1,172 @@
+import json
+import resource
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from paramserver import Job, Point
+from paramserver.models.loading import session_objects
+from paramserver.training.directory.files import new_run
+from paramserver.training.directory.run_directory import RunDirectory
+from paramserver.wire.errors import RequestError
+
+HISTORY = [Point(step, step, 0.1 * step, 3.0 / step, 100 * step) for step in range(1, 41)]
+
+
+@pytest.fixture
+def new(job: Job) -> Iterator[Callable[[Path], RunDirectory]]:
+    """Return a function that begins a run in a directory."""
+    with ExitStack() as stack:
+
+        def begin(path: Path) -> RunDirectory:
+            run = stack.enter_context(RunDirectory(path))
+            run.begin(job, path, 0)
+            return run
+
+        yield begin
+
+
+def test_a_finished_run_is_all_there(tmp_path: Path, job: Job, new: Any) -> None:
+    run = new(tmp_path / "a" / "b")
+    run.append(HISTORY[:1])
+    run.append(HISTORY[1:])
+    run.finish({"w": np.ones(3)}, {"status": "done"})
+    names = {
+        "job.json",
+        "history.jsonl",
+        "theta.npz",
+        "theta.safetensors",
+        "logs",
+        "lock",
+        "origin.json",
+        "result.json",
+    }
+    assert {entry.name for entry in run.path.iterdir()} == names
+    lines = (run.path / "history.jsonl").read_text().splitlines()
+    assert [Point(**json.loads(line)) for line in lines] == HISTORY
+    assert Job.from_json((run.path / "job.json").read_text()) == job
+    assert json.loads((run.path / "result.json").read_text()) == {"status": "done"}
+
+
+def test_a_directory_in_use_is_refused_and_left_untouched(tmp_path: Path, new: Any) -> None:
+    (tmp_path / "mine.txt").write_text("precious")
+    with pytest.raises(RequestError, match="not empty"):
+        new(tmp_path)
+    with pytest.raises(RequestError, match=r"mine\.txt"):
+        new(tmp_path / "mine.txt")
+    assert [entry.name for entry in tmp_path.iterdir()] == ["mine.txt"]
+
+
+def test_discarding_removes_what_was_made_and_nothing_else(tmp_path: Path, job: Job) -> None:
+    (tmp_path / "empty").mkdir()
+    (tmp_path / "runs").mkdir()
+    (tmp_path / "runs" / "earlier").mkdir()
+    for path in ("empty", "runs/now", "new/deep/run"):
+        with RunDirectory(tmp_path / path) as run:
+            run.begin(job, tmp_path, 0)
+            run.append(HISTORY)
+            run.discard()
+    assert sorted(str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*")) == ["empty", "runs", "runs/earlier"]
+
+
+def test_discarding_leaves_the_files_of_the_user(tmp_path: Path, job: Job) -> None:
+    mine = [tmp_path / name for name in ("logs/thesis.txt", "logs/server.log", "notes.txt", "logs/later.txt")]
+    (tmp_path / "logs").mkdir()
+    for file in mine[:2]:
+        file.write_text("precious")
+    with RunDirectory(tmp_path) as run:
+        run.begin(job, tmp_path, 0)
+        for file in mine[2:]:
+            file.write_text("precious")
+        run.append(HISTORY)
+        (run.logs / "worker-0.log").touch()
+        run.state.mkdir()
+        session_objects.write(run.files, "model", job)
+        run.discard()
+    assert sorted(path for path in tmp_path.rglob("*") if path.is_file()) == sorted(mine)
+    assert {file.read_text() for file in mine} == {"precious"}
+
+
+def test_two_runs_in_one_second_get_two_directories(tmp_path: Path, job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("time.strftime", lambda _: "20260101-000000")
+    with ExitStack() as stack:
+        paths = [stack.enter_context(new_run(job)) for _ in range(3)]
+        name = "runs/20260101-000000-linear_regression"
+        assert [*map(str, paths)] == [name, f"{name}-2", f"{name}-3"]
+    assert not any(path.exists() for path in paths)
+
+
+def test_runs_that_start_at_the_same_moment_get_a_directory_each(
+    tmp_path: Path, job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("time.strftime", lambda _: "20260101-000000")
+    # Each sees the directories as they were before the others made theirs.
+    monkeypatch.setattr(Path, "exists", lambda _: False)
+    with new_run(job) as first, new_run(job) as second:
+        assert first != second
+    assert list(tmp_path.rglob("*")) == []
+
+
+def test_the_name_of_a_users_task_makes_a_tame_directory_name(
+    tmp_path: Path, job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    own = job.model_copy(update={"task": job.task.model_copy(update={"use": "../dir/my model.py:Net/../x"})})
+    with new_run(own) as path:
+        assert path.parent == Path("runs")
+
+
+@contextmanager
+def full(size: int) -> Iterator[None]:
+    """Let no file of this process grow beyond a size, which is what a full disk looks like."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size, hard))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
+
+
+def test_a_history_for_which_there_is_no_room_follows_later(
+    tmp_path: Path, new: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    run = new(tmp_path / "run")
+    run.append(HISTORY[:5])
+    with full(500):
+        run.append(HISTORY[5:20])
+        run.append(HISTORY[20:30])
+    lines = (run.path / "history.jsonl").read_text().splitlines()
+    assert [Point(**json.loads(line)) for line in lines] == HISTORY[:5]
+    run.append(HISTORY[30:])
+    lines = (run.path / "history.jsonl").read_text().splitlines()
+    assert [Point(**json.loads(line)) for line in lines] == HISTORY
+    (note,) = caplog.messages
+    assert "history.jsonl: File too large; training continues" in note
+
+
+@pytest.mark.parametrize("size", [100, 10_000, 100_000])
+def test_parameters_for_which_there_is_no_room_are_an_error_and_leave_no_half_file(
+    tmp_path: Path, new: Any, size: int
+) -> None:
+    run = new(tmp_path / "run")
+    with full(size), pytest.raises(RequestError, match="File too large"):
+        run.finish({"w": np.ones(20_000)}, {"status": "done"})
+    assert {entry.name for entry in run.path.iterdir()} == {"job.json", "origin.json", "lock", "logs"}
+
+
+def test_a_directory_that_existed_is_closed_to_others_once_it_has_a_run(tmp_path: Path, new: Any) -> None:
+    for name in ("empty", "full"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name).chmod(0o755)
+    run = new(tmp_path / "empty")
+    assert [path.stat().st_mode & 0o777 for path in (run.path, run.logs)] == [0o700, 0o700]
+    (tmp_path / "full/thesis.txt").touch()
+    with pytest.raises(RequestError, match="is not empty"):
+        new(tmp_path / "full")
+    assert (tmp_path / "full").stat().st_mode & 0o777 == 0o755

@@ -1,0 +1,79 @@
+"""A notebook: a class in a cell trains in worker processes, progress appears, and a result shows itself."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import paramserver as ps
+from paramserver.client.connection.status import Status
+from paramserver.training.progress import callbacks
+from paramserver.v1 import paramserver_pb2 as pb
+from tests.jobs import make_job
+
+MODEL = """
+import time
+import numpy as np
+import paramserver as ps
+
+class Mean:
+    def init(self, rng, batch):
+        return {"m": np.zeros(1, batch.x.dtype)}
+
+    def loss_and_grad(self, params, batch):
+        time.sleep(0.01)
+        error = params["m"] - batch.y
+        return np.mean(error**2), {"m": 2 * error.mean(keepdims=True)}
+
+data = np.ones((40, 1)), np.arange(40.0)
+"""
+
+
+def test_a_cell_trains_a_class_of_the_notebook_shows_progress_and_the_result(tmp_path: Path) -> None:
+    nbformat = pytest.importorskip("nbformat")
+    nbclient = pytest.importorskip("nbclient")
+    pytest.importorskip("ipykernel")
+    last = "result = ps.train(Mean(), data, workers={}, steps={})\nresult"
+    cells = [MODEL, last.format(0, 30), last.format(1, 3)]
+    notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(cell) for cell in cells])
+    notebook.metadata.kernelspec = {"name": "python3", "display_name": "", "language": "python"}
+    nbclient.NotebookClient(notebook, timeout=100, resources={"metadata": {"path": str(tmp_path)}}).execute()
+    shown: list[list[Any]] = [
+        [output["data"].get("text/html", "") for output in cell.outputs if "data" in output] for cell in notebook.cells
+    ]
+    progress, here = shown[1]
+    assert "step 30 of 30" in progress
+    assert "this process" in here
+    assert re.search(r"worker-0 \(12 gradients, busy \d+% of the time\)", shown[2][-1])
+
+
+def test_a_result_is_a_curve_and_a_table_and_its_text_is_short(monkeypatch: pytest.MonkeyPatch) -> None:
+    result = ps.train(make_job(data={"test": "builtin:linear"}, train={"steps": 2000}), workers=0)
+    html = result._repr_html_()
+    assert html.startswith("<div><img")
+    assert "<th" in html
+    assert "test_rmse" in html
+    assert len(html) < 100_000
+    assert len(repr(result)) < 200
+    monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
+    assert result._repr_html_().startswith("<div><table")
+
+
+def test_progress_shows_each_validation_score_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    shown: list[str] = []
+    display = SimpleNamespace(HTML=str, display=lambda content, **_: shown.append(content))
+    shell = SimpleNamespace(get_ipython=lambda: SimpleNamespace(kernel=1), display=display)
+    monkeypatch.setitem(sys.modules, "IPython", shell)
+    show = callbacks.notebook_progress()
+    assert show is not None
+    status = pb.StatusResponse(
+        state=pb.JOB_STATE_TRAIN, seconds=3, clock=[5], loss=0.5, validation=pb.Validation(loss=0.375)
+    )
+    show(ps.Update(Status(status), [], [ps.Validation(5, 5, 3.0, 1.0, 0.375, {"accuracy": 0.9})]))
+    assert shown[0].count("0.375") == 1
+    assert "accuracy 0.9" in shown[0]

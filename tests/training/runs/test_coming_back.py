@@ -1,0 +1,127 @@
+"""The client of a running server loses its server, its disk or its turn, and nothing else."""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import numpy as np
+import pytest
+
+from paramserver import Client, DataError, RequestError, train
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import Unreachable
+from paramserver.wire.job.states import to_enum
+from tests.jobs import make_job
+from tests.training.directory.test_run_directory import full
+
+STEPS = 40
+
+
+def accepts(request: Any, _: grpc.ServicerContext) -> pb.SubmitResponse:
+    return pb.SubmitResponse(job_id=request.job_id)
+
+
+def continues(*_: Any) -> pb.ResumeResponse:
+    return pb.ResumeResponse(resumed=True)
+
+
+def refuses(_: Any, context: grpc.ServicerContext) -> Any:
+    context.abort(grpc.StatusCode.ALREADY_EXISTS, "job other is running")
+
+
+def is_gone(_: Any, context: grpc.ServicerContext) -> Any:
+    context.abort(grpc.StatusCode.UNAVAILABLE, "gone")
+
+
+def has_no_parameters(_: Any, context: grpc.ServicerContext) -> Any:
+    context.abort(grpc.StatusCode.NOT_FOUND, "the parameters are not initialised yet")
+
+
+def answers(state: str, job_id: str = "", steps: int = 0) -> Any:
+    """Return an answer to a client that watches a job; by default, the one that it asks about."""
+
+    def watch(request: Any, _: grpc.ServicerContext) -> Iterator[pb.WatchResponse]:
+        status = pb.StatusResponse(
+            job_id=job_id or request.job_id, state=to_enum(pb.JobState, state), clock=[steps], total_steps=STEPS
+        )
+        status.submitted_by = "alice@vm"
+        yield pb.WatchResponse(status=status, points=[pb.Point(step=step + 1, loss=0.5) for step in range(steps)])
+
+    return watch
+
+
+def asked(service: Any, kind: type) -> int:
+    return sum(isinstance(request, kind) for request in service.requests)
+
+
+def test_an_outage_that_is_too_long_says_how_to_continue_and_the_run_does(
+    control: tuple[Any, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    service, address = control
+    monkeypatch.setattr("paramserver.training.train_call.Client", lambda address: Client(address, timeout_s=0.2))
+    monkeypatch.setattr(Client, "absent_s", 0.5)
+    run, job = tmp_path / "run", make_job()
+    # The job has not made a step yet.
+    service.script.update(Submit=[accepts], Watch=[answers("statistics"), is_gone])
+    with pytest.raises(Unreachable, match=r"when the server is back: then run the same command again$"):
+        train(job, server=address, run=run)
+    assert json.loads((run / "result.json").read_text())["status"] == "interrupted"
+    service.script.update(Resume=[continues], Watch=[answers("done", steps=STEPS)], Pull=[has_no_parameters])
+    assert train(job, server=address, run=run).steps == STEPS
+    assert asked(service, pb.SubmitRequest) == 1
+
+
+def test_a_full_disk_neither_stops_the_job_nor_loses_its_result(control: tuple[Any, str], tmp_path: Path) -> None:
+    service, address = control
+    run, job = tmp_path / "run", make_job()
+    service.script.update(Submit=[accepts], Watch=[answers("done", steps=STEPS)], Pull=[has_no_parameters])
+    with full(2500), pytest.raises(RequestError) as caught:
+        train(job, server=address, run=run)
+    assert str(caught.value).startswith("the job is done, but its results cannot be written: ")
+    assert str(caught.value).endswith("; free some space, then run the same command again")
+    service.script.update(Resume=[continues])
+    assert train(job, server=address, run=run).status == "done"
+    assert len((run / "history.jsonl").read_text().splitlines()) == STEPS
+    assert (asked(service, pb.SubmitRequest), asked(service, pb.StopRequest)) == (1, 0)
+
+
+def test_a_client_that_waits_says_for_which_job(
+    control: tuple[Any, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    service, address = control
+    service.script.update(
+        Submit=[refuses, accepts],
+        Watch=[answers("train", "other", 3), answers("done", "other", STEPS), answers("done")],
+        Pull=[has_no_parameters],
+    )
+    with caplog.at_level(logging.WARNING):
+        train(make_job(), server=address, run=tmp_path / "run", wait=True)
+    waiting = f"waiting for job other of alice@vm to end (it is at step 3 of {STEPS}); your job can start then"
+    assert [message for message in caplog.messages if "waiting" in message] == [waiting]
+
+
+def test_a_call_that_fails_leaves_the_files_of_the_user(tmp_path: Path) -> None:
+    (tmp_path / "logs").mkdir()
+    (tmp_path / "logs" / "thesis.txt").write_text("three years of work")
+    with pytest.raises(DataError, match="the label is empty"):
+        train("mlp", (np.ones((9, 2)), np.full(9, np.nan)), run=tmp_path, workers=0)
+    assert [path.name for path in tmp_path.rglob("*")] == ["logs", "thesis.txt"]
+
+
+@pytest.mark.usefixtures("new_interpreters")
+def test_a_disk_that_is_full_at_the_start_is_the_reason_that_is_given(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import sys; sys.exit(1)")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setattr("paramserver.training.runs.training_run.is_full", lambda _: True)
+    run = tmp_path / "run"
+    with pytest.raises(
+        Exception, match=f"^the disk of {run} is full: free some space, then run the same command again\n"
+    ):
+        train(make_job(), workers=1, run=run)

@@ -1,0 +1,156 @@
+"""Several clients take turns on one server: each gets the end and the parameters of its own job."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import grpc
+import numpy as np
+import pytest
+
+from paramserver import Busy, Client, Job, JobFailed, train
+from paramserver.client.connection.client import ENDED
+from paramserver.models.loading.access import Access
+from paramserver.server.app import OPTIONS, add_services
+from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.wire.tensors.layout import theta_sha256
+from paramserver.wire.transport.grpc_channels import add_port
+from paramserver.worker.identity import Identity
+from paramserver.worker.reconnect import work
+from paramserver.worker.session import WorkerSession
+from tests.jobs import make_job
+
+DEADLINE_S = 30.0
+
+
+def job(rate: float, steps: int = 40, **server: Any) -> Job:
+    return make_job(
+        data={"shards": 2, "batch_size": 0},
+        train={"steps": steps, "dtype": "float64"},
+        optimizer={"learning_rate": rate},
+        server=server,
+    )
+
+
+@pytest.fixture
+def address(tmp_path: Path) -> Iterator[str]:
+    """Serve in a thread, with one worker; yield the address."""
+    started: list[str] = []
+    is_ready, is_over = threading.Event(), threading.Event()
+
+    async def serve() -> None:
+        server = grpc.aio.server(options=OPTIONS)
+        port = add_port(server, "127.0.0.1:0")
+        directory = StateDirectory(tmp_path / "state")
+        jobs = JobManager(directory)
+        add_services(server, jobs)
+        await server.start()
+        started.append(f"127.0.0.1:{port}")
+        is_ready.set()
+        worker = asyncio.create_task(
+            work(
+                lambda: started,
+                WorkerSession(Identity("w"), access=Access.unrestricted(tmp_path), transport="grpc"),
+                10.0,
+            )
+        )
+        await asyncio.to_thread(is_over.wait)
+        worker.cancel()
+        await asyncio.gather(worker, return_exceptions=True)
+        await server.stop(0.1)
+        await jobs.close()
+        directory.close()
+
+    thread = threading.Thread(target=lambda: asyncio.run(serve()))
+    thread.start()
+    assert is_ready.wait(DEADLINE_S)
+    yield started[0]
+    is_over.set()
+    thread.join()
+
+
+WARNS = """
+import warnings
+import numpy as np
+
+class Mean:
+    def init(self, rng, batch):
+        return {"m": np.zeros(1, batch.y.dtype)}
+
+    def loss_and_grad(self, params, batch):
+        warnings.warn(f"{batch.n} rows are few")
+        return 1.0, {"m": params["m"]}
+"""
+
+
+@pytest.mark.filterwarnings("default")
+def test_every_job_of_a_worker_has_the_warnings_of_its_model(address: str, tmp_path: Path) -> None:
+    (tmp_path / "mean.py").write_text(WARNS)
+    np.savez(tmp_path / "data.npz", x=np.eye(5), y=np.zeros(5))
+    for _ in range(2):
+        result = train("mean.py:Mean", "data.npz", server=address, base=tmp_path, shards=2, steps=3, run=False)
+        assert result.data is not None
+        assert result.data.notes in (
+            ("UserWarning (mean.py, line 10): 2 rows are few",),
+            ("UserWarning (mean.py, line 10): 3 rows are few",),
+        )
+
+
+def learnt(wanted: Job, address: str) -> str:
+    """Train as soon as the server takes the job; return the hash of the parameters."""
+    deadline = time.monotonic() + DEADLINE_S
+    with Client(address) as client:
+        while True:
+            try:
+                client.submit(wanted)
+                break
+            except Busy:
+                assert time.monotonic() < deadline
+                time.sleep(0.005)
+        assert list(client.watch())[-1].status.state == "done"
+        return theta_sha256(client.pull()[0])
+
+
+def test_every_client_of_a_sweep_gets_its_own_parameters(address: str) -> None:
+    jobs = [job(rate) for rate in (0.05, 0.1, 0.2, 0.4, 0.6)]
+    alone = [learnt(each, address) for each in jobs]
+    assert len(set(alone)) == len(jobs)
+    with ThreadPoolExecutor(len(jobs)) as threads:
+        assert list(threads.map(learnt, jobs, [address] * len(jobs))) == alone
+
+
+def test_a_client_whose_job_was_replaced_gets_its_result_and_controls_no_other_job(address: str) -> None:
+    with Client(address) as first, Client(address) as second, Client(address) as stranger:
+        ours = first.submit(job(0.1))
+        points = [point for update in first.watch() for point in update.points]
+        theta, version = first.pull()
+        assert theta.keys() == stranger.pull()[0].keys()
+        theirs = second.submit(job(0.2, steps=10**9))
+        assert first.submit(job(0.1), ours) == ours
+        assert [point for update in first.watch() for point in update.points] == points
+        again, version_again = first.pull()
+        assert (theta_sha256(again), version_again) == (theta_sha256(theta), version)
+        for call in (first.stop, first.checkpoint):
+            with pytest.raises(JobFailed, match=f"job {ours} is over .done: .*has job {theirs} now"):
+                call()
+        # Whoever names no job asks about the present one.
+        assert stranger.status().job_id == theirs
+        assert stranger.status().state not in ENDED
+        stranger.stop()
+
+
+def test_a_watcher_of_rounds_sees_points_before_a_snapshot_holds_them(address: str) -> None:
+    with Client(address) as client:
+        client.submit(job(0.1, steps=10**9, durability="log", snapshot_every_s=3600))
+        for update in client.watch():
+            if update.points and update.points[-1].step > 1:
+                assert update.status.state == "train"
+                break
+        client.stop()

@@ -1,0 +1,98 @@
+"""The `[optimizer]` table: what each optimizer takes, and what is refused."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from pydantic import ValidationError
+
+from paramserver.wire.errors import JobError
+from paramserver.wire.job.optimizer_section import OPTIMIZER_OPTIONS, OptimizerSection, TensorGroup
+from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema_errors import explain
+
+
+def refusal(**options: Any) -> str:
+    with pytest.raises(JobError) as caught:
+        Job.from_dict({"task": {"use": "t"}, "data": {"source": "d"}, "optimizer": options})
+    return str(caught.value)
+
+
+def test_every_optimizer_has_its_options_listed() -> None:
+    names = OptimizerSection.model_fields["name"].annotation.__args__  # type: ignore[union-attr]
+    assert set(names) == set(OPTIMIZER_OPTIONS)
+    listed = {option for options in OPTIMIZER_OPTIONS.values() for option in options}
+    assert listed <= set(OptimizerSection.model_fields)
+
+
+@pytest.mark.parametrize("name", OPTIMIZER_OPTIONS)
+def test_every_optimizer_has_defaults_that_cross_the_wire(name: str) -> None:
+    data = {"source": "d", "batch_size": 0}
+    job = Job.from_dict({"task": {"use": "t"}, "data": data, "optimizer": {"name": name}})
+    assert Job.from_json(job.to_json()) == job
+
+
+def test_an_option_of_another_optimizer_is_refused_with_what_is_taken() -> None:
+    message = refusal(name="adam", momentum=0.9)
+    assert "momentum = 0.9" in message
+    assert "adam, which takes beta1, beta2, epsilon, weight_decay" in message
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        ({"name": "adamm"}, "did you mean 'adam'"),
+        ({"name": "sgd", "nesterov": True}, "momentum"),
+        ({"momentum": 1.0}, "momentum"),
+        ({"name": "adam", "epsilon": 0.0}, "epsilon"),
+        ({"name": "ftrl", "beta": 0.0}, "beta"),
+        ({"name": "ftrl", "schedule": "cosine"}, "'cosine'"),
+        ({"name": "ftrl", "warmup_steps": 3}, "warmup_steps = 3"),
+        ({"learning_rate": 0.1, "final_learning_rate": 0.2}, "final_learning_rate = 0.2"),
+        ({"schedule": "step"}, "decay_steps"),
+        ({"name": "rmsprop", "rho": 1.0}, "rho"),
+    ],
+)
+def test_what_cannot_work_is_refused_by_name(options: dict[str, Any], named: str) -> None:
+    assert named in refusal(**options)
+
+
+@pytest.mark.parametrize(
+    ("section", "key", "value"),
+    [
+        ("data", "batch_size", 256),
+        ("train", "mode", "async"),
+        ("train", "mode", "ssp"),
+        ("train", "backup_workers", 2),
+        ("train", "reduce", "sum"),
+        ("train", "aggregate", "median"),
+        ("train", "clip_shard_norm", 1.0),
+        ("train", "refuse_norm", 1.0),
+        ("train", "local_steps", 2),
+        ("stop", "tolerance", 0.1),
+        ("wire", "push", "top_k.py:TopK"),
+        ("wire", "pull", "bf16"),
+        ("optimizer", "learning_rate", 0.2),
+        ("optimizer", "clip_norm", 1.0),
+        ("optimizer", "schedule", "cosine"),
+        ("optimizer", "momentum", 0.5),
+        ("optimizer", "groups", [{"tensors": ["b"], "learning_rate": 1.0}]),
+    ],
+)
+def test_a_search_refuses_what_hides_the_loss_of_all_rows(section: str, key: str, value: Any) -> None:
+    tables: dict[str, dict[str, Any]] = {
+        "task": {"use": "t"},
+        "data": {"source": "d", "batch_size": 0},
+        "optimizer": {"name": "lbfgs"},
+    }
+    Job.from_dict(tables)
+    tables[section] = tables.get(section, {}) | {key: value}
+    with pytest.raises(JobError, match=rf"{key}\b.*lbfgs|lbfgs.*{key}\b"):
+        Job.from_dict(tables)
+
+
+def test_an_unknown_key_of_a_group_is_explained_without_a_job() -> None:
+    with pytest.raises(ValidationError) as caught:
+        TensorGroup.model_validate({"tensors": ["*"], "rate": 0.1})
+    assert explain(caught.value.errors()[0], TensorGroup).startswith("unknown key 'rate'")

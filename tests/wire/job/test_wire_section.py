@@ -1,0 +1,54 @@
+"""The `[wire]` table: what each codec takes, and what is refused."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from paramserver.wire.errors import JobError
+from paramserver.wire.job.schema import Job, WireSection
+from paramserver.wire.tensors.codecs import chunk_elements
+
+
+def job(wire: dict[str, Any], **tables: Any) -> Job:
+    return Job.from_dict({"task": {"use": "t"}, "data": {"source": "d"}, "wire": wire, **tables})
+
+
+def test_every_codec_crosses_the_wire() -> None:
+    pushes = WireSection.model_fields["push"].annotation.__args__  # type: ignore[union-attr]
+    for push in pushes:
+        found = job({"push": push, "pull": "bf16"})
+        assert Job.from_json(found.to_json()) == found
+        assert not found.wire.has_residual
+
+
+@pytest.mark.parametrize(
+    ("wire", "tables", "said"),
+    [
+        ({"push": "bf16"}, {"train": {"dtype": "float64"}}, "wire.push = 'bf16' needs train.dtype = 'float32', found"),
+        ({"pull": "fp16"}, {"train": {"dtype": "float64"}}, "wire.pull = 'fp16' needs train.dtype = 'float32', found"),
+        ({"push": "int8"}, {"train": {"dtype": "float64"}}, "wire.push = 'int8' needs train.dtype = 'float32', found"),
+        ({"pull": "int2"}, {}, "'wire.pull' is 'int2'"),
+        ({"pull": "int4"}, {"optimizer": {"name": "ftrl", "l1": 0.1}}, "could not set parameters to exactly 0"),
+        ({"push": "int8", "exact_every": 5}, {}, "only for your own compressor"),
+        ({"push": "topk"}, {}, "copy examples/methods/top_k.py to your folder and set wire.push = 'top_k.py:TopK'"),
+    ],
+)
+def test_what_does_not_fit_is_refused(wire: dict[str, Any], tables: dict[str, Any], said: str) -> None:
+    with pytest.raises(JobError) as caught:
+        job(wire, **tables)
+    assert said in str(caught.value)
+
+
+def test_the_last_step_of_a_window_is_exact() -> None:
+    wire = job({"push": "sign.py:Sign", "exact_every": 3}).wire
+    assert [step for step in range(8) if wire.flushes_residual(step)] == [2, 5]
+
+
+@pytest.mark.parametrize(
+    ("push", "pull", "elements"),
+    [("full", "full", 256), ("bf16", "full", 256), ("full", "fp16", 256), ("int8", "bf16", 256), ("bf16", "fp16", 512)],
+)
+def test_a_chunk_of_halves_both_ways_has_twice_the_values(push: str, pull: str, elements: int) -> None:
+    assert chunk_elements(job({"push": push, "pull": pull}), 1024) == elements

@@ -1,0 +1,63 @@
+"""The features that a job needs from its workers."""
+
+from __future__ import annotations
+
+import re
+import runpy
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from paramserver.wire.job import schema
+from paramserver.wire.job.schema import DataSection, Job
+from paramserver.wire.transport import features as module
+from paramserver.wire.transport.features import FEATURES, needed
+
+DOCUMENT = (Path(__file__).parents[3] / "docs/wire-format-optional.md").read_text(encoding="utf-8")
+
+
+def make_job(**tables: dict[str, Any]) -> Job:
+    return Job.from_dict({"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear"}} | tables)
+
+
+@pytest.mark.parametrize(
+    ("tables", "features"),
+    [
+        ({}, []),
+        ({"train": {"mode": "ssp", "refuse_norm": 1.0}, "optimizer": {"clip_norm": 1.0}}, []),
+        ({"data": {"source": "a", "standardize": True, "test": "b", "missing": "error"}}, []),
+        ({"data": {"source": "a", "standardize_label": True}}, ["data.standardize_label"]),
+        ({"data": {"source": "a", "class_weight": "balanced"}}, ["data.class_weight"]),
+        ({"optimizer": {"name": "lbfgs", "curvature": True}}, ["optimizer.curvature"]),
+        ({"wire": {"push": "mine.py:Top", "exact_every": 2}}, ["wire.push=own"]),
+        ({"train": {"local_steps": 2}}, ["train.local_steps"]),
+        (
+            {"train": {"local_steps": 2, "local_update": "difference", "local_learning_rate": 0.1}},
+            ["train.local_steps", "train.local_update=difference"],
+        ),
+        ({"wire": {"push": "int8", "pull": "bf16"}}, ["wire.push=int8", "wire.pull=bf16"]),
+    ],
+)
+def test_a_job_needs_what_changes_the_work_of_its_workers(tables: dict[str, Any], features: list[str]) -> None:
+    assert needed(make_job(**tables)) == features
+    assert needed(make_job(**tables), has_tables=True) == [*features, "tables"]
+
+
+def test_a_new_key_is_a_feature_unless_it_is_listed(monkeypatch: pytest.MonkeyPatch) -> None:
+    class NewData(DataSection):
+        augment: bool = False
+
+    class NewJob(Job):
+        data: NewData
+
+    monkeypatch.setattr(schema, "Job", NewJob)
+    later = runpy.run_path(module.__file__)
+    job = NewJob.from_dict({"task": {"use": "mlp"}, "data": {"source": "a", "augment": True}})
+    assert later["needed"](job) == ["data.augment"]
+    assert set(later["FEATURES"]) - set(FEATURES) == {"data.augment"}
+
+
+def test_the_document_lists_every_feature() -> None:
+    table = DOCUMENT.split("### Features")[1].split("###")[0]
+    assert re.findall(r"^\| `([^`]+)` \|", table, re.MULTILINE) == list(FEATURES)

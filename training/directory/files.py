@@ -1,0 +1,120 @@
+"""The names of run directories and of their files, and the small operations on them."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from paramserver.wire.errors import RequestError
+from paramserver.wire.job.schema import Job
+
+#: The summary of the run, written when an attempt ends.
+RESULT = "result.json"
+
+#: Folder for data of the user's program.
+DATA_FOLDER = "data"
+
+#: The state directory of the run's own server, or the copy of a running server's snapshot.
+STATE = "state"
+
+#: The state directories of the servers of `paramserver run`, if its ranks do not share the run directory.
+SERVERS = "servers"
+
+HISTORY = "history.jsonl"
+
+#: Which worker computed which step, for trace viewers.
+TRACE = "trace.json"
+
+LOGS = "logs"
+
+#: Locked by the process that trains the run. NFS locks files, but not directories.
+LOCK = "lock"
+
+#: The error of rank 0 of `paramserver run`, if it failed.
+FAILURE = f"{LOGS}/failure.txt"
+
+#: With less free space than this, a disk counts as full: a process may not even start.
+_FULL_BYTES = 1 << 16
+
+#: Where the command line puts runs that are not given a directory.
+RUNS = Path("runs")
+
+
+def job_text(job: Job) -> str:
+    """Return the content of `job.json`."""
+    return json.dumps(json.loads(job.to_json()), indent=2) + "\n"
+
+
+def is_full(folder: Path) -> bool:
+    """Return whether the disk of a directory is full."""
+    try:
+        return shutil.disk_usage(folder).free < _FULL_BYTES
+    except OSError:
+        return False
+
+
+@contextmanager
+def writing(run: Path) -> Iterator[None]:
+    """Turn a disk error into one that names the directory."""
+    try:
+        yield
+    except OSError as error:
+        raise RequestError(f"run directory {run}: {error.strerror}") from None
+
+
+def missing_folders(folder: Path) -> list[Path]:
+    """Return the directory and each of its parents, leaving out those that exist."""
+    return [each for each in (folder, *folder.parents) if not each.exists()]
+
+
+def remove_empty(folders: Sequence[Path]) -> None:
+    """Remove directories in order, children before parents, and stop at the first that is not empty."""
+    with suppress(OSError):
+        for folder in folders:
+            folder.rmdir()
+
+
+def runs_of(job: Job) -> list[Path]:
+    """Return this user's directories that `new_run` created for the job's model, newest first."""
+    name = re.compile(rf"\d{{8}}-\d{{6}}-{re.escape(_model_name(job))}(-\d+)?")
+    with suppress(OSError):
+        found = [path for path in RUNS.iterdir() if name.fullmatch(path.name) and path.lstat().st_uid == os.geteuid()]
+        return sorted(found, reverse=True)
+    return []
+
+
+def _model_name(job: Job) -> str:
+    return re.sub(r"[^A-Za-z0-9_.-]+", "-", job.task.name)
+
+
+@contextmanager
+def new_run(job: Job) -> Iterator[Path]:
+    """Create a directory `runs/<timestamp>-<model>` that no other run uses. At the end, remove it if it is empty."""
+    name = f"{time.strftime('%Y%m%d-%H%M%S')}-{_model_name(job)}"
+    for suffix in ("", *(f"-{n}" for n in range(2, 1000))):
+        path = RUNS / f"{name}{suffix}"
+        made = missing_folders(path)
+        # Another process may have started in the same second.
+        with writing(path), suppress(FileExistsError):
+            path.mkdir(mode=0o700, parents=True)
+            break
+    else:
+        raise RequestError(f"{RUNS / name} and 998 similar directories exist; choose another one")
+    try:
+        yield path
+    finally:
+        remove_empty(made)
+
+
+def result_entry(run: Path, key: str) -> Any:
+    """Return an entry of `result.json`, such as `status`; None if the last attempt of the run has not ended."""
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        return json.loads((run / RESULT).read_text(encoding="utf-8"))[key]
+    return None

@@ -1,0 +1,318 @@
+"""The directory of a run: job, snapshots, history, parameters, plots, logs and result."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import logging
+import re
+import shutil
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from numpy.typing import NDArray
+
+from paramserver.client.connection.client import Point, Validation, new_job_id
+from paramserver.models.loading.session_objects import PREFIX, SUFFIX
+from paramserver.server.controller.timeline import Span
+from paramserver.server.storage.run_state import repair_state, stored_jobs
+from paramserver.tabular.saved_model import DATA, JOB, SCALING, THETA, write_theta
+from paramserver.tabular.training_data import TrainingData
+from paramserver.training.directory.files import (
+    DATA_FOLDER,
+    HISTORY,
+    LOCK,
+    LOGS,
+    RESULT,
+    SERVERS,
+    STATE,
+    TRACE,
+    job_text,
+    missing_folders,
+    remove_empty,
+    result_entry,
+    writing,
+)
+from paramserver.training.directory.history import HistoryFile
+from paramserver.training.directory.run_origin import ORIGIN, RunOrigin, own_record, read_origin, write_origin
+from paramserver.training.results.timeline import chrome_trace
+from paramserver.wire.errors import RequestError, RunInUse
+from paramserver.wire.job.schema import Job
+from paramserver.wire.system.new_files import make_private, write_text
+
+log = logging.getLogger(__name__)
+
+#: How long to wait for the lock. The children of a killed program hold it until they notice that it has died.
+LOCK_WAIT_S = 8.0
+
+#: What a run writes. Everything else in its directory belongs to the user.
+_FILES = frozenset((JOB, ORIGIN, DATA, SCALING, THETA, "theta.npz", HISTORY, TRACE, RESULT))
+_CODE_FILES = re.compile(rf"[a-z_]+-[0-9a-f]{{32}}{re.escape(SUFFIX)}")
+_LOG_FILES = re.compile(r"(server|worker|supervisor)(-\d+)?\.(log|address|address\.key)|failure\.txt")
+#: A file that a killed process was writing, see `new_files.atomically`.
+_PARTIAL_FILES = re.compile(rf"\.({'|'.join(map(re.escape, _FILES))})\.[0-9a-f]{{16}}")
+
+
+class RunDirectory(AbstractContextManager["RunDirectory"]):
+    """The directory of one run, which this process holds until it leaves the `with` block.
+
+    A run consists of attempts: calls with the same job, each of which continues from the snapshots in `state/`.
+    `origin.json` says which job that is. It is written first and removed last, so a directory that has it is a run,
+    no matter when an attempt was killed.
+
+    The other files are `job.json`, `data.json` (columns and classes), `history.jsonl` (a point or a validation per
+    line), `theta.npz`, `theta.safetensors`, `result.json` and `logs/`. Runs with worker processes add
+    `trace.json`, and jobs with `data.standardize` add `scaling.safetensors`.
+
+    Args:
+        path: a run, an empty directory, or one that does not exist.
+
+    Raises:
+        RequestError: if the directory has other files, is in use, or cannot be created.
+    """
+
+    def __init__(self, path: str | Path) -> None:
+        self.path = Path(path)
+        self.logs = self.path / LOGS
+        self.state = self.path / STATE
+        #: Directory for the model and the data of the user's program.
+        self.files = self.path
+        self._history = HistoryFile(self.path / HISTORY)
+        self._unwritten_data: TrainingData | None = None
+        with writing(self.path):
+            check_usable(self.path)
+            self._made = missing_folders(self.logs)
+            self._others = frozenset(self.logs.iterdir()) if self.logs.exists() else frozenset()
+            make_private(self.path)
+            self._lock = _lock(self.path, LOCK_WAIT_S)
+        try:
+            with writing(self.path):
+                #: How the run was started; None before its first attempt.
+                self.origin = _origin(self.path)
+                self.logs.mkdir(mode=0o700, exist_ok=True)
+                self._remove_files(_PARTIAL_FILES)
+                repair_state(self.state)
+        except BaseException:
+            self._lock.close()
+            raise
+        #: Whether this is the first attempt.
+        self.is_new = self.origin is None
+        self.job_id = new_job_id() if self.origin is None else self.origin.job_id
+        #: The content of `job.json` as this attempt wrote it; empty before `begin`.
+        self._job_text = ""
+        #: The job of this attempt, see `same_job`.
+        self.identity = (self.origin or RunOrigin()).identity
+
+    def __exit__(self, *_: object) -> None:
+        """Release the directory. If no run was left in it, remove what was created for it."""
+        is_unused = not (self.path / ORIGIN).exists()
+        if is_unused:
+            (self.path / LOCK).unlink(missing_ok=True)
+        self._lock.close()
+        if is_unused:
+            remove_empty(self._made)
+
+    @staticmethod
+    def is_done(path: Path) -> bool:
+        """Return whether the run in a directory has trained to completion. A stopped run does not count."""
+        return bool(result_entry(path, "status") == "done")
+
+    @staticmethod
+    def is_in_use(path: Path) -> bool:
+        """Return whether a process is training the run in a directory."""
+        try:
+            _lock(path, 0.0).close()
+        except RunInUse:
+            return True
+        return False
+
+    @property
+    def was_submitted(self) -> bool:
+        """Whether a server has accepted the job of this run."""
+        return (self.path / HISTORY).exists()
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether an attempt has finished a step."""
+        has_history = self.was_submitted and (self.path / HISTORY).stat().st_size > 0
+        return has_history or any(steps for _, steps in stored_jobs(self.state))
+
+    @property
+    def has_snapshot(self) -> bool:
+        """Whether `state/` has a snapshot."""
+        return bool(stored_jobs(self.state))
+
+    @property
+    def is_on_server(self) -> bool:
+        """Whether the last attempt submitted the job to a running server."""
+        return self.origin is not None and self.origin.workers is None and self.was_submitted
+
+    @property
+    def has_work(self) -> bool:
+        """Whether replacing the run could lose training progress, here or on a running server."""
+        status = result_entry(self.path, "status")
+        return self.has_trained or status == "done" or (self.is_on_server and status != "failed")
+
+    @property
+    def can_be_resumed(self) -> bool:
+        """Whether an unfinished run can continue from the directory alone, without the program that started it."""
+        record = own_record(self.path)
+        if record is None or record.origin.workers is None or self.is_done(self.path):
+            return False
+        return not record.job.data.source.startswith(PREFIX) and not record.job.task.use.startswith(PREFIX)
+
+    def start_over(self) -> None:
+        """Replace the run with a new one."""
+        self.discard()
+        self.origin, self.is_new, self.job_id = None, True, new_job_id()
+
+    def claim(self, base: Path, workers: int | None) -> None:
+        """Mark a new directory as a run, before anything else is written to it."""
+        if self.is_new:
+            with writing(self.path):
+                write_origin(self.path, RunOrigin(self.job_id, str(base), workers, self.identity))
+
+    def begin(self, job: Job, base: Path, workers: int | None) -> None:
+        """Record the start of an attempt; for `base` and `workers` see `RunOrigin`."""
+        self.claim(base, workers)
+        self.origin = RunOrigin(self.job_id, str(base), workers, self.identity)
+        text = self._job_text = job_text(job)
+        with writing(self.path):
+            # Do this first, so that the result of a shorter job is never mistaken for this job's.
+            (self.path / RESULT).unlink(missing_ok=True)
+            write_text(self.path / JOB, text)
+            write_origin(self.path, self.origin, text)
+            self._remove_files(_CODE_FILES, but_named_in=text)
+
+    def accept_too(self, digests: Mapping[str, str]) -> None:
+        """Record the digests of the objects after training, so that the same objects can continue the run."""
+        known = self.identity.objects
+        changed = {key: [*known[key][:1], digest] for key, digest in digests.items() if digest not in known[key]}
+        if changed and self._job_text and self.origin is not None and (self.path / ORIGIN).exists():
+            identity = self.origin.identity._replace(objects={**known, **changed})
+            with suppress(OSError):
+                write_origin(self.path, self.origin._replace(identity=identity), self._job_text)
+
+    def delete_state(self) -> None:
+        """Delete the snapshots."""
+        shutil.rmtree(self.state, ignore_errors=True)
+
+    def write_data(self, data: TrainingData) -> None:
+        """Write the description of the data, and the scaling of the features. If that fails, `finish` tries again."""
+        self._unwritten_data = data
+        try:
+            self._write_data()
+        except RequestError as error:
+            log.warning("%s; training continues, and the description of the data will be written later", error)
+
+    def _write_data(self) -> None:
+        if (data := self._unwritten_data) is not None:
+            with writing(self.path):
+                write_text(self.path / DATA, json.dumps(data.summary(), indent=2) + "\n")
+                found = {"mean": data.mean, "deviation": data.deviation}
+                if arrays := {name: values for name, values in found.items() if values is not None}:
+                    write_theta(self.path / SCALING, arrays)
+            self._unwritten_data = None
+
+    def clear_history(self) -> None:
+        """Start the history again. The server resends the part of the earlier history that is still valid."""
+        self._history.clear()
+
+    def append(self, points: Iterable[Point], validations: Iterable[Validation] = ()) -> None:
+        """Append points and validations to the history file. If the disk is full, the next call tries again."""
+        self._history.append(points, validations)
+
+    def finish(
+        self, theta: Mapping[str, NDArray[Any]], result: Mapping[str, Any], timeline: Sequence[Span] = ()
+    ) -> None:
+        """Write the parameters, if there are any, the timeline and, last, the result.
+
+        Raises:
+            RequestError: if the disk is full.
+        """
+        with writing(self.path):
+            self._write_data()
+            if theta:
+                write_theta(self.path / "theta.npz", theta)
+                write_theta(self.path / THETA, theta)
+            self.append([])
+            if self._history.unwritten:
+                raise RequestError(f"{self.path / HISTORY}: the last part of the history could not be written")
+            if timeline:
+                write_text(self.path / TRACE, chrome_trace(timeline))
+            write_text(self.path / RESULT, json.dumps(result, indent=2) + "\n")
+
+    def delete_data(self) -> None:
+        """Delete the copy of the training data that was in memory. Only an unfinished run still needs it."""
+        shutil.rmtree(self.path / DATA_FOLDER / "source", ignore_errors=True)
+        for file in (self.path / DATA_FOLDER).glob(f"source-*{SUFFIX}"):
+            file.unlink()
+
+    def discard(self) -> None:
+        """Delete the files of the run."""
+        for name in (DATA_FOLDER, STATE):
+            shutil.rmtree(self.path / name, ignore_errors=True)
+        logs = self.logs.iterdir() if self.logs.exists() else ()
+        own = [file for file in logs if file not in self._others and _LOG_FILES.fullmatch(file.name)]
+        self._remove_files(_CODE_FILES)
+        for file in (*own, *(self.path / name for name in _FILES - {ORIGIN}), self.path / ORIGIN):
+            # A network disk may refuse to delete a log that another process is still writing.
+            with suppress(OSError):
+                file.unlink(missing_ok=True)
+
+    def _remove_files(self, names: re.Pattern[str], but_named_in: str = "") -> None:
+        for file in self.path.iterdir():
+            if names.fullmatch(file.name) and file.name not in but_named_in:
+                file.unlink(missing_ok=True)
+
+
+def check_usable(path: Path) -> None:
+    """Check that a directory is a run, is empty or does not exist.
+
+    Raises:
+        RequestError: if it has other files.
+        OSError: if it cannot be read.
+    """
+    names = {entry.name for entry in path.iterdir()} if path.exists() else set()
+    others = sorted(name for name in names - {LOGS, LOCK, SERVERS} if not _PARTIAL_FILES.fullmatch(name))
+    if others and _origin(path) is None:
+        raise RequestError(
+            f"run directory {path} is not empty: it has {others[0]!r}, and no run. Choose an empty or a new one"
+        )
+
+
+def _origin(path: Path) -> RunOrigin | None:
+    """Return how the run in a directory was started; None if it holds no run (it may hold a saved model)."""
+    try:
+        origin = read_origin(path)
+    except FileNotFoundError:
+        return None
+    except ValueError as error:
+        raise RequestError(
+            f"{path / ORIGIN} is damaged, so the job of the run is not known: {error}. paramserver.load still reads "
+            "its model"
+        ) from None
+    return origin if origin.job_id else None
+
+
+def _lock(path: Path, wait_s: float) -> BinaryIO:
+    """Lock a run directory until the returned file is closed, or this process ends."""
+    file, deadline = (path / LOCK).open("ab"), time.monotonic() + wait_s
+    while True:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            if time.monotonic() < deadline:
+                time.sleep(0.05)
+                continue
+            file.close()
+            raise RunInUse(
+                f"another process is training the run in {path}: wait for it to end, or stop it and try again"
+            ) from None
+        except OSError as error:
+            # Some cluster file systems are mounted without locks. That must not prevent training.
+            log.warning("%s cannot be locked, so do not start this run twice at once: %s", path, error.strerror)
+        return file

@@ -1,0 +1,115 @@
+"""The record of how a run was started. Its signature says whether the code that the run names may be loaded."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from paramserver.tabular.saved_model import JOB
+from paramserver.wire.errors import RequestError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.security.keys import ensure_key, is_signed, sign
+from paramserver.wire.system.new_files import write_text
+
+ORIGIN = "origin.json"
+
+
+class Identity(NamedTuple):
+    """The values that a call must match to continue a run. Keys have the form `train.epochs`."""
+
+    #: The job's settings that differ from the format's defaults, except those that name objects.
+    settings: Mapping[str, Any]
+    #: See `Job.versions`.
+    versions: Mapping[str, str]
+    #: The digests of the program's objects. If training changes a model, it has two: before and after training.
+    objects: Mapping[str, Sequence[str]]
+    #: `epochs` or `steps` as given in the first call. The run keeps the defaults that were chosen for this length.
+    first_length: Mapping[str, float]
+
+
+class RunOrigin(NamedTuple):
+    """How a run was started. A saved model has the defaults."""
+
+    job_id: str = ""
+    #: Directory that relative paths in the job start from.
+    base: str = ""
+    #: Number of worker processes on this machine; None if the job trains on a running server.
+    workers: int | None = 0
+    identity: Identity = Identity({}, {}, {}, {})
+    #: Where the directory was when this was written. The job names the files of objects by their absolute paths.
+    folder: str = ""
+    #: Made with the key of the user who started the run. Another user's job could run any code.
+    signature: str = ""
+
+
+class Record(NamedTuple):
+    """The job of a run and how it was started. Each file is read only once, because others may be able to change it."""
+
+    job: Job
+    origin: RunOrigin
+
+
+def write_origin(run: Path, origin: RunOrigin, job: str = "") -> None:
+    """Write how a run was started. With the text of its job, sign both with this user's key.
+
+    The text must come from this process, never from the directory, in which somebody else may have replaced it.
+    """
+    origin, signature = origin._replace(folder=str(run.resolve())), ""
+    if job:
+        # Training in this process needs no key, so there may be none yet.
+        ensure_key()
+        signature = sign(_signed_text(job, origin))
+    fields = origin._asdict() | {"identity": origin.identity._asdict(), "signature": signature}
+    write_text(run / ORIGIN, json.dumps(fields, indent=2) + "\n")
+
+
+def read_origin(run: Path) -> RunOrigin:
+    """Return how a run was started, without checking who wrote the record.
+
+    Raises:
+        OSError: if the file cannot be read.
+        ValueError: if it is damaged.
+    """
+    try:
+        fields = json.loads((run / ORIGIN).read_text(encoding="utf-8"))
+        identity = Identity(**{name: dict(part) for name, part in fields["identity"].items()})
+        return RunOrigin(**fields | {"identity": identity})
+    except (TypeError, KeyError, AttributeError, RecursionError) as error:
+        raise ValueError(f"{type(error).__name__}: {error}") from None
+
+
+def signed_record(run: Path) -> Record | None:
+    """Return the job of a run and how it was started; None unless both were signed with this user's key.
+
+    Raises:
+        OSError, ValueError, JobError: if a file is missing or damaged.
+    """
+    job = (run / JOB).read_text(encoding="utf-8")
+    record = Record(Job.from_json(job), read_origin(run))
+    # Without a key, nothing is trusted.
+    with suppress(RequestError):
+        if is_signed(_signed_text(job, record.origin), str(record.origin.signature)):
+            return record._replace(job=_moved(job, record.origin.folder, run.resolve()))
+    return None
+
+
+def own_record(run: Path) -> Record | None:
+    """Return the result of `signed_record`, or None if the record cannot be read."""
+    try:
+        return signed_record(run)
+    except (OSError, ValueError, TypeError, RequestError):
+        return None
+
+
+def _moved(job: str, before: str, now: Path) -> Job:
+    """Return the job of a run that may have been moved or copied. Its former place may hold another run by now."""
+    old, new = (json.dumps(f"{folder}/")[:-1] for folder in (before, now))
+    return Job.from_json(job.replace(old, new))
+
+
+def _signed_text(job: str, origin: RunOrigin) -> str:
+    # JSON keeps the fields apart. The job refers to files of user code by the hash of their content.
+    return json.dumps([job, *origin._replace(signature="")])

@@ -1,0 +1,53 @@
+"""Reads a run directory: the result of a finished run, or the model so far of an unfinished one."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+
+import numpy as np
+
+from paramserver.client.evaluate import returns_best
+from paramserver.server.storage.run_state import newest_snapshots, whole_theta
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.tabular.encoding import Encoding, Standardizer
+from paramserver.tabular.linear_units import to_data_units
+from paramserver.tabular.saved_model import JOB, THETA, SavedModel, read_saved
+from paramserver.training.directory.files import LOGS, STATE, result_entry
+from paramserver.training.directory.run_directory import RunDirectory
+from paramserver.wire.errors import RequestError
+from paramserver.wire.job.schema import Job
+
+log = logging.getLogger(__name__)
+
+
+def model_so_far(folder: Path) -> tuple[SavedModel, int | None]:
+    """Return the model in a directory. For an unfinished run, it comes from the newest snapshot.
+
+    Returns:
+        The model, and the step of the snapshot; None if the model has files of its own.
+
+    Raises:
+        RequestError: if there is no model yet.
+    """
+    # A stopped attempt writes its parameters too.
+    if not (folder / JOB).exists() or RunDirectory.is_done(folder) or result_entry(folder, "theta_sha256"):
+        return read_saved(folder), None
+    snapshots = newest_snapshots(folder / STATE)
+    if not snapshots:
+        if (folder / THETA).exists() or not (folder / LOGS).exists():
+            return read_saved(folder), None
+        raise RequestError(f"the run in {folder} is not finished, and has no snapshot with parameters yet")
+    first, job = snapshots[0], Job.from_json((folder / JOB).read_text(encoding="utf-8"))
+    assert first.engine is not None
+    steps, total = first.engine.finished_steps, first.engine.total_steps
+    log.warning("the run in %s is not finished: this is its model after step %d of %d", folder, steps, total)
+    theta = {name: np.array(values) for name, values in whole_theta(snapshots, returns_best(job)).items()}
+    encoding = _encoding(job, first)
+    return SavedModel(job, encoding, to_data_units(job, encoding, theta)), steps
+
+
+def _encoding(job: Job, snapshot: Snapshot) -> Encoding:
+    assert snapshot.stats is not None
+    moments = snapshot.moments
+    return Encoding(job.data, snapshot.stats, None if moments is None else Standardizer.from_moments(moments))

@@ -1,0 +1,99 @@
+"""`paramserver.train` for a PyTorch module: the server has the parameters and the optimizer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from numbers import Real
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+
+from paramserver.client.defaults import RATES
+from paramserver.frameworks.pytorch.arguments import (
+    check_examples,
+    check_loss_parameters,
+    check_module,
+    take_batch_size,
+    take_untrained,
+    trainable,
+)
+from paramserver.frameworks.pytorch.examples import examples_of
+from paramserver.frameworks.pytorch.module import TorchModule, set_state
+from paramserver.frameworks.settings import with_our_names
+from paramserver.tabular.saved_model import read_saved
+from paramserver.training.results.result import Result
+from paramserver.training.settings.private_calls import PrivateCall, check_separate
+from paramserver.wire.errors import RequestError
+from paramserver.wire.job.privacy import REPEATED_ROWS
+
+
+def train_module(
+    train: Callable[..., Result], module: torch.nn.Module, data: Any, /, validation: Any, test: Any, **settings: Any
+) -> Result:
+    """Call `train` with a module as its model, and give the module the trained parameters.
+
+    Raises:
+        RequestError: if the module, the data or a setting cannot be used with the optimizer on the server.
+    """
+    if "loss" not in settings:
+        raise RequestError(
+            "a PyTorch module needs its loss, as in train(module, data, loss=torch.nn.CrossEntropyLoss()). Give "
+            "loss=None if the module returns its own"
+        )
+    loss, device, amp, metrics = (settings.pop(key, None) for key in ("loss", "device", "amp", "metrics"))
+    check_module(module, loss)
+    check_loss_parameters(module, loss)
+    settings = _by_name(with_our_names(settings))
+    if any(parameter.dtype == torch.float64 for parameter in module.parameters()):
+        settings.setdefault("dtype", "float64")
+    if (start := settings.get("start")) is not None:
+        earlier = read_saved(Path(start)) if isinstance(start, str | Path) else start
+        take_untrained(module, earlier.theta)
+    check_separate(settings.get("privacy"), data, validation=validation, test=test)
+    model = TorchModule(module, loss, device or "", bool(amp), metrics)
+    examples = model.examples(data)
+    if settings.get("privacy") is not None and examples.has_repeats:
+        raise RequestError(REPEATED_ROWS)
+    private = PrivateCall(settings, trainable(module))
+    others: dict[str, Any] = {
+        # A number is the share of the rows that `train` holds out.
+        name: each if each is None or isinstance(each, Real) else examples_of(each, names=examples.names)
+        for name, each in {"validation": validation, "test": test}.items()
+    }
+    check_examples({"training": examples, **others})
+    if isinstance(data, DataLoader):
+        take_batch_size(data, settings)
+    threads = torch.get_num_threads()
+    try:
+        result = train(model, examples, **others, **settings)
+    finally:
+        # A training in this process sets the number of threads to 1.
+        torch.set_num_threads(threads)
+        model.release()
+    if result.theta:
+        set_state(module, result.theta)
+    private.record(trainable(module))
+    model.keep_copy()
+    return result
+
+
+def _by_name(settings: dict[str, Any]) -> dict[str, Any]:
+    """Refuse PyTorch's optimizers and schedulers, and accept a name such as "AdamW" for the server's."""
+    for key, value in settings.items():
+        if _is_of_torch_optim(value):
+            raise RequestError(
+                f"{key} is an object of PyTorch, which the server cannot run. Give a name and settings, such as "
+                "optimizer='adamw', learning_rate=0.001, schedule='cosine', or keep your objects and call "
+                "paramserver.torch.train(module, loss, data, optimizer=…, scheduler=…)"
+            )
+    name = settings.get("optimizer")
+    return settings | {"optimizer": name.lower()} if isinstance(name, str) and name.lower() in RATES else settings
+
+
+def _is_of_torch_optim(value: Any) -> bool:
+    if isinstance(value, dict | list | tuple):
+        return any(map(_is_of_torch_optim, value.values() if isinstance(value, dict) else value))
+    kind = value if isinstance(value, type) else type(value)
+    return issubclass(kind, torch.optim.Optimizer | torch.optim.lr_scheduler.LRScheduler)

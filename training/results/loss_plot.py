@@ -1,0 +1,131 @@
+"""Draws the losses of trainings with matplotlib, for `paramserver.plot` and for results in a notebook."""
+
+from __future__ import annotations
+
+import io
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.client.connection.client import Point, Validation
+from paramserver.wire.job.schema import Job
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+#: Colours for colour-blind readers (Okabe and Ito, 2008). Line styles differ too, for black-and-white printing.
+COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
+DASHES = ("-", "--", ":", "-.")
+GREY = "#777777"
+#: Validation curves have a marker at each point.
+_MARKED: dict[str, Any] = {"marker": "o", "markersize": 3.5}
+
+#: The axis is logarithmic if the largest loss is more than this many times the smallest.
+_LOGARITHMIC_FROM = 5.0
+#: Losses are clipped here, because the ends of the axis must be finite.
+_FURTHEST = 1e100
+#: Curves with fewer points are not smoothed.
+_FEW = 30
+#: Width of the moving average, as a share of all points.
+_SMOOTHED_OVER = 0.04
+#: Maximum number of points drawn for a curve.
+_MOST = 2000
+
+
+class Losses(Protocol):
+    """What is drawn of a `Result`."""
+
+    @property
+    def job(self) -> Job: ...
+    @property
+    def optimizer(self) -> str: ...
+    @property
+    def history(self) -> Sequence[Point]: ...
+    @property
+    def validations(self) -> Sequence[Validation]: ...
+
+
+def colours_of(names: Iterable[str]) -> dict[str, str]:
+    """Return the colour of each result."""
+    return {name: COLOURS[number % len(COLOURS)] for number, name in enumerate(names)}
+
+
+def losses_png(named: Mapping[str, Losses]) -> bytes | None:
+    """Return a picture of the losses of results; None if matplotlib is not installed."""
+    try:
+        from matplotlib.figure import Figure
+    except ImportError:
+        return None
+    figure, file = Figure(figsize=(7, 3), layout="constrained"), io.BytesIO()
+    draw_losses(figure.subplots(), named)
+    figure.savefig(file, format="png", dpi=100)
+    return file.getvalue()
+
+
+def draw_losses(axes: Axes, named: Mapping[str, Losses]) -> None:
+    """Draw the training and validation losses of all results against time."""
+    curves = [(_curve(result.history), _curve(result.validations)) for result in named.values()]
+    losses = [loss for pair in curves for _, values in pair for loss in values if math.isfinite(loss)]
+    if not losses and any(result.job.privacy for result in named.values()):
+        text = "Private training reports no loss. Add validation data to see one."
+        axes.text(0.5, 0.5, text, ha="center", transform=axes.transAxes)
+    is_log = bool(losses) and 0 < _LOGARITHMIC_FROM * min(losses) < max(losses)
+    if is_log:
+        axes.set_yscale("log")
+        axes.set_yticks(_log_ticks(min(losses), max(losses)))
+        axes.yaxis.set_major_formatter("{x:g}")
+        axes.minorticks_off()
+    colours = colours_of(named)
+    have_same_optimizer = len({result.optimizer for result in named.values()}) == 1
+    for number, (name, (training, validation)) in enumerate(zip(named, curves, strict=True)):
+        style: dict[str, Any] = {"color": colours[name], "linestyle": DASHES[number % len(DASHES)], "linewidth": 1.5}
+        seconds, line = training
+        if len(line) >= _FEW:
+            axes.plot(_thinned(seconds), _thinned(line), color=colours[name], linewidth=0.8, alpha=0.25)
+            line = np.exp(smoothed(np.log(line))) if is_log else smoothed(line)
+        label = name if have_same_optimizer else f"{name} ({named[name].optimizer})"
+        axes.plot(_thinned(seconds), _thinned(line), label=label, **style)
+        axes.plot(*validation, alpha=0.7, **_MARKED, **style)
+    if any(result.validations for result in named.values()):
+        axes.plot([], color=GREY, label="training")
+        axes.plot([], color=GREY, label="validation", **_MARKED)
+    # If the bars show the whole training, both axes are the same.
+    axes.margins(x=0)
+    axes.set_xlim(left=0)
+    axes.set_xlabel("seconds")
+    axes.set_ylabel("loss")
+    axes.grid(visible=True, alpha=0.3)
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.legend(loc="lower left", bbox_to_anchor=(0, 1), ncols=5, frameon=False, fontsize=9)
+
+
+def _curve(points: Sequence[Point | Validation]) -> tuple[NDArray[Any], NDArray[Any]]:
+    """Return seconds and losses."""
+    points = [point for point in points if not math.isnan(point.loss)]
+    losses = np.clip([point.loss for point in points], -_FURTHEST, _FURTHEST)
+    return np.array([point.seconds for point in points]), losses
+
+
+def _log_ticks(low: float, high: float) -> list[float]:
+    """Return round numbers from `low` to `high` for a logarithmic axis."""
+    exponents = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
+    factors = (1, 2, 5) if len(exponents) < 5 else (1,)
+    ticks = [factor * 10.0**exponent for exponent in exponents[:: max(1, len(exponents) // 8)] for factor in factors]
+    return [tick for tick in ticks if low <= tick <= high * (1 + 1e-9)]
+
+
+def _thinned(values: NDArray[Any]) -> NDArray[Any]:
+    """Subsample the values to as many as a picture can show. The last value is always kept."""
+    every = -(-len(values) // _MOST) or 1
+    return values[::-every][::-1]
+
+
+def smoothed(values: NDArray[Any]) -> NDArray[Any]:
+    """Return the moving average of the values."""
+    reach = max(1, round(len(values) * _SMOOTHED_OVER / 2))
+    window = np.ones(2 * reach + 1)
+    # At the ends, the average has fewer values.
+    return np.convolve(values, window, "same") / np.convolve(np.ones(len(values)), window, "same")

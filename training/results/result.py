@@ -1,0 +1,251 @@
+"""The result of a training."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64encode
+from collections.abc import Collection, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from html import escape
+from pathlib import Path
+from typing import Any
+
+from numpy.typing import NDArray
+
+from paramserver.client.connection.client import Point, Validation
+from paramserver.client.privacy import Privacy, privacy_of
+from paramserver.models.model import Model
+from paramserver.server.controller.timeline import Span
+from paramserver.tabular.linear_units import is_converted
+from paramserver.tabular.saved_model import DATA, SCALING, read_saved
+from paramserver.tabular.training_data import TrainingData
+from paramserver.training.directory.files import RESULT, TRACE
+from paramserver.training.directory.history import as_validation, read_history
+from paramserver.training.progress.callbacks import scores_text
+from paramserver.training.results.loss_plot import losses_png
+from paramserver.training.results.timeline import busy_shares, chrome_trace, short_seconds, timeline_of
+from paramserver.training.results.trained_model import TrainedModel
+from paramserver.wire.errors import NotReady, RequestError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.system.new_files import write_text
+
+
+@dataclass(frozen=True, eq=False, repr=False, kw_only=True)
+class Result:
+    """The result of a run. In a notebook, it shows the loss curve, the scores, and what each worker did.
+
+    Attributes:
+        status: `done`, or `stopped` if a client stopped the job. The file `result.json` can also say `failed` or
+            `interrupted`.
+        cause: why the job ended, for programs: `steps`, `converged`, `stalled` (the optimizer found no lower loss),
+            `target`, `validation` (early stopping), `time`, `request` (a client stopped it) or `interrupt` (Ctrl-C).
+        reason: why the job ended, in one sentence.
+        theta: the parameters by name. If the job has validation data, those with the best validation score. For a
+            PyTorch module, this is its whole `state_dict`. Those of a built-in linear model apply to the data as it is.
+        history: one point for each step that all shards have finished.
+        metrics: metrics on the test data, with names that start with `test_`; empty if the job has no test data.
+        steps: number of steps that all shards have finished.
+        seconds: duration of training, without start-up and evaluation.
+        theta_sha256: hash of the trained parameters, see `paramserver.wire.tensors.layout`.
+        run: the run directory; None if the run left no files.
+        job: model, data and settings.
+        gradient_counts: number of gradients that each worker computed; empty if the run was in this process.
+        bytes_exchanged: bytes that the servers received and sent during training. Tensors in shared memory do not
+            count.
+        data: columns, classes and scaling of the data; None if the run ended before the workers had read them.
+        model: the model with these parameters, which predicts new data; None if there are no parameters.
+        validations: the scores on the validation data, in order; empty if the job has none.
+        timeline: which worker computed which step, and when, as `Client.timeline` returns it; empty if the run was in
+            this process. `plot` draws it.
+        modes: each mode, keyed by the step at which this client first saw it: `{0: "sync", 120: "async"}` if the mode
+            was changed after about 120 steps.
+        best: the validation of the parameters in `theta`, which says what epoch they come from; None without validation
+            data.
+    """
+
+    job: Job
+    run: Path | None
+    status: str = ""
+    cause: str = ""
+    reason: str = ""
+    theta: dict[str, NDArray[Any]] = field(default_factory=dict)
+    history: list[Point] = field(default_factory=list)
+    metrics: dict[str, float] = field(default_factory=dict)
+    steps: int = 0
+    seconds: float = 0.0
+    theta_sha256: str = ""
+    gradient_counts: dict[str, int] = field(default_factory=dict)
+    bytes_exchanged: int = 0
+    data: TrainingData | None = None
+    model: TrainedModel | None = None
+    validations: list[Validation] = field(default_factory=list)
+    best: Validation | None = None
+    timeline: Sequence[Span] = ()
+    modes: dict[int, str] = field(default_factory=dict)
+
+    @property
+    def loss(self) -> float | None:
+        """The last training loss; None if no step was finished, or if the training was private."""
+        return self.history[-1].loss if self.history and self.job.privacy is None else None
+
+    @property
+    def optimizer(self) -> str:
+        """The name of the optimizer that was used; `job.optimizer` has its settings."""
+        return self.job.optimizer.name
+
+    @property
+    def privacy(self) -> Privacy | None:
+        """ε and what it covers; None if the training was not private."""
+        return None if self.data is None else privacy_of(self.job, self.data.rows)
+
+    @property
+    def bytes_saved(self) -> int:
+        """Bytes that `local_steps` saved: an exchange after every batch would have needed this many more."""
+        return self.bytes_exchanged * (self.job.train.local_steps - 1)
+
+    @property
+    def coefficients(self) -> Any:
+        """The weights of a linear model by the name of the feature, see `TrainedModel.coefficients`."""
+        return self._trained().coefficients
+
+    @property
+    def classes(self) -> NDArray[Any]:
+        """The labels of the classes, in the order of `predict_proba`; empty if predictions are not classes."""
+        return self._trained().classes
+
+    def evaluate(self, data: Any) -> dict[str, float]:
+        """Return the scores on data with labels, see `TrainedModel.evaluate`."""
+        return self._trained().evaluate(data)
+
+    def predict(self, x: Any) -> NDArray[Any]:
+        """Return the predicted label of each row of new data, see `TrainedModel.predict`."""
+        return self._trained().predict(x)
+
+    def predict_proba(self, x: Any) -> NDArray[Any]:
+        """Return the probability of each class for each row, in the order of `model.classes`."""
+        return self._trained().predict_proba(x)
+
+    def recommend(self, user: Any, n: int = 10, exclude: Collection[Any] = ()) -> NDArray[Any]:
+        """Return the best items for a user, see `TrainedModel.recommend`."""
+        return self._trained().recommend(user, n, exclude)
+
+    def save(self, folder: str | Path) -> None:
+        """Write the trained model to a directory, from which `load` reads it. An earlier model there is replaced."""
+        self._trained().save(folder)
+
+    def export_chrome_trace(self, file: str | Path) -> None:
+        """Write which worker computed which step, and when, as JSON for trace viewers such as https://ui.perfetto.dev.
+
+        Raises:
+            NotReady: if the run was in this process, and so has no timeline.
+        """
+        if not self.timeline:
+            raise NotReady("the run has no timeline, because it was in this process: train with worker processes")
+        write_text(Path(file), chrome_trace(self.timeline))
+
+    def _trained(self) -> TrainedModel:
+        if self.model is None:
+            raise NotReady(
+                f"the run has no trained model: it {self.status} before the first parameters ({self.reason})"
+            )
+        return self.model
+
+    def summary(self) -> dict[str, Any]:
+        """Return the content of `result.json`: everything except parameters and history."""
+        is_scaled = self.data is not None and self.data.deviation is not None and not is_converted(self.job)
+        return {
+            "status": self.status,
+            "cause": self.cause,
+            "reason": self.reason,
+            "steps": self.steps,
+            "seconds": self.seconds,
+            "loss": self.loss,
+            "bytes_exchanged": self.bytes_exchanged,
+            "bytes_saved": self.bytes_saved,
+            "gradient_counts": self.gradient_counts,
+            "modes": {str(step): mode for step, mode in self.modes.items()},
+            "metrics": self.metrics,
+            **({} if self.privacy is None else {"privacy": asdict(self.privacy)}),
+            "best": None if self.best is None else self.best.record(),
+            "theta_sha256": self.theta_sha256,
+            "scaling": {"file": SCALING, "features": "(x - mean) / deviation"} if is_scaled else None,
+            "run": None if self.run is None else str(self.run),
+        }
+
+    def _repr_html_(self) -> str:
+        return _html(self)
+
+    def __repr__(self) -> str:
+        count = len(self.gradient_counts)
+        where = f"{count} worker{'s' * (count != 1)}" if count else "this process"
+        found = {} if self.loss is None else {"loss": self.loss}
+        if self.best is not None:
+            found |= {f"validation_{name}": value for name, value in self.best.scores.items()}
+        scores = "".join(f", {name} {value:.6g}" for name, value in (found | self.metrics).items())
+        scores += "" if self.privacy is None else f", {self.privacy.bound}"
+        steps = f"{self.steps} steps of {self.optimizer} in {short_seconds(self.seconds)}"
+        return f"Result({self.status}: {steps} in {where}{scores})"
+
+
+def read_result(run: Path, job: Job, model: Model) -> Result:
+    """Return the result of a finished run from its files. `job` and `model` are the caller's: no code is loaded.
+
+    Raises:
+        RequestError: if a file is missing or damaged.
+    """
+    _, encoding, theta = read_saved(run)
+    try:
+        summary = json.loads((run / RESULT).read_text(encoding="utf-8"))
+        notes = tuple(json.loads((run / DATA).read_text(encoding="utf-8"))["notes"])
+        history, validations = read_history(run)
+        plain = "status", "reason", "metrics", "steps", "seconds", "theta_sha256", "gradient_counts", "bytes_exchanged"
+        return Result(
+            **{name: summary[name] for name in plain},
+            cause=summary["cause"],
+            job=job,
+            run=run,
+            theta=theta,
+            history=history,
+            validations=validations,
+            best=summary["best"] and as_validation(summary["best"]),
+            modes={int(step): mode for step, mode in summary["modes"].items()},
+            timeline=timeline_of((run / TRACE).read_text(encoding="utf-8")) if (run / TRACE).exists() else (),
+            data=replace(TrainingData.from_stats(job, encoding.stats, encoding.scaling), notes=notes),
+            model=TrainedModel(model, job, encoding, theta),
+        )
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise RequestError(
+            f"the run in {run} is finished, but its files cannot be read: {error}. Delete its {RESULT} to write them "
+            "again from the last snapshot"
+        ) from None
+
+
+def _html(result: Result) -> str:
+    """Return the loss curve, if matplotlib is installed, and a table with the scores and what each worker did."""
+    rows = {result.status: result.reason, "time": f"{short_seconds(result.seconds)} for {result.steps} steps"}
+    rows["optimizer"] = result.optimizer
+    if result.data is not None:
+        rows["data"] = str(result.data)
+    if result.loss is not None:
+        rows["training loss"] = f"{result.loss:.6g}"
+    if result.privacy is not None:
+        rows["privacy"] = str(result.privacy).replace("\n", ". ")
+    if result.best is not None:
+        rows["best validation"] = f"{scores_text(result.best)}, after epoch {result.best.epoch:.4g}"
+    rows |= {name: f"{value:.6g}" for name, value in result.metrics.items()}
+    busy = {name: f", busy {share:.0%} of the time" for name, share in busy_shares(result.timeline).items()}
+    rows["computed by"] = (
+        ", ".join(
+            f"{name} ({count} gradients{busy.get(name, '')})" for name, count in sorted(result.gradient_counts.items())
+        )
+        or "this process; for worker processes, set workers"
+    )
+    if result.run is not None:
+        rows["files"] = str(result.run)
+    cells = "".join(
+        f'<tr><th style="text-align: left">{escape(name)}</th><td style="text-align: left">{escape(value)}</td></tr>'
+        for name, value in rows.items()
+    )
+    png = losses_png({", then ".join(result.modes.values()): result}) if result.history else None
+    curve = "" if png is None else f'<img alt="the loss curve" src="data:image/png;base64,{b64encode(png).decode()}">'
+    return f"<div>{curve}<table>{cells}</table></div>"

@@ -1,0 +1,104 @@
+"""What each worker did during a training, also in the Trace Event Format of Chrome. This module only calculates."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from paramserver.server.controller.timeline import Span
+
+#: Maximum number of steps of a worker in a picture. More would be too narrow to tell apart.
+MOST_STEPS = 40
+
+
+def steps_by_worker(timeline: Sequence[Span]) -> dict[str, list[Span]]:
+    """Return the steps of each worker, in the order of the names, with `w2` before `w10`."""
+    found = defaultdict(list)
+    for span in timeline:
+        found[span.worker].append(span)
+    return {name: found[name] for name in sorted(found, key=_natural)}
+
+
+def begin(timeline: Sequence[Span]) -> float:
+    """Return when the first recorded step began. The server forgets the oldest steps of a long run."""
+    return min(span.start for span in timeline)
+
+
+def busy_shares(timeline: Sequence[Span], window: tuple[float, float] = (0.0, math.inf)) -> dict[str, float]:
+    """Return the share of time that each worker spent computing, from 0 to 1. Only time within `window` counts."""
+    if not timeline:
+        return {}
+    start, end = max(window[0], begin(timeline)), min(window[1], max(span.end for span in timeline))
+    if end <= start:
+        return dict.fromkeys(steps_by_worker(timeline), 0.0)
+    return {
+        name: sum(max(0.0, min(span.end, end) - max(span.start, start)) for span in spans) / (end - start)
+        for name, spans in steps_by_worker(timeline).items()
+    }
+
+
+def readable_seconds(timeline: Sequence[Span]) -> float:
+    """Return how many seconds from the start of a timeline can be drawn before its steps get too narrow to see."""
+    ends = [span.end for span in timeline]
+    crowded = [spans[MOST_STEPS - 1].end for spans in steps_by_worker(timeline).values() if len(spans) >= MOST_STEPS]
+    return min([max(ends), *crowded]) - begin(timeline)
+
+
+def mean_seconds(steps: Sequence[Span]) -> float:
+    """Return how long a step takes on average."""
+    return sum(span.end - span.start for span in steps) / len(steps)
+
+
+def short_seconds(seconds: float) -> str:
+    """Return a duration with about three digits, such as `1.25 s` or `1,000 s`."""
+    return f"{seconds:,.0f} s" if seconds >= 100 else f"{seconds:.3g} s"
+
+
+def _natural(name: str) -> list[tuple[int, str]]:
+    return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"(\d+)", name)]
+
+
+def chrome_trace(timeline: Sequence[Span]) -> str:
+    """Return a timeline as JSON, which Perfetto and chrome://tracing can open: a row for each worker."""
+    return json.dumps({"traceEvents": list(_events(timeline))}, separators=(",", ":")) + "\n"
+
+
+def timeline_of(trace: str) -> list[Span]:
+    """Return the timeline that `chrome_trace` has written, to the nanosecond."""
+    events = json.loads(trace)["traceEvents"]
+    workers = {each["tid"]: each["args"]["name"] for each in events if each["name"] == "thread_name"}
+    spans = [
+        Span(
+            workers[e["tid"]],
+            **e["args"],
+            start=e["ts"] / 1e6,
+            end=(e["ts"] + e["dur"]) / 1e6,
+            lost=e["name"] != "step",
+        )
+        for e in events
+        if e["ph"] == "X"
+    ]
+    return sorted(spans, key=lambda span: span.end)
+
+
+def _events(timeline: Sequence[Span]) -> Iterator[dict[str, Any]]:
+    yield {"ph": "M", "name": "process_name", "pid": 1, "args": {"name": "workers"}}
+    for row, (worker, spans) in enumerate(steps_by_worker(timeline).items(), start=1):
+        yield {"ph": "M", "name": "thread_name", "pid": 1, "tid": row, "args": {"name": worker}}
+        for span in spans:
+            # Whole nanoseconds, because viewers drop steps that overlap by a rounding error.
+            start, end = round(span.start * 1e9), round(span.end * 1e9)
+            yield {
+                "ph": "X",
+                "name": "step that did not count" if span.lost else "step",
+                "pid": 1,
+                "tid": row,
+                # Microseconds.
+                "ts": start / 1000,
+                "dur": (end - start) / 1000,
+                "args": {"step": span.step, "shard": span.shard},
+            }

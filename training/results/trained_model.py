@@ -1,0 +1,438 @@
+"""A trained model, which predicts new data. It reads new data in the same way as the training data."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import re
+import shutil
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from copy import deepcopy
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from google.protobuf.json_format import MessageToDict
+from numpy.typing import NDArray
+
+from paramserver.client.evaluate import score
+from paramserver.client.privacy import Privacy, privacy_of
+from paramserver.models.batches import Batch
+from paramserver.models.built_in import BUILT_IN
+from paramserver.models.embeddings import with_rows
+from paramserver.models.framework_model import reads_examples
+from paramserver.models.loading import session_objects
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.file_versions import check_code
+from paramserver.models.loading.model_names import load_model
+from paramserver.models.model import Model, call
+from paramserver.tabular.columns.column_roles import EVERY
+from paramserver.tabular.encoding import Encoding, log_unknown
+from paramserver.tabular.linear_units import to_training_units, unscaled
+from paramserver.tabular.readers.formats import known_columns, open_source
+from paramserver.tabular.readers.memory import open_table
+from paramserver.tabular.saved_model import DATA, JOB, SCALING, THETA, SavedModel, publishable, write_theta
+from paramserver.tabular.shards.label_statistics import label_scaling
+from paramserver.tabular.shards.scoring import features_of, read_test
+from paramserver.tabular.source import Source
+from paramserver.tabular.sparse import Features, hashed
+from paramserver.tabular.training_data import predicts_classes, scaling_tensors
+from paramserver.training.directory.files import job_text
+from paramserver.training.directory.run_origin import ORIGIN, RunOrigin, own_record, write_origin
+from paramserver.training.directory.saved_run import model_so_far
+from paramserver.wire.errors import DataError, ModelError, RequestError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.security.keys import KEY_VARIABLE
+from paramserver.wire.statistics.labels import kind_of_labels, labels_of
+from paramserver.wire.system.new_files import write_text
+from paramserver.wire.tensors.layout import Array
+from paramserver.worker.data.examples import are_read_by_model, batch_of
+
+log = logging.getLogger(__name__)
+
+#: Number of rows that are predicted at once. This limits the memory for their features.
+BLOCK_ROWS = 1 << 14
+#: See `TrainedModel.recommend`.
+USUAL_RATINGS = 20
+#: The guarantee of a private model, for readers without paramserver.
+PRIVACY = "privacy.json"
+#: The files of a saved model. Its own code is in `model-HASH.pickle`.
+_FILE = re.compile(
+    "|".join([*map(re.escape, (JOB, DATA, SCALING, THETA, ORIGIN, PRIVACY)), r"model-[0-9a-f]{32}\.pickle"])
+)
+
+#: In JSON: the user and the password of a URL, and the query of a URL of a cloud storage, which may hold a token.
+_PASSWORD = re.compile(r'(?<=://)[^"/@:]*:[^"?\s]*@')
+_QUERY = re.compile(r'("(?:s3|gs|gcs|abfss?)://[^"?]*)\?\w+=[^"]*')
+
+
+class TrainedModel:
+    """A model with its parameters, and with the columns, classes and scaling of its training data.
+
+    New data can be an array, a scipy matrix, a pandas, polars or pyarrow table, or the name of a file. If the new data
+    and the training data both have column names, columns are matched by name, and additional columns are ignored.
+    """
+
+    def __init__(self, model: Model, job: Job, encoding: Encoding, theta: dict[str, Array]) -> None:
+        if job.privacy is not None:
+            job, encoding, theta = publishable(SavedModel(job, encoding, theta))
+        self.model = model
+        self.job = job
+        #: The parameters by name. Those of a built-in linear model apply to the data as it is, without scaling.
+        self.theta = theta
+        self._encoding = encoding
+
+    @property
+    def privacy(self) -> Privacy | None:
+        """ε and what it covers; None if the training was not private."""
+        return privacy_of(self.job, self._encoding.stats.rows)
+
+    @property
+    def saved(self) -> SavedModel:
+        """What a new training run needs to start from this model."""
+        return SavedModel(self.job, self._encoding, self.theta)
+
+    def with_classes(self, labels: NDArray[Any]) -> TrainedModel:
+        """Return this model with other labels for its classes."""
+        stats = deepcopy(self._encoding.stats)
+        del stats.labels[:], stats.names[:]
+        stats.classes = len(labels)
+        stats.label_type = "bool" if labels.dtype.kind == "b" else "integer"
+        if labels.dtype.kind in "biuf":
+            stats.labels[:] = map(int, labels.tolist())
+        else:
+            stats.names[:] = map(str, labels)
+        encoding = Encoding(self.job.data, stats, self._encoding.scaling)
+        return TrainedModel(self.model, self.job, encoding, self.theta)
+
+    def with_columns(self, names: Sequence[str]) -> TrainedModel:
+        """Return this model with names for its columns, if they have none."""
+        stats = deepcopy(self._encoding.stats)
+        if not stats.columns and len(names) == stats.features:
+            stats.columns[:] = map(str, names)
+        encoding = Encoding(self.job.data, stats, self._encoding.scaling)
+        return TrainedModel(self.model, self.job, encoding, self.theta)
+
+    @property
+    def classes(self) -> NDArray[Any]:
+        """The labels of the classes, in the order of `predict_proba`; empty if predictions are not classes."""
+        stats = self._encoding.stats
+        if not predicts_classes(self.job, stats):
+            return np.array([])
+        if stats.names:
+            return np.array([*stats.names])
+        return np.array([*labels_of(stats)], bool if stats.label_type == "bool" else np.int64)
+
+    @property
+    def label(self) -> str:
+        """The name of the label; empty if it has none."""
+        return self._encoding.stats.label
+
+    def predict(self, x: Any) -> NDArray[Any]:
+        """Return the predicted label of each row: a class as it was in the training data, or a value.
+
+        Raises:
+            DataError: if the data do not fit the model.
+            ModelError: if the model has no method `predict`, or it fails.
+        """
+        found = np.concatenate([*self._call("predict", x)])
+        classes = self.classes
+        if not len(classes) or found.dtype.kind not in "biu":
+            return found
+        if found.size and not 0 <= found.min() <= found.max() < len(classes):
+            wrong = found.min() if found.min() < 0 else found.max()
+            last = len(classes) - 1
+            raise ModelError(f"predict returned class {wrong}; the training data have the classes 0 to {last}")
+        return classes[found.astype(np.int64)]
+
+    def predict_proba(self, x: Any) -> NDArray[Any]:
+        """Return the probability of each class for each row, shape (n, classes).
+
+        Raises:
+            DataError: if the data do not fit the model.
+            ModelError: if the model has no method `predict_proba`.
+        """
+        return np.concatenate([*self._call("predict_proba", x)])
+
+    def recommend(self, user: Any, n: int = 10, exclude: Collection[Any] = ()) -> NDArray[Any]:
+        """Return the items that a matrix factorization rates highest for a user, the best first.
+
+        The first of the two columns of the training data names the users, and the second one the items. An item with
+        few ratings may score well by chance, so it is ranked as if it had `USUAL_RATINGS` more ratings at the mean.
+
+        Args:
+            user: a user of the training data.
+            n: the number of items.
+            exclude: items to leave out, such as those that the user knows.
+
+        Raises:
+            ModelError: if this is another model, or it has too many items to list.
+            DataError: if the user does not occur in the training data.
+        """
+        stats = self._encoding.stats
+        if self.job.task.use != "matrix_factorization":
+            raise ModelError(f"only a matrix_factorization recommends items, and this model is {self.job.task.name}")
+        # `hash` lists the column of the users first, then that of the items.
+        order = [*stats.columns] if self.job.data.hash == [EVERY] else self.job.data.hash
+        users, items = sorted(stats.categories, key=lambda each: order.index(stats.columns[each.column]))
+        columns = [stats.columns[each.column] for each in (users, items)]
+        if items.many:
+            raise ModelError(
+                f"{columns[1]!r} has more than {self.job.data.max_categories:,} different items, which are not "
+                "listed in the model: predict the values of those that are of interest"
+            )
+        if not users.many and _name(user) not in users.values:
+            raise DataError(f"{columns[0]!r} has no {user!r} in the training data, so the model knows nothing about it")
+        left_out = {*map(_name, [exclude] if isinstance(exclude, str) else exclude)}
+        found = np.array([item for item in items.values if item not in left_out])
+        values = self.predict(dict(zip(columns, ([_name(user)] * len(found), found.tolist()), strict=True)))
+        keys = hashed(columns[1], found.tolist(), np.arange(len(found)))
+        known = self.theta["factors.keys"]
+        places = np.minimum(np.searchsorted(known, keys), len(known) - 1)
+        learnt = self.model.evidence(self.theta["factors.rows"][places])  # type: ignore[attr-defined]
+        ratings = stats.rows * learnt / learnt.sum()
+        values = (values - self.theta["mean"]) * ratings / (ratings + USUAL_RATINGS)
+        best = found[np.argsort(-values, kind="stable")[:n]]
+        return best.astype(np.int64) if items.whole else best
+
+    @property
+    def coefficients(self) -> Any:
+        """The weights of a linear model by the name of the feature, with the `intercept` as the last one.
+
+        The weights apply to the original, unscaled features. If the model has one output, the result is a pandas
+        Series, named after the label or the second of two classes. Otherwise, it is a DataFrame with a column for
+        each class. Without pandas, it is a dict, or a dict for each class.
+
+        Raises:
+            ModelError: if the model is not linear.
+        """
+        weights, intercepts = self.linear()
+        stats, classes = self._encoding.stats, self.classes.tolist()
+        are_named = len(stats.columns) == stats.features
+        columns = stats.columns if are_named else [f"x{number}" for number in range(stats.features)]
+        names = [*self._encoding.feature_names(columns), "intercept"]
+        outputs = np.vstack([weights, intercepts]).T
+        name = classes[1] if len(classes) == 2 else self.label or None
+        try:
+            import pandas as pd
+        except ImportError:
+            found = [dict(zip(names, output.tolist(), strict=True)) for output in outputs]
+            return found[0] if len(found) == 1 else dict(zip(classes, found, strict=False))
+        if len(outputs) == 1:
+            return pd.Series(outputs[0], names, name=name)
+        # The option `classes` of a model can be larger than the number of classes in the data.
+        return pd.DataFrame(dict(zip(classes, outputs, strict=False)), names)
+
+    def linear(self) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+        """Return the weights of a linear model, shape (features, outputs), and its intercepts, shape (outputs,).
+
+        Both apply to the original, unscaled features.
+
+        Raises:
+            ModelError: if the model is not linear.
+        """
+        # Some losses have a parameter of their own.
+        found = {*self.theta} - {"scale"}
+        names = next((names for names in (("w", "b"), ("w0", "b0")) if {*names} == found), None)
+        if names is None or self.job.task.use not in BUILT_IN:
+            raise ModelError(
+                f"{self.job.task.name} has no coefficients; linear_regression, logistic_regression and "
+                "softmax_regression have them"
+            )
+        theta = {new: self.theta[name].astype(np.float64) for new, name in zip("wb", names, strict=True)}
+        if self.job.task.use == "mlp":
+            theta = unscaled(self._encoding, theta, has_values=not len(self.classes))
+        return theta["w"].reshape(len(theta["w"]), -1), theta["b"]
+
+    def evaluate(self, data: Any) -> dict[str, float]:
+        """Return the scores on data with labels: a pair (x, y), a triple (x, y, weights of the rows), a table with a
+        column of labels, or the name of a file.
+
+        Raises:
+            DataError: if the data do not fit the model.
+        """
+        if are_read_by_model(self._encoding.stats) and reads_examples(self.model):
+            examples = self.model.examples(data)
+            batch = batch_of(examples, np.arange(len(examples)), self.job)
+        else:
+            batch = read_test(self.job, self._open(data, has_label=True), "the data", self._encoding, self.model)
+        return score(self.model, self._training_theta, batch, self.job.train.seed)
+
+    def save(self, folder: str | Path) -> None:
+        """Write the model to a directory, from which `load` reads it. An earlier saved model there is replaced.
+
+        Your own model is saved with its code. Other users must pass its class to `load`.
+
+        Raises:
+            RequestError: if the directory has other files or cannot be written.
+        """
+        target = Path(folder)
+        folder, old = (target.with_name(f".{target.name}.{os.getpid()}.{part}") for part in ("new", "old"))
+        names = sorted(file.name for file in target.iterdir()) if target.is_dir() else []
+        others = [name for name in names if not _FILE.fullmatch(name)]
+        if others:
+            raise RequestError(f"{target} has other files, such as {others[0]}; choose an empty or a new directory")
+        try:
+            folder.mkdir(parents=True)
+            self._write(folder)
+            if target.exists():
+                # Whatever happens, one of the two models is complete.
+                target.rename(old)
+            folder.rename(target)
+        except OSError as error:
+            raise RequestError(f"{target}: {error.strerror}") from None
+        finally:
+            if old.exists() and not target.exists():
+                old.rename(target)
+            for rest in (folder, old):
+                shutil.rmtree(rest, ignore_errors=True)
+
+    def _write(self, folder: Path) -> None:
+        saved = self.saved
+        if self.job.task.use not in BUILT_IN:
+            file = session_objects.write(folder, "model", self.model, with_own_modules=True)
+            # The file holds the object. The options are needed only if the model is loaded by passing its class.
+            task = {"use": f"{file.name}:{type(self.model).__name__}", "options": self.job.task.options}
+            saved = saved._replace(job=Job.from_dict(json.loads(self.job.to_json()) | {"task": task}))
+        write_saved(folder, saved)
+        if self.privacy is not None:
+            write_text(folder / PRIVACY, json.dumps(asdict(self.privacy), indent=2) + "\n")
+        if self.job.task.use not in BUILT_IN:
+            write_origin(folder, RunOrigin(), job_text(saved.job))
+
+    def _call(self, method: str, x: Any) -> Iterator[NDArray[Any]]:
+        """Yield what a method of the model returns for the rows, block by block."""
+        if not hasattr(self.model, method):
+            raise ModelError(f"{type(self.model).__name__} has no method {method!r}")
+        stats, data = self._encoding.stats, self.job.data
+        if are_read_by_model(stats) and reads_examples(self.model):
+            examples = self.model.examples(x, has_targets=False)
+            batch = batch_of(examples, np.arange(len(examples)), self.job)
+            yield self._call_on(replace(batch, kind="values" if stats.label_type == "float" else "classes"), method)
+            return
+        source = self._open(x, has_label=False)
+        unknown = Counter[tuple[str, str]]()
+        for start in range(0, source.rows, BLOCK_ROWS):
+            rows, _ = source.read(start, min(start + BLOCK_ROWS, source.rows))
+            if data.missing != "mean" and (gap := _first_missing(rows)):
+                ways = "or leave the row out" if data.hash else "leave the row out, or train again with missing='mean'"
+                raise DataError(
+                    f"row {start + gap[0]} has an empty cell in {self._column_name(gap[1])}, and the model has learnt "
+                    f"nothing about such cells: fill it, {ways}"
+                )
+            unknown += self._encoding.unknown(rows, source.categories)
+            features = features_of(rows, source, self._encoding, self.job, "the new data")
+            y = np.zeros(features.shape[0], self.job.train.dtype)
+            batch = Batch(features, y, stats.classes, kind=kind_of_labels(stats), label_scaling=label_scaling(stats))
+            found = self._call_on(batch, method)
+            if found.shape[:1] != (batch.n,):
+                raise ModelError(f"{method} returned shape {found.shape} for {batch.n} rows")
+            yield found
+        log_unknown(unknown)
+
+    @property
+    def _training_theta(self) -> dict[str, Array]:
+        return to_training_units(self.job, self._encoding, self.theta)
+
+    def _call_on(self, batch: Batch, method: str) -> NDArray[Any]:
+        params = with_rows(self.model, self._training_theta, batch, self.job.train.seed)
+        return np.asarray(call(self.model, method, params, batch))
+
+    def _column_name(self, column: int) -> str:
+        columns = self._encoding.stats.columns
+        return f"column {columns[column]!r}" if column < len(columns) else f"column {column}"
+
+    def _open(self, data: Any, has_label: bool) -> Source:
+        is_row = isinstance(data, dict) and not any(map(np.ndim, data.values()))
+        if is_row or (not has_label and getattr(data, "ndim", 2) == 1):
+            raise DataError(
+                f"the data is a single row ({type(data).__name__}); a table is expected, such as df.iloc[[0]] or x[:1]"
+            )
+        known: dict[str, Any] = known_columns(self.job, self._encoding.stats) | {"has_label": has_label}
+        if not has_label:
+            known["allow_missing"] = True
+        if isinstance(data, str | Path):
+            return open_source(str(data), "", Access.unrestricted(), **known)
+        return open_table("the data", data, **known)
+
+
+def _name(item: Any) -> str:
+    """Return a user or an item as text. pandas turns integers into floats if their column has an empty cell."""
+    return str(int(item)) if isinstance(item, float | np.floating) and item.is_integer() else str(item)
+
+
+def write_saved(folder: Path, saved: SavedModel) -> None:
+    """Write a model without its code to a directory, from which `read_saved` reads it.
+
+    Raises:
+        OSError, RequestError: if it cannot be written.
+    """
+    # A saved model is passed on to others.
+    write_text(folder / JOB, _QUERY.sub(r"\1", _PASSWORD.sub("", job_text(saved.job))))
+    write_text(folder / DATA, json.dumps({"stats": MessageToDict(saved.encoding.stats)}, indent=2) + "\n")
+    if arrays := scaling_tensors(saved.job, saved.encoding.stats, saved.encoding.scaling):
+        write_theta(folder / SCALING, arrays)
+    write_theta(folder / THETA, saved.theta)
+
+
+def _first_missing(x: Features) -> tuple[int, int] | None:
+    """Return row and column of the first NaN in dense or csr x."""
+    if isinstance(x, np.ndarray):
+        found = np.argwhere(np.isnan(x))
+        return (int(found[0, 0]), int(found[0, 1])) if len(found) else None
+    entries = np.flatnonzero(np.isnan(x.data))
+    if not len(entries):
+        return None
+    return int(np.searchsorted(x.indptr, entries[0], side="right")) - 1, int(x.indices[entries[0]])
+
+
+def load(folder: str | Path, model: Any = None) -> TrainedModel:
+    """Load a trained model from a directory that `Result.save` has written, or from a run directory.
+
+    If the run is not finished, the model comes from its newest snapshot, and a warning names the step.
+
+    Args:
+        folder: the directory.
+        model: the class of your own model, or an instance. Required if another user saved the model, because code
+            of other users is not loaded.
+
+    Raises:
+        RequestError: if there is no trained model, or its code is not trusted.
+    """
+    folder = Path(folder)
+    saved, steps = model_so_far(folder)
+    task = saved.job.task
+    if model is not None:
+        made = model(**task.options) if isinstance(model, type) else model
+    elif task.use in BUILT_IN:
+        made = load_model(task.use, task.options)
+    else:
+        record = own_record(folder)
+        if record is None:
+            raise RequestError(
+                f"the model in {folder} has its own code ({task.use}) and was not saved with your key, so the code is "
+                f"not loaded. If you trust it, set {KEY_VARIABLE} to the key of the machine that saved it, or in "
+                "Python, pass the class: load(…, model=MyModel)"
+            )
+        # The signed job, which may differ from the one that was read before.
+        task = record.job.task
+        if record.origin.base:
+            access = Access.unrestricted(Path(record.origin.base))
+            made = load_model(task.use, task.options, access)
+            try:
+                check_code(record.job, task.use, access)
+            except ModelError:
+                log.warning(
+                    "the code of %s was edited since the run in %s, so its predictions may differ: result.save keeps a "
+                    "model together with its code",
+                    task.use,
+                    folder,
+                )
+        else:
+            # A saved model can be moved, so it has no base. A file in its folder holds the object, with its options.
+            made = load_model(task.use, {}, Access.unrestricted(folder))
+    theta = made.whole_theta(saved.theta, steps) if steps is not None and reads_examples(made) else saved.theta
+    return TrainedModel(made, saved.job, saved.encoding, theta)

@@ -1,0 +1,341 @@
+"""Trains a job from submission to result, in this process or with local processes."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Self
+
+from paramserver.client.connection.client import ENDED, Client, Point, Update
+from paramserver.client.connection.status import Status
+from paramserver.client.evaluate import evaluate, open_test, returns_best
+from paramserver.client.local.cluster import START_S, LocalCluster
+from paramserver.client.local.in_process import InProcessClient
+from paramserver.client.local.process import MAX_RESTARTS
+from paramserver.client.privacy import check_accountant
+from paramserver.client.progress.status import mode, step
+from paramserver.client.progress.terminal import Progress, WithNotes
+from paramserver.models.batches import Batch
+from paramserver.models.framework_model import reads_examples
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.file_versions import check_code
+from paramserver.models.loading.model_names import load_model, method_loader
+from paramserver.models.model import Model
+from paramserver.server.controller.continuation import continue_in
+from paramserver.server.resize import resize
+from paramserver.server.storage.repartition import with_partitions
+from paramserver.server.storage.run_state import stored_jobs, stored_partitions
+from paramserver.tabular.linear_units import to_training_units
+from paramserver.tabular.training_data import TrainingData, encoding_of
+from paramserver.training.directory.files import is_full
+from paramserver.training.directory.run_directory import RunDirectory
+from paramserver.training.directory.unrecorded import Unrecorded
+from paramserver.training.progress.callbacks import asks_to_stop
+from paramserver.training.results import learning_checks
+from paramserver.training.results.result import Result, read_result
+from paramserver.training.results.trained_model import TrainedModel
+from paramserver.wire.errors import (
+    Busy,
+    JobFailed,
+    JobLost,
+    NotReady,
+    NotSaved,
+    ParamserverError,
+    RequestError,
+    Unreachable,
+    failure,
+)
+from paramserver.wire.job.schema import Job
+from paramserver.wire.system.logs import warn_once
+from paramserver.wire.system.signals import CtrlC
+from paramserver.wire.tensors.layout import theta_sha256
+
+#: The advice in error messages on how to continue a run.
+CONTINUE = "run the same command again"
+
+log = logging.getLogger(__name__)
+
+
+class TrainingRun:
+    """One attempt to train a job, with its run directory. It continues where earlier attempts have left off.
+
+    As a context manager, it records a failure or an interruption. A new run that is refused leaves no files.
+    """
+
+    #: Loaded by `check_model`.
+    _model: Model
+
+    #: Whether the first Ctrl-C stops the job and returns the model so far.
+    _returns_on_ctrl_c = True
+
+    def __init__(self, job: Job, directory: RunDirectory | Unrecorded, access: Access) -> None:
+        # `result.job` can be trained again from another working directory.
+        self._job = job.in_folder(access.base)
+        self.directory = directory
+        self._access = access
+        #: The result so far.
+        self._result = Result(job=self._job, run=directory.path, modes={0: job.train.mode})
+        #: Whether a server has accepted the job, perhaps in an earlier attempt.
+        self._is_submitted = False
+        #: Whether the directory's files describe this attempt. Until then, they must stay as they are.
+        self._is_recorded = directory.path is None
+        #: The job is over, and its results are being written.
+        self._is_over = False
+        self._has_failed = False
+        self._test: Batch | None = None
+        #: Workers whose refusal of the job has been logged.
+        self._refusing: set[str] = set()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, KeyboardInterrupt | SystemExit):
+            by = "the user" if type(error) is KeyboardInterrupt else str(error) or "the program"
+            self._record("interrupted", f"interrupted by {by}")
+            if self.directory.path is not None and self._is_submitted:
+                error.add_note(f"to continue the run in {self.directory.path}, {CONTINUE}")
+        elif isinstance(error, ParamserverError):
+            if self._is_over or (self._is_submitted and isinstance(error, Unreachable | Busy | JobLost)):
+                self._record("interrupted", str(error))
+            elif self.begun or isinstance(error, JobFailed):
+                self._record("failed", str(error))
+            elif self.directory.is_new:
+                self.directory.discard()
+        elif error is not None:
+            self._record("failed", f"{type(error).__name__}: {error}")
+
+    @property
+    def begun(self) -> bool:
+        """Whether at least one step has finished."""
+        return bool(self._result.history)
+
+    def check_model(self) -> None:
+        """Load the model. Later edits to its file then change neither the scores nor the predictions."""
+        check_code(self._job, self._job.task.use, self._access)
+        self._model = load_model(self._job.task.use, self._job.task.options, self._access)
+
+    def earlier_result(self) -> Result:
+        """Return the result of a run that finished in an earlier attempt."""
+        assert self.directory.path is not None
+        self.check_model()
+        result = read_result(self.directory.path, self._job, self._model)
+        log.warning("the run in %s is finished already, so nothing is trained: this is its result", result.run)
+        return result
+
+    @contextmanager
+    def in_this_process(self, stored: Job) -> Iterator[InProcessClient]:
+        """Yield a client that trains in this process. `stored` is the job as other programs can load it."""
+        state = self._prepare(stored, 0) if self.directory.path is not None else None
+        with InProcessClient(self._job, self._access, state, self.directory.job_id) as client:
+            yield client
+
+    def _prepare(self, stored: Job, workers: int) -> Path | None:
+        """Begin an attempt on this machine. Return the state directory; None if the job keeps no snapshots."""
+        directory = self.directory
+        state = directory.state if self._job.server.durability != "none" else None
+        found = [] if state is None else stored_jobs(state)
+        if any(job_id != directory.job_id for job_id, _ in found):
+            raise RequestError(f"{state} has the state of another job: move it out of the run directory")
+        if state is not None and found:
+            # Afterwards, the snapshots name only the code of this call. That matters because workers are unrestricted.
+            continue_in(state, with_partitions(self._job, stored_partitions(state)))
+        if state is not None:
+            resize(state, self._job.server.partitions, method_loader(self._access))
+            self._say_continued(max((steps for _, steps in stored_jobs(state)), default=0))
+        if not found:
+            self._check_restart(f"{directory.path} has no snapshot")
+        self._begin(stored, workers)
+        return state
+
+    def _begin(self, stored: Job, workers: int | None) -> None:
+        self.directory.begin(stored, self._access.base, workers)
+        self._is_recorded = True
+
+    def _check_restart(self, why: str) -> None:
+        """Tell the user if a run that has already trained must start from the beginning."""
+        self._check_private(why)
+        if self.directory.has_trained:
+            log.warning("%s, so the run starts from the beginning", why)
+
+    def _check_private(self, why: str) -> None:
+        """Refuse to start a private run from the beginning if it has trained before."""
+        if self._job.privacy is not None and self.directory.has_trained:
+            raise RequestError(
+                f"the private run in {self.directory.path} cannot continue: {why}. Restore its state directory from a "
+                "backup. A new run would draw new noise, and its ε would add to what this one has spent"
+            )
+
+    def here(
+        self,
+        workers: int,
+        progress: Progress | None,
+        restarts: int = MAX_RESTARTS,
+        transport: str = "auto",
+        on_start: Callable[[LocalCluster], object] | None = None,
+    ) -> Result:
+        """Run with local processes, which are restarted if they die."""
+        # Without a state directory, the job ends with its server.
+        state = self._prepare(self._job, workers)
+        logs, servers = self.directory.logs, self._job.server.partitions
+        with self._naming_full_disk():
+            cluster = LocalCluster(workers, logs, self._access.base, state, restarts, transport, servers)
+            with cluster, Client(cluster.address, START_S, cluster.check) as client:
+                if on_start is not None:
+                    on_start(cluster)
+                # Otherwise, the first worker to join would read the data of all shards.
+                cluster.wait_for_workers(client)
+                return self.run(client, progress)
+
+    @contextmanager
+    def _naming_full_disk(self) -> Iterator[None]:
+        try:
+            yield
+        except JobFailed as error:
+            # On a full disk, a process can fail with any kind of error, or without logging one.
+            if self.directory.path is None or not is_full(self.directory.path):
+                raise
+            raise JobFailed(
+                f"the disk of {self.directory.path} is full: free some space, then {CONTINUE}\n{error}"
+            ) from None
+
+    def run(self, client: Client | InProcessClient, progress: Progress | None) -> Result:
+        """Submit the job, follow it to its end, evaluate the parameters and write the results."""
+        if self._job.privacy is not None:
+            check_accountant()
+        self.check_model()
+        self._submit(client)
+        ctrl_c = CtrlC(lambda: self.begun and self._returns_on_ctrl_c)
+        with ctrl_c, closing(self._updates(client)) as updates:
+            status = self._follow(client, updates, progress, ctrl_c)
+        if status.state == "failed":
+            self._has_failed = True
+            if self.begun:
+                with suppress(ParamserverError):
+                    self._pull(client)
+            raise failure(status.failure, status.reason)
+        with suppress(NotReady):
+            self._pull(client)
+        # The parameters are here, so the result does not depend on the server any more.
+        with suppress(ParamserverError):
+            self._update(timeline=client.timeline())
+        self._update(status=status.state, cause=status.cause, reason=status.reason)
+        self._update(steps=step(status), seconds=status.seconds)
+        result = self._evaluated(status) if self._result.theta else self._result
+        self._is_over = True
+        try:
+            self._write(result)
+        except RequestError as error:
+            raise RequestError(
+                f"the job is {status.state}, but its results cannot be written: {error}; free some space, then "
+                f"{CONTINUE}"
+            ) from None
+        if status.state == "done":
+            self.directory.delete_data()
+        return result
+
+    def _submit(self, client: Client | InProcessClient) -> None:
+        """Submit the job. A local server that has found it in its state directory ignores this."""
+        client.submit(self._job, self.directory.job_id)
+        self._is_submitted = True
+
+    def _updates(self, client: Client | InProcessClient) -> Generator[Update]:
+        yield from client.watch()
+
+    def _evaluated(self, status: Status) -> Result:
+        """Return the result with the trained model, its test scores, and warnings if it has learnt too little."""
+        job, model, theta = self._job, self._model, self._result.theta
+        test, encoding = self._open_test(status), encoding_of(job, status)
+        scaled = to_training_units(job, encoding, theta)
+        metrics = {} if test is None else evaluate(job, scaled, test, self._access, model)
+        if (data := self._result.data) is not None:
+            notes = learning_checks.after_training(job, status, self._result.history, model, scaled, self._access)
+            self._set_data(replace(data, notes=(*data.notes, *notes)))
+            for note in notes:
+                warn_once(log, note)
+        if reads_examples(model):
+            theta = model.whole_theta(theta, self._result.steps)
+        trained = TrainedModel(self._model, job, encoding, theta)
+        return replace(self._result, theta=theta, metrics=metrics, model=trained)
+
+    def _open_test(self, status: Status) -> Batch | None:
+        if self._test is None and self._job.data.test:
+            self._test = open_test(self._job, status, self._access, self._model)
+        return self._test
+
+    def _pull(self, client: Client | InProcessClient) -> None:
+        """Fetch the parameters with the best validation score, or the last ones."""
+        theta, version = client.pull(best=returns_best(self._job))
+        best = next((each for each in self._result.validations if each.version == version), None)
+        self._update(theta=theta, theta_sha256=theta_sha256(theta), best=best)
+
+    def _record(self, status: str, reason: str) -> None:
+        """Write the result of a run that failed or was interrupted."""
+        if not self._is_recorded:
+            return
+        last = self._result.history[-1] if self._result.history else Point(0, 0, 0.0, 0.0, 0)
+        self._update(status=status, reason=reason, steps=last.step, seconds=last.seconds, timeline=())
+        # A failure to write must not hide the original error.
+        with suppress(RequestError):
+            self._write(self._result)
+
+    def _update(self, **fields: Any) -> None:
+        self._result = replace(self._result, **fields)
+
+    def _set_data(self, data: TrainingData) -> None:
+        self._update(data=data)
+        self.directory.write_data(data)
+
+    def _write(self, result: Result) -> None:
+        self.directory.finish(result.theta, result.summary(), result.timeline)
+
+    def _follow(
+        self, client: Client | InProcessClient, updates: Iterator[Update], progress: Progress | None, ctrl_c: CtrlC
+    ) -> Status:
+        for number, update in enumerate(updates):
+            if not number:
+                # The server sends the part of the history that is still valid.
+                self.directory.clear_history()
+                self._update(history=[], validations=[])
+            status, result = update.status, self._result
+            self._update(gradient_counts={worker.name: worker.pushes for worker in (*status.workers, *status.left)})
+            for worker in status.workers:
+                # If the job fails, its reason says this too.
+                if worker.state == "failed" and worker.name not in self._refusing and not status.failure:
+                    self._refusing.add(worker.name)
+                    log.warning("worker %s takes no part: %s", worker.name, worker.failure)
+            for warning in (*status.refusals, *status.fallbacks):
+                warn_once(log, warning)
+            # Keep the maximum, because the status no longer counts the bytes of workers that have left.
+            self._update(bytes_exchanged=max(result.bytes_exchanged, status.bytes_received + status.bytes_sent))
+            if (present := mode(status)) not in ("", [*result.modes.values()][-1]):
+                result.modes[update.step] = present
+            result.history.extend(update.points)
+            result.validations.extend(update.validations)
+            self.directory.append(update.points, update.validations)
+            # Workers can add notes during training.
+            is_new = result.data is None or len(status.stats.notes) > len(result.data.stats.notes)
+            if is_new and status.HasField("stats"):
+                data = TrainingData.of(status)
+                self._set_data(data)
+                if not isinstance(progress, WithNotes):
+                    for note in data.notes:
+                        warn_once(log, note)
+            why = "stopped by the function progress" if progress is not None and asks_to_stop(progress(update)) else ""
+            why = "stopped with Ctrl-C" if ctrl_c.is_pressed else why
+            if why and status.state not in ENDED:
+                # The job may have ended in the meantime.
+                with suppress(NotReady, NotSaved):
+                    client.stop(why, interrupt=ctrl_c.is_pressed)
+            # Open the test data early, to find errors in them before hours of training. After the end of the job the
+            # parameters are more urgent, because the server may keep them only until the next job.
+            if status.state not in ENDED and status.HasField("stats"):
+                self._open_test(status)
+        return status
+
+    def _say_continued(self, steps: int) -> None:
+        if steps:
+            log.warning("continuing the run in %s at step %d", self.directory.path, steps)

@@ -1,0 +1,79 @@
+"""The script that calls `paramserver.torch.join`: what identifies it, and starting it again."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from pathlib import Path
+from typing import NoReturn
+
+from paramserver.client.launch.ranks import server_of_script
+from paramserver.worker.replica.peers import FellBehind
+
+log = logging.getLogger(__name__)
+
+#: The script may change its working directory later.
+_STARTED_IN = os.getcwd()
+
+_may_restart = ContextVar("may_restart", default=True)
+
+
+def _file() -> Path | None:
+    """Return the main file of this program; None in a notebook or at the prompt."""
+    name = getattr(sys.modules["__main__"], "__file__", None)
+    return None if name is None or "ipykernel" in sys.modules else Path(_STARTED_IN, name)
+
+
+def _arguments() -> list[str]:
+    return [each for each in sys.argv[1:] if not each.startswith(("--local-rank=", "--local_rank="))]
+
+
+def find_server(shards: int) -> str:
+    """Return the server that a launcher has named, or the one of this process's group; empty if there is none."""
+    return server_of_script(str(_file() or "script"), _arguments(), shards)
+
+
+def identity() -> dict[str, str]:
+    """Return what must be equal in all processes of a run, by the names that an error would use."""
+    file = _file()
+    if file is None or not file.is_file():
+        return {"script": "none"}
+    text = file.read_bytes().replace(b"\r\n", b"\n")
+    arguments = _arguments()
+    return {
+        "script": f"{file.name} ({hashlib.sha256(text).hexdigest()[:8]})",
+        # Arguments may hold secrets, and everybody with the key can read a job.
+        "command-line arguments": f"{len(arguments)} ({hashlib.sha256(repr(arguments).encode()).hexdigest()[:8]})",
+    }
+
+
+@contextmanager
+def without_restart() -> Iterator[None]:
+    """Make `restart` raise in this block, for a loop that can join again by itself."""
+    token = _may_restart.set(False)
+    try:
+        yield
+    finally:
+        _may_restart.reset(token)
+
+
+def restart(reason: str) -> NoReturn:
+    """Replace this process with a new start of the same command.
+
+    Raises:
+        FellBehind: if there is no script, and inside `without_restart`.
+    """
+    if not _may_restart.get():
+        raise FellBehind(reason)
+    if _file() is None:
+        raise FellBehind(f"{reason}. Create the model again and call join, which continues from the current step")
+    log.warning("%s: starting the script again, to join at the current step", reason)
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os.chdir(_STARTED_IN)
+    os.execv(sys.executable, sys.orig_argv)

@@ -1,0 +1,1 @@
+"""Turns the arguments of `train` into a job."""

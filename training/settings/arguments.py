@@ -1,0 +1,450 @@
+"""Converts the arguments of `train` to a job. Models, data and settings can be Python objects."""
+
+from __future__ import annotations
+
+import inspect
+import shutil
+from collections.abc import Collection, Iterator, Mapping
+from functools import partial
+from numbers import Real
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import Any, Self
+
+import numpy as np
+
+from paramserver.client.defaults import ALL_OPTIONS, fill_in
+from paramserver.models.built_in import BUILT_IN
+from paramserver.models.examples import Examples
+from paramserver.models.loading import session_objects
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.file_versions import with_versions
+from paramserver.tabular.readers.formats import column_choice
+from paramserver.tabular.readers.memory import open_table, write_table
+from paramserver.tabular.recipes import Sections
+from paramserver.tabular.solvers import rows_in
+from paramserver.tabular.source import ArraySource
+from paramserver.training.directory.files import DATA_FOLDER
+from paramserver.training.results.result import Result
+from paramserver.training.results.trained_model import TrainedModel, write_saved
+from paramserver.training.settings.digests import examples_digest, object_digest, table_digest
+from paramserver.training.settings.held_out import hold_out, rows_of
+from paramserver.training.settings.keywords import FAMILIAR_NAMES
+from paramserver.training.settings.own_code import name_for_others
+from paramserver.training.settings.private_calls import check_separate
+from paramserver.wire.errors import DataError, JobError, ModelError, nearest
+from paramserver.wire.job.methods import METHODS
+from paramserver.wire.job.schema import Job
+
+#: The keys of a job that `train` takes as separate arguments, not as settings.
+_ARGUMENTS = frozenset({"use", "options", "source", "test", "validation", "name"})
+#: The keys of the section `train` that say how long it trains.
+LENGTH_KEYS = ("epochs", "steps")
+
+
+class Arguments:
+    """The arguments of `train` as a job, whose model and data can be Python objects of this program.
+
+    Args:
+        model: a job, the name of a model, a class, or an object.
+        data: `source`, `test` and `validation` as in the `data` section of a job, or as objects. None: as in the job.
+            For `test` and `validation`, a number holds out this share of the rows of `source`.
+        options: the options of the model.
+        settings: other keys of the job, by name, or whole sections.
+        base: the directory that relative paths start from, as for `train`.
+        labels: the labels, if `source` has only the features, or the name of their column.
+
+    Raises:
+        JobError: if a setting does not exist, or there are no data.
+        ModelError: if the model has another type.
+    """
+
+    def __init__(
+        self,
+        model: Any,
+        data: Mapping[str, Any],
+        options: Mapping[str, Any] | None,
+        settings: Mapping[str, Any],
+        base: str | Path | None = None,
+        labels: Any = None,
+    ) -> None:
+        if isinstance(labels, str):
+            settings = {**settings, "label": labels}
+        elif labels is not None:
+            data = {**data, "source": (data["source"], labels)}
+        self.base = base = Path(base or (model.folder if isinstance(model, Job) else ".")).resolve()
+        self._sections: dict[str, dict[str, Any]] = {}
+        #: Objects by section and key of the job.
+        self._objects: dict[tuple[str, str], Any] = {}
+        if isinstance(model, Job):
+            self._sections = model.model_dump(exclude_unset=True)
+            self._forget_options(model.optimizer.name, settings.get("optimizer"))
+        elif isinstance(model, str) or callable(model) or hasattr(model, "init"):
+            self._set("task", "use", model)
+        else:
+            raise ModelError(
+                f"the model is of type {type(model).__name__}; the name of a model, a class, or an object with the "
+                "methods init and loss is expected"
+            )
+        if options is not None:
+            self._section("task")["options"] = dict(options)
+        self._model_options = _options_of(self._section("task").get("use") if isinstance(model, Job) else model)
+        shares = {key: float(value) for key, value in data.items() if isinstance(value, Real) and key != "source"}
+        for key, value in data.items():
+            if value is not None and key not in shares:
+                self._set("data", key, value)
+        for key, value in settings.items():
+            self._add_setting(key, value)
+        if isinstance(model, str) and model.endswith(".toml"):
+            raise JobError(f"{model} is a job file, not a model: read it with ps.Job.from_toml({model!r})")
+        if "source" not in self._section("data"):
+            raise JobError("train() needs data: arrays such as (X, y), a DataFrame, or the name of a file")
+        source = self._objects.get(("data", "source"), ())
+        if not isinstance(source, tuple | Examples) and not self._section("data").get("label"):
+            raise JobError(
+                "the data are one table: name the column that the model learns to predict, as in label='price', or "
+                "give (X, y)"
+            )
+        if "patience" in settings and not self._section("stop").get("tolerance"):
+            raise JobError(
+                "patience belongs to tolerance, which is not set: to stop when the validation loss no longer falls, "
+                f"use early_stopping={settings['patience']}"
+            )
+        check_separate(self._sections.get("privacy"), **data)
+        if shares:
+            self._hold_out(shares)
+            source = self._objects["data", "source"]
+        x = source[0] if isinstance(source, tuple) and source else source
+        rows = rows_of(x) or rows_in(base / self._section("data")["source"])
+        use = self._objects.get(("task", "use"), self._section("task")["use"])
+        start = self._objects.get(("task", "start"))
+        earlier = None if start is None else start.job
+        self._fill_in = partial(
+            fill_in, model=use, rows=rows, access=self.access, is_sparse=hasattr(x, "tocsr"), earlier=earlier
+        )
+        #: The sections before defaults are filled in.
+        self._given = _copy(self._sections)
+        self._fill_in(self._sections)
+        #: `epochs` or `steps` as given; empty if the call has neither.
+        self.length = _length_in(self._given)
+        #: The length that the defaults were chosen for.
+        self._defaults_for = self.length
+
+    @classmethod
+    def of_job(cls, job: Job, base: Path | None = None, **settings: Any) -> Self:
+        """Return the arguments of a call that gives only a job, and perhaps some settings."""
+        return cls(job, dict.fromkeys(("source", "test", "validation")), None, settings, base)
+
+    def use_defaults_for(self, length: Mapping[str, float]) -> None:
+        """Choose defaults, such as the optimizer, as if the call had given `length`. The actual length is unchanged."""
+        if length == self._defaults_for:
+            return
+        sections, wanted = _copy(self._given), _length_in(self._sections)
+        _set_length(sections, length)
+        self._fill_in(sections)
+        _set_length(sections, wanted)
+        self._sections, self._defaults_for = sections, dict(length)
+
+    def digests(self) -> dict[str, str]:
+        """Return the digest of each object by its key, such as `data.source`.
+
+        Raises:
+            DataError: if the data are malformed.
+        """
+        found = self.code_digests() | {f"data.{key}": table_digest(table) for key, table in self._tables()}
+        for (section, key), value in self._objects.items():
+            if isinstance(value, Examples):
+                found[f"{section}.{key}"] = examples_digest(value)
+            elif key == "start":
+                found[f"{section}.{key}"] = object_digest(value.theta)
+        return found
+
+    def code_digests(self) -> dict[str, str]:
+        """Return the `digests` of the model and the methods."""
+        return {".".join(place): object_digest(value) for place, value in self._objects.items() if _is_code(*place)}
+
+    def _tables(self) -> Iterator[tuple[str, ArraySource]]:
+        """Yield the tables among the objects, with the chosen columns only, by their key in the section `data`."""
+        # The names do not matter here: only the choice of columns is read from this job.
+        data = self._with_names({}).data
+        choice = column_choice(data) | {"label": data.label, "allow_missing": True}
+        for (section, key), value in self._objects.items():
+            if section == "data" and not isinstance(value, Examples):
+                table = open_table(_name_of(section, key, value), value, **choice)
+                yield key, table
+                if key == "source":
+                    # Test and validation data must have the columns and the label of the training data.
+                    choice |= {"known": table.known}
+
+    @property
+    def can_be_sent(self) -> bool:
+        """Whether the model and its data can be sent to worker processes."""
+        try:
+            for (section, key), value in self._objects.items():
+                if _is_code(section, key) or isinstance(value, Examples):
+                    session_objects.pickled(value)
+        except ModelError:
+            return False
+        return True
+
+    @property
+    def access(self) -> Access:
+        """What the job may use: everything, because the caller has named it, and the objects of this program."""
+        objects = {name: self._objects[place] for place, name in self._session_names().items()}
+        return Access.unrestricted(self.base, objects)
+
+    def in_this_process(self) -> Job:
+        """Return the job with its objects replaced by names that only `access` knows."""
+        return self._with_names(self._session_names())
+
+    def _session_names(self) -> dict[tuple[str, str], str]:
+        names: dict[tuple[str, str], str] = {}
+        for (section, key), value in self._objects.items():
+            name = f"{session_objects.PREFIX}{_name_of(section, key, value)}"
+            # Two classes may have the same name.
+            names[section, key] = f"{name}-{len(names)}" if name in names.values() else name
+        return names
+
+    def in_files(self, folder: Path) -> Job:
+        """Write the objects to a folder, replacing those of an earlier call. Return the job that names the files.
+
+        Raises:
+            DataError: if the data are malformed.
+            ModelError: if the model cannot be written.
+        """
+        data_folder = folder.resolve() / DATA_FOLDER
+        shutil.rmtree(data_folder, ignore_errors=True)
+        names = {("data", key): write_table(data_folder / key, table) for key, table in self._tables()}
+        for (section, key), value in self._objects.items():
+            if isinstance(value, Examples):
+                data_folder.mkdir(exist_ok=True)
+                names[section, key] = f"{session_objects.write_with_modules(data_folder, key, value)}:{key}"
+            elif key == "start":
+                (data_folder / key).mkdir(parents=True)
+                write_saved(data_folder / key, value)
+                names[section, key] = str(data_folder / key)
+            elif section != "data":
+                names[section, key] = _written(folder, section, key, value)
+        return self._with_names(names)
+
+    def for_others(self) -> Job:
+        """Return the job for workers on other machines, which can load code only from files.
+
+        Raises:
+            DataError: if the data are in the memory of this program.
+            ModelError: if the model is not defined in a file below `base`.
+        """
+        names: dict[tuple[str, str], str] = {}
+        if any(isinstance(value, Examples) for value in self._objects.values()):
+            raise ModelError(
+                "the workers of a server cannot get the model and its data from this program. Write one function that "
+                "returns the model and one that returns the data, in a file that all workers have, and name them: "
+                "paramserver.train('net.py:network', 'net.py:data', server=…). See docs/pytorch-on-the-server.md"
+            )
+        for (section, key), value in self._objects.items():
+            if f"{section}.{key}" in METHODS:
+                names[section, key], options = name_for_others(value, self.base)
+                if options:
+                    raise JobError(f"a server creates {key} itself, without arguments: give the class, not an object")
+            elif section == "data":
+                raise DataError(
+                    f"the workers of a server cannot read data.{key} from this program: save the data in a file that "
+                    "all of them have, and give the name of the file"
+                )
+            elif key == "start":
+                raise ModelError(
+                    "the workers of a server cannot read the model of start= from this program: save it in a folder "
+                    "that all of them have, and give the name of the folder"
+                )
+            else:
+                names[section, key], options = name_for_others(value, self.base)
+                self._section("task").setdefault("options", options)
+        return with_versions(self._with_names(names), self.access)
+
+    def _section(self, section: str) -> dict[str, Any]:
+        # A job without privacy has None for this section.
+        if self._sections.get(section) is None:
+            self._sections[section] = {}
+        return self._sections[section]
+
+    def _set(self, section: str, key: str, value: Any) -> None:
+        """Set a key to a name or to an object of this program."""
+        if isinstance(value, str | Path):
+            self._section(section)[key] = str(value)
+            self._objects.pop((section, key), None)
+            return
+        self._objects[section, key] = value
+        # Replaced by a name before the job is used.
+        self._section(section)[key] = "?:?"
+
+    def _hold_out(self, shares: Mapping[str, float]) -> None:
+        """Move a random share of the rows of the training data to each of the test and validation data."""
+        for name, share in shares.items():
+            if not 0 < share < 1:
+                raise DataError(
+                    f"{name} is {share:g}; a share of the rows between 0 and 1 is expected, such as {name}=0.2, or data"
+                )
+        asked = " and ".join(f"{name}={share:g}" for name, share in shares.items())
+        if ("data", "source") not in self._objects:
+            raise DataError(
+                f"{asked} holds out rows of data in memory, but the data is {self._section('data')['source']!r}: "
+                "read it first, for example with pandas.read_csv, or give the name of other data"
+            )
+        seed = self._section("train").get("seed", 0)
+        # An invalid seed is refused later, with the other settings.
+        seed = seed if isinstance(seed, int) and seed >= 0 else 0
+        left, held_out = hold_out(self._objects["data", "source"], shares, seed)
+        for name, rows in {"source": left, **held_out}.items():
+            self._set("data", name, rows)
+
+    def _forget_options(self, before: str, optimizer: Any) -> None:
+        """Forget the learning rate and the options of the job's optimizer if the caller names another one."""
+        name = optimizer.get("name", before) if isinstance(optimizer, Mapping) else optimizer or before
+        if name != before:
+            own = {"name", "learning_rate", "final_learning_rate", *ALL_OPTIONS}
+            kept = {key: value for key, value in self._section("optimizer").items() if key not in own}
+            self._sections["optimizer"] = kept
+
+    def _add_setting(self, key: str, value: Any) -> None:
+        if key == "privacy" and value is None:
+            return
+        if key == "label" and not isinstance(value, str | int):
+            raise JobError(
+                f"label is of type {type(value).__name__}; the name of a column is expected: give labels as (X, y)"
+            )
+        if place := _place_of_method(key, value):
+            self._set(*place, value)
+            return
+        if key == "optimizer" and type(value) in (list, tuple):
+            raise JobError(
+                f"{len(value)} optimizers are given, but the server has one: give its name, such as optimizer='adamw'; "
+                "for a GAN, write your own loop with ps.Worker or paramserver.torch.join"
+            )
+        if key == "optimizer" and not isinstance(value, str | Mapping):
+            raise JobError(
+                f"optimizer is of type {type(value).__name__}, whose settings cannot be read: give its name and "
+                "settings, such as optimizer='adamw', learning_rate=0.001"
+            )
+        value = _plain(value)
+        if key == "start" and not isinstance(value, str):
+            model = value.model if isinstance(value, Result) else value
+            if not isinstance(model, TrainedModel):
+                raise ModelError(
+                    f"start is of type {type(value).__name__}; a result, a trained model or the name of a folder is "
+                    "expected"
+                )
+            self._set("task", "start", model.saved)
+            return
+        if key in Job.model_fields:
+            # The optimizer is usually given by its name.
+            keys = {"name": value} if key == "optimizer" and isinstance(value, str) else value
+            if not isinstance(keys, Mapping):
+                raise JobError(f"{key} is {value!r}; a dict of keys of this section is expected")
+            self._section(key).update(keys)
+            return
+        allowed = {
+            name: section
+            for section, field in reversed(Job.model_fields.items())
+            for name in getattr(field.annotation, "model_fields", ())
+            if name not in _ARGUMENTS
+        }
+        if key in self._model_options:
+            options = self._section("task").setdefault("options", {})
+            if key in options:
+                raise JobError(f"{key} is given twice, as an argument and in options: leave out one of them")
+            if key in allowed and ("task", "use") in self._objects:
+                raise JobError(
+                    f"{key} is an option of your model and also a setting of the training: give "
+                    f"options={{{key!r}: {value!r}}} or {allowed[key]}={{{key!r}: {value!r}}}"
+                )
+            options[key] = value
+            return
+        if key not in allowed and key in FAMILIAR_NAMES:
+            raise JobError(f"train() has no argument {key!r}: {FAMILIAR_NAMES[key]}")
+        if key not in allowed:
+            raise JobError(
+                f"train() has no argument {key!r}{nearest(key, [*self._model_options, *allowed]) or '.'} Besides its "
+                "own arguments, it takes the options of the model, and the keys of a job file, such as epochs, "
+                "batch_size and learning_rate"
+            )
+        fields = Job.model_fields[allowed[key]].annotation.model_fields  # type: ignore[union-attr]
+        # Column names can be numbers.
+        if fields[key].annotation is str and isinstance(value, int):
+            value = str(value)
+        elif fields[key].annotation == list[str] and isinstance(value, list):
+            value = [*map(str, value)]
+        self._section(allowed[key])[key] = value
+
+    def _with_names(self, names: Mapping[tuple[str, str], str]) -> Job:
+        sections = {section: dict(keys) for section, keys in self._sections.items() if keys is not None}
+        for (section, key), name in names.items():
+            sections[section][key] = name
+        return Job.from_dict(sections, origin="train()").with_all_set()
+
+
+def _copy(sections: Sections) -> Sections:
+    """Copy the dicts that `fill_in` changes. Their values may be objects that cannot be copied."""
+    return {name: _copy(each) if isinstance(each, dict) else each for name, each in sections.items()}
+
+
+def _length_in(sections: Sections) -> dict[str, float]:
+    train = sections.get("train") or {}
+    return {key: train[key] for key in LENGTH_KEYS if train.get(key) is not None}
+
+
+def _set_length(sections: Sections, length: Mapping[str, float]) -> None:
+    others = {key: value for key, value in (sections.get("train") or {}).items() if key not in LENGTH_KEYS}
+    sections["train"] = others | dict(length)
+
+
+def _options_of(model: Any) -> Collection[str]:
+    """Return the names of the options of a built-in model, a class or a function; empty for an object or a file."""
+    factory = resolve_name(BUILT_IN[model]) if isinstance(model, str) and model in BUILT_IN else model
+    if not inspect.isclass(factory) and not inspect.isroutine(factory):
+        return ()
+    try:
+        parameters = inspect.signature(factory).parameters.values()
+    except ValueError:
+        # Some classes that are written in C have no signature.
+        return ()
+    return [each.name for each in parameters if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)]
+
+
+def _place_of_method(argument: str, value: Any) -> tuple[str, str] | None:
+    """Return section and key of a method that is given as a class or an object; None if the value is something else."""
+    for key, needed in METHODS.items():
+        section, _, name = key.partition(".")
+        # Dicts and optax optimizers, which are tuples, also have an `update` function.
+        if argument == (section if name == "name" else name) and not isinstance(value, dict | tuple):
+            return (section, name) if all(callable(getattr(value, each, None)) for each in needed) else None
+    return None
+
+
+def _is_code(section: str, key: str) -> bool:
+    """Return whether a key of the job names the model or a method."""
+    return f"{section}.{key}" in ("task.use", *METHODS)
+
+
+def _written(folder: Path, section: str, key: str, value: Any) -> str:
+    """Write a model or a method to a folder, and return its name for a job."""
+    stem = "model" if section == "task" else key
+    return f"{session_objects.write_with_modules(folder.resolve(), stem, value)}:{_name_of(section, key, value)}"
+
+
+def _name_of(section: str, key: str, value: Any) -> str:
+    """Return a readable name for an object: the name of its class, or of the argument."""
+    if section == "data":
+        return "data" if key == "source" else key
+    if key == "start":
+        return key
+    named = value if inspect.isclass(value) or inspect.isroutine(value) else type(value)
+    return str(getattr(named, "__name__", "model"))
+
+
+def _plain(value: Any) -> Any:
+    """Convert numpy numbers, tuples and paths to the types of a job file."""
+    if isinstance(value, np.generic):
+        return value.item()
+    if isinstance(value, tuple | np.ndarray):
+        return [_plain(item) for item in value]
+    return str(value) if isinstance(value, Path) else value

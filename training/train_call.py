@@ -1,0 +1,235 @@
+"""The function `train`, which trains a model on data in one call."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any, Literal, Unpack
+
+from paramserver.client.connection.client import Client
+from paramserver.client.local.cluster import LocalCluster, check_counts, check_transport
+from paramserver.client.local.process import MAX_RESTARTS
+from paramserver.client.local.ray_cluster import RayCluster
+from paramserver.client.progress.status import idle_advice
+from paramserver.client.progress.terminal import Progress
+from paramserver.models.embeddings import declared_tables
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.file_versions import with_versions
+from paramserver.models.loading.model_names import load_model, method_loader
+from paramserver.models.loading.user_code import check_may_start
+from paramserver.server.storage.repartition import check_divisible, with_partitions
+from paramserver.training.directory.run_directory import RunDirectory
+from paramserver.training.directory.unrecorded import Unrecorded
+from paramserver.training.progress.callbacks import ProgressArgument, progress_function
+from paramserver.training.results.result import Result
+from paramserver.training.runs.same_job import finished_result, open_run
+from paramserver.training.runs.server_run import ServerRun
+from paramserver.training.runs.training_run import TrainingRun
+from paramserver.training.settings.arguments import Arguments
+from paramserver.training.settings.keywords import Settings
+from paramserver.wire.errors import DataError, RequestError
+from paramserver.wire.job.methods import resolve
+from paramserver.wire.job.schema import Job
+from paramserver.wire.system.cores import usable_cores
+from paramserver.wire.system.signals import exit_on_sigterm
+from paramserver.wire.system.temporary import remove_abandoned
+from paramserver.wire.tensors.embeddings import check_job
+from paramserver.wire.transport.address import Server
+
+log = logging.getLogger(__name__)
+
+#: Larger files are read only by worker processes.
+LARGE_BYTES = 100_000_000
+
+
+def train(
+    model: Any,
+    data: Any = None,
+    labels: Any = None,
+    *,
+    validation: Any = None,
+    test: Any = None,
+    options: Mapping[str, Any] | None = None,
+    workers: int | None = None,
+    servers: int | None = None,
+    server: Server | None = None,
+    run: str | Path | Literal[False] | None = None,
+    base: str | Path | None = None,
+    progress: ProgressArgument = None,
+    restarts: int = MAX_RESTARTS,
+    transport: str = "auto",
+    wait: bool = False,
+    on_start: Callable[[LocalCluster], object] | None = None,
+    **settings: Unpack[Settings],
+) -> Result:
+    """Train a model on data and return the result.
+
+        train(Huber(), (X, y), workers=4, epochs=20)
+
+    In mode `sync`, the result is bit-identical for any number of workers, including 0. Notes about the data and
+    warnings of the model are logged, and `result.data.notes` has them too. Ctrl-C stops the training, and `train`
+    returns the model so far. A second Ctrl-C interrupts the program, and with `server` the first one does.
+
+    Args:
+        model: an object or a class with the methods of `Model`, the name of a built-in model such as `"mlp"`,
+            `"file.py:Name"`, or a `Job`. Classes can be defined in a notebook or in the running script.
+            Or a PyTorch module with `loss=…`, which then gets the trained parameters: see
+            docs/pytorch-on-the-server.md.
+        data: arrays `(X, y)`, a table such as a DataFrame together with `label`, or a name as in `data.source` of a
+            job, such as `"train.csv"`. Not needed if `model` is a `Job`.
+        labels: the labels, if `data` has only the features, or the name of their column.
+        validation: data of the same kind, on which the model is scored during training. A number such as 0.2 holds out
+            this share of the rows of `data`, if these are in memory. `seed` decides which rows.
+        test: like `validation`, but scored at the end of training.
+        options: the options of the model as a dict. For a built-in model or a class, you can also pass them as keyword
+            arguments, as in `hidden=[128]`. Type checkers know only the options of built-in models.
+        workers: number of worker processes on this machine. With 0, the model trains in this process, so you can use
+            `print` and a debugger in its methods. By default, the model trains in this process, unless one worker for
+            each core would save time. Ignored with `server`.
+        servers: number of server processes that share the parameters; by default `server.partitions` of the job.
+        server: address of a running server, whose workers train the model; see `Client`.
+        run: directory for the snapshots and the results of the run. The same call with the same directory continues an
+            interrupted run, and returns the result of a finished one. With more `epochs` or `steps`, it trains further.
+            By default, or with False, the run leaves no files.
+        base: directory that relative paths start from; by default the folder of the job file, or the working directory.
+        progress: True shows the progress, as notebooks do by default, and False does not. A function, or a list of
+            them, gets every update. If one returns True, the run stops, and `train` returns the result so far.
+        restarts: how many times each local process is restarted if it dies. A server continues from its last snapshot.
+        transport: how local workers exchange tensors with the server, see `LocalCluster`. Ignored with `server`.
+        wait: if the running server has another job, wait for that job to end.
+        on_start: called with the local processes once they run, for example to get their address or process ids.
+        settings: see the list below. The optimizer is given by its name, as in `optimizer="adam"`. Without settings,
+            linear models and `mlp` get standardised features, and an optimizer and learning rate that suit them.
+
+    Raises:
+        RequestError: if the model, the data or a setting is invalid, or if `run` belongs to another job.
+        JobFailed: if training failed, for example because the loss was no longer finite. The run directory has the
+            history and the last parameters.
+        Busy: if the running server has another job, without `wait`.
+        Unreachable: if the running server does not answer.
+    """
+    check_may_start("train()")
+    if _is_module(model):
+        from paramserver.training.pytorch.on_server import train_module
+
+        processes: dict[str, Any] = {"workers": workers, "servers": servers, "server": server, "restarts": restarts}
+        processes |= {"transport": transport, "wait": wait, "on_start": on_start}
+        start = partial(train, options=options, base=base, progress=progress, **processes)
+        data = data if labels is None else (data, labels)
+        return train_module(start, model, data, validation=validation, test=test, run=run, **settings)
+    if workers == 0 and server is None:
+        servers = 1
+    check_counts(workers or 1, 1 if servers is None else servers)
+    check_transport(transport)
+    show = progress_function(progress)
+    if servers is not None:
+        settings["partitions"] = servers
+    sources = {"source": data, "test": test, "validation": validation}
+    arguments = Arguments(model, sources, options, settings, base, labels)
+    access = arguments.access
+    remove_abandoned()
+    with exit_on_sigterm() if server is None else nullcontext(), open_run(run, arguments) as directory:
+        if (result := finished_result(directory, arguments)) is not None:
+            return result
+        if server is not None:
+            return _train_on_server(arguments, directory, server, show, wait)
+        job = arguments.in_this_process()
+        check_model(job, access)
+        if workers is None and needs_workers(job, access.base):
+            workers = default_workers(job)
+        if not workers:
+            if (result := _train_in_process(arguments, job, directory, show, workers is None)) is not None:
+                return result
+            # Worker processes give the same result.
+            workers = default_workers(job)
+        warn_of_idle_workers(job, workers)
+        with TrainingRun(_in_files(arguments, directory, workers), directory, access) as training:
+            return training.here(workers, show, restarts, transport, on_start)
+
+
+# `help(train)` lists the settings too.
+train.__doc__ = f"{train.__doc__}\n    {Settings.__doc__}"
+
+
+def _is_module(model: Any) -> bool:
+    """Return whether a model is a PyTorch module or its class, and does not have the methods of `Model` itself."""
+    torch, kind = sys.modules.get("torch"), model if isinstance(model, type) else type(model)
+    return torch is not None and issubclass(kind, torch.nn.Module) and not hasattr(kind, "init")
+
+
+def _train_in_process(
+    arguments: Arguments, job: Job, directory: RunDirectory | Unrecorded, progress: Progress | None, may_hand_over: bool
+) -> Result | None:
+    """Train in this process. With `may_hand_over`, return None as soon as worker processes turn out to be faster."""
+    stored = job = with_versions(job, arguments.access)
+    if directory.path is not None and arguments.can_be_sent:
+        # `load` and `resume` need the objects of this program.
+        stored = _in_files(arguments, directory, 0)
+    with TrainingRun(job, directory, arguments.access) as training, training.in_this_process(stored) as client:
+        workers = default_workers(job)
+        if not (may_hand_over and workers > 1 and client.forecast(workers) > 0 and arguments.can_be_sent):
+            return training.run(client, progress)
+    if directory.path is not None and directory.is_new:
+        # The timeline of a new run then covers all of its steps.
+        shutil.rmtree(directory.state, ignore_errors=True)
+    return None
+
+
+def _in_files(arguments: Arguments, directory: RunDirectory | Unrecorded, workers: int) -> Job:
+    """Write the objects of this program to the directory, and return the job that other processes can load."""
+    directory.claim(arguments.base, workers)
+    try:
+        return with_versions(arguments.in_files(directory.files), arguments.access)
+    except BaseException as error:
+        if directory.is_new:
+            directory.discard()
+        if isinstance(error, OSError):
+            raise RequestError(f"the model and the data cannot be written: {error.strerror or error}") from None
+        raise
+
+
+def _train_on_server(
+    arguments: Arguments, directory: RunDirectory | Unrecorded, server: Server, progress: Progress | None, wait: bool
+) -> Result:
+    job = arguments.for_others()
+    if isinstance(server, RayCluster) and server.servers > 1:
+        check_divisible(job, "server_per_machine")
+        job = with_partitions(job, server.servers).in_folder(job.folder)
+    if job.data.test:
+        check_model(job, arguments.access)
+    with ServerRun(job, directory, arguments.access, wait) as training, Client(server) as client:
+        return training.train(client, progress)
+
+
+def warn_of_idle_workers(job: Job, workers: int) -> None:
+    """Log a warning if the data has fewer shards than there are workers."""
+    if advice := idle_advice(workers, job.data.shards, bool(job.data.sites)):
+        log.warning("%s", advice)
+
+
+def check_model(job: Job, access: Access) -> None:
+    """Load the model and the methods, and look for the test data, to find errors before anything starts."""
+    resolve(job, method_loader(access))
+    test = job.data.test
+    if test and ":" not in test and not (path := access.data_path(test)).exists():
+        raise DataError(f"{path}: no such data file")
+    if tables := declared_tables(load_model(job.task.use, job.task.options, access)):
+        check_job(job, tables)
+
+
+def default_workers(job: Job) -> int:
+    """Return the number of workers that can compute at the same time."""
+    return min(usable_cores(), job.data.shards)
+
+
+def needs_workers(job: Job, base: Path) -> bool:
+    """Return whether a job needs worker processes from the start, because of several servers or large data."""
+    path = base / os.path.expanduser(job.data.source)
+    files = path.iterdir() if path.is_dir() else [path]
+    return job.server.partitions > 1 or sum(file.stat().st_size for file in files if file.is_file()) > LARGE_BYTES

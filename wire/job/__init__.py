@@ -1,0 +1,1 @@
+"""The job: its keys, defaults and bounds, and which settings fit together."""

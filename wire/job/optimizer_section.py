@@ -1,0 +1,132 @@
+"""The optimizer of a job: its options, schedule and groups of tensors."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from fnmatch import fnmatchcase
+from typing import Annotated, Literal, Self
+
+from pydantic import Field, model_validator
+
+from paramserver.wire.job.section import OR_OWN, Section, is_own
+
+#: The options of each optimizer besides the learning rate, its schedule and clipping.
+OPTIMIZER_OPTIONS: dict[str, tuple[str, ...]] = {
+    "sgd": ("momentum", "nesterov", "weight_decay"),
+    "adam": ("beta1", "beta2", "epsilon", "weight_decay"),
+    "adamw": ("beta1", "beta2", "epsilon", "weight_decay"),
+    "adagrad": ("epsilon", "initial_accumulator", "weight_decay"),
+    "rmsprop": ("rho", "epsilon", "momentum", "weight_decay"),
+    "ftrl": ("l1", "l2", "beta"),
+    "lbfgs": ("curvature",),
+}
+
+
+class TensorGroup(Section):
+    """Settings for some of the tensors; the others use the section's settings."""
+
+    #: Names of tensors and tables, in which `*` stands for any characters.
+    tensors: list[str] = Field(min_length=1, fail_fast=True)
+    #: Follows the same schedule as the section's learning rate.
+    learning_rate: float | None = Field(default=None, gt=0)
+    weight_decay: float | None = Field(default=None, ge=0)
+    #: The tensors are not optimised: an update replaces them by the mean of the values that the workers computed, such
+    #: as the running statistics of a batch normalisation. A worker sends the old value minus the new one as gradient.
+    average: bool = False
+
+    @model_validator(mode="after")
+    def _average_alone(self) -> Self:
+        if self.average and (self.learning_rate is not None or self.weight_decay is not None):
+            raise ValueError("average = true has no learning_rate and no weight_decay: the tensors are not optimised")
+        return self
+
+    def matches(self, tensor: str) -> bool:
+        """Return whether a tensor's name matches this group. An earlier group that matches takes precedence."""
+        return any(fnmatchcase(tensor, pattern) for pattern in self.tensors)
+
+
+def group_of(groups: Sequence[TensorGroup], tensor: str) -> TensorGroup | None:
+    """Return the group that a tensor belongs to, which is the first that matches; None if there is none."""
+    return next((group for group in groups if group.matches(tensor)), None)
+
+
+class OptimizerSection(Section):
+    """The optimizer on the server, its learning-rate schedule and gradient clipping.
+
+    Options that the optimizer does not have must keep their defaults. For `ftrl`, `learning_rate` is the
+    paper's α. For all but `adamw`, `weight_decay` is added to the gradient (L2).
+    """
+
+    #: A built-in optimizer, or the name of a `methods.Optimizer`.
+    name: Annotated[Literal["sgd", "adam", "adamw", "adagrad", "rmsprop", "ftrl", "lbfgs"], *OR_OWN] = "sgd"
+    learning_rate: float = Field(default=0.1, gt=0)
+    momentum: float = Field(default=0.0, ge=0, lt=1)
+    nesterov: bool = False
+    weight_decay: float = Field(default=0.0, ge=0)
+    #: Decay of the mean gradient (beta1) and of the mean squared gradient (beta2) in Adam.
+    beta1: float = Field(default=0.9, ge=0, lt=1)
+    beta2: float = Field(default=0.999, ge=0, lt=1)
+    #: Must be above zero in float32 too: a gradient of zero would give 0/0.
+    epsilon: float = Field(default=1e-8, ge=1e-30)
+    #: rmsprop: decay of the mean squared gradient.
+    rho: float = Field(default=0.99, ge=0, lt=1)
+    #: adagrad: the accumulated squared gradient before the first update.
+    initial_accumulator: float = Field(default=0.0, ge=0)
+    #: ftrl: weights of |θ| and θ²/2, and the β that limits the first learning rates.
+    l1: float = Field(default=0.0, ge=0)
+    l2: float = Field(default=0.0, ge=0)
+    beta: float = Field(default=1.0, ge=1e-30)
+    #: lbfgs: first ask the model for the curvature of the loss in the direction of each parameter. Features of very
+    #: different frequency or scale then take far fewer steps.
+    curvature: bool = False
+    #: Maximum norm of the whole gradient, which is scaled down to it; 0: no limit. Averaged tensors are left out.
+    clip_norm: float = Field(default=0.0, ge=0)
+    schedule: Literal["constant", "step", "cosine"] = "constant"
+    warmup_steps: int = Field(default=0, ge=0)
+    decay_steps: int = Field(default=0, ge=0)
+    decay_rate: float = Field(default=0.1, gt=0, le=1)
+    final_learning_rate: float = Field(default=0.0, ge=0)
+    #: Other settings for some tensors. The first group that matches a tensor counts.
+    groups: list[TensorGroup] = Field(default_factory=list, fail_fast=True)
+
+    @model_validator(mode="after")
+    def _consistent(self) -> Self:
+        taken = OPTIMIZER_OPTIONS.get(self.name, ())
+        for option in sorted({option for options in OPTIMIZER_OPTIONS.values() for option in options}):
+            value = getattr(self, option)
+            if option not in taken and value != type(self).model_fields[option].default:
+                takes = ", ".join(taken) or "no options"
+                raise ValueError(f"{option} = {value} has no meaning for {self.name}, which takes {takes}")
+        if self.nesterov and self.momentum == 0:
+            raise ValueError("nesterov = true needs momentum above 0")
+        if self.schedule == "step" and self.decay_steps == 0:
+            raise ValueError("schedule = 'step' needs decay_steps, the number of steps between two decays")
+        if self.final_learning_rate > self.learning_rate:
+            raise ValueError(
+                f"final_learning_rate = {self.final_learning_rate} is above"
+                f" learning_rate = {self.learning_rate}: the learning rate can only decrease"
+            )
+        if self.name == "ftrl" and (self.schedule != "constant" or self.warmup_steps):
+            raise ValueError(
+                f"schedule = {self.schedule!r} with warmup_steps = {self.warmup_steps} has no meaning for"
+                " ftrl: its state holds terms of all steps at one learning rate; use 'constant' and 0"
+            )
+        for key in ("learning_rate", "schedule", "warmup_steps", "clip_norm") if self.searches else ():
+            value = getattr(self, key)
+            if value != type(self).model_fields[key].default:
+                raise ValueError(f"{key} = {value} has no meaning for {self.name}, which finds the length of its steps")
+        if self.groups and (self.name in ("ftrl", "lbfgs") or is_own(self.name)):
+            # The client adds the group for these statistics.
+            averages = any(group.average for group in self.groups)
+            such = ", such as that for the running statistics of a batch normalisation," if averages else ""
+            raise ValueError(f"groups{such} cannot be combined with {self.name}: use 'sgd' or 'adamw'")
+        return self
+
+    def averaged(self, tensors: Iterable[str]) -> frozenset[str]:
+        """Return the names of those tensors that are averaged."""
+        return frozenset(name for name in tensors if (group := group_of(self.groups, name)) and group.average)
+
+    @property
+    def searches(self) -> bool:
+        """Whether the optimizer does a line search on the loss of all rows, and decides when training ends."""
+        return self.name == "lbfgs"

@@ -1,0 +1,118 @@
+"""Explains what is wrong with a job."""
+
+from __future__ import annotations
+
+import reprlib
+from typing import Any, get_args
+
+from pydantic import BaseModel, ValidationError
+from pydantic_core import ErrorDetails
+
+from paramserver.wire.errors import nearest
+
+#: What to do with a class or arrays that exist only in a Python session.
+NAME_A_CLASS = "save the class in a file, such as model.py, and name it as 'model.py:Name'"
+NAME_ARRAYS = "save the arrays with numpy.savez('data.npz', x=x, y=y) and name the file as 'data.npz'"
+
+#: Well-known methods that are not built in, and their classes in `examples/methods`.
+EXAMPLES = {
+    ("optimizer.name", "lars"): "lars.py:Lars",
+    ("optimizer.name", "lamb"): "lamb.py:Lamb",
+    ("optimizer.name", "yogi"): "yogi.py:Yogi",
+    ("wire.push", "topk"): "top_k.py:TopK",
+    ("wire.push", "sign"): "sign.py:Sign",
+    ("wire.push", "randomk"): "random_k.py:RandomK",
+}
+#: The default learning rate does not suit these optimizers.
+_RATES = {"lars": 1, "lamb": 0.003, "yogi": 0.01}
+
+#: Maximum number of faults that are explained. While the server explains them, it does nothing else.
+MAX_EXPLAINED = 10
+#: If there are more faults than this, the message only gives their number. pydantic describes either all of them or
+#: none, and needs seconds for a million.
+_MAX_DESCRIBED = 10_000
+#: Maximum length of the explanation of one fault, in characters.
+_MAX_CHARACTERS = 2000
+
+#: Shortens long values and keys in messages.
+_shown = reprlib.Repr()
+_shown.maxstring = _shown.maxother = _shown.maxlong = 200
+_shown.maxlist = _shown.maxdict = 20
+
+
+def explain_all(error: ValidationError, job: type[BaseModel], origin: str) -> str:
+    """Return a line for each of the first faults; `job` is the class of jobs, and `origin` starts every line."""
+    count = error.error_count()
+    if count > _MAX_DESCRIBED:
+        return f"{origin}: {count} keys or values are wrong, too many to list"
+    lines = [explain(detail, job)[:_MAX_CHARACTERS] for detail in error.errors(include_url=False)[:MAX_EXPLAINED]]
+    if count > MAX_EXPLAINED:
+        lines.append(f"{count - MAX_EXPLAINED} more keys or values are wrong")
+    return "\n".join(f"{origin}: {line}" for line in lines)
+
+
+def explain(detail: ErrorDetails, job: type[BaseModel]) -> str:
+    """Return a message with the wrong key, its value and the allowed values; `job` is the class of jobs."""
+    path = [str(part)[: _shown.maxstring] for part in detail["loc"]]
+    key = ".".join(path)
+    found = detail["input"]
+    is_object = not isinstance(found, int | float | dict | None)
+    match detail["type"]:
+        case "extra_forbidden" if key == "privacy.epsilon":
+            return "ε is not a setting: paramserver.noise_for returns the privacy.noise that gives the ε you want"
+        case "extra_forbidden":
+            allowed = _keys_at(path[:-1], job)
+            # Advice names keys without their section, as Python does.
+            homes = [name for name in _sections(job) if len(path) <= 2 and path[-1] in _keys_at([name], job)]
+            if homes:
+                return f"unknown key {key!r}: {path[-1]!r} belongs in the section [{'] or ['.join(homes)}]"
+            return f"unknown key {key!r}{nearest(path[-1], allowed) or '.'} Allowed: {', '.join(sorted(allowed))}"
+        case "missing":
+            return f"{key!r} is missing"
+        case "string_type" if key == "task.use" and is_object:
+            return (
+                f"{key!r} is of type {type(found).__name__}; a name is expected. Give the model to train() itself, or "
+                f"{NAME_A_CLASS}"
+            )
+        case "string_type" if key in ("data.source", "data.test", "data.validation") and is_object:
+            return (
+                f"{key!r} is of type {type(found).__name__}; a name is expected. Give the data to train() itself, or "
+                f"{NAME_ARRAYS}"
+            )
+        case "literal_error" if (key, short := str(found)[:20].lower().replace("_", "")) in EXAMPLES:
+            example = EXAMPLES[key, short]
+            rate = f" with learning_rate = {_RATES[short]}" if short in _RATES else ""
+            return (
+                f"{key!r} is {found!r}, which is not built in: copy examples/methods/{example.partition(':')[0]} to "
+                f"your folder and set {key} = {example!r}{rate}"
+            )
+        case "literal_error":
+            hint = nearest(found[: _shown.maxstring], _literals(detail)) if isinstance(found, str) else ""
+            return f"{key!r} is {_shown.repr(found)}{hint or '.'} Allowed: {detail.get('ctx', {}).get('expected', '')}"
+        case "value_error":
+            reason = detail["msg"].removeprefix("Value error, ")
+            return f"{key}: {reason}" if key else reason
+        case _:
+            return f"{key!r} is {_shown.repr(found)}: {detail['msg'][:1].lower()}{detail['msg'][1:]}"
+
+
+def _literals(detail: ErrorDetails) -> list[str]:
+    return [part.strip(" '") for part in str(detail.get("ctx", {}).get("expected", "")).replace(" or ", ",").split(",")]
+
+
+def _sections(job: type[BaseModel]) -> list[str]:
+    return [name for name in job.model_fields if hasattr(_type_at([name], job), "model_fields")]
+
+
+def _keys_at(path: list[str], model: type[BaseModel]) -> list[str]:
+    return list(_type_at(path, model).model_fields)
+
+
+def _type_at(path: list[str], model: type[BaseModel]) -> type[BaseModel]:
+    for part in path:
+        if part.isdigit():
+            # An element of a list.
+            continue
+        kind: Any = model.model_fields[part].annotation
+        model = next(iter(get_args(kind)), kind)
+    return model

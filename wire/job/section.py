@@ -1,0 +1,50 @@
+"""What all sections of a job have in common."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from pydantic import BaseModel, ConfigDict, PlainSerializer, WrapValidator
+
+
+def is_own(name: str) -> bool:
+    """Return whether the value of a job key names a user's class rather than a built-in method."""
+    return ":" in name
+
+
+def _own_or_built_in(value: Any, check: Callable[[Any], Any]) -> Any:
+    return value if isinstance(value, str) and is_own(value) else check(value)
+
+
+#: Lets a key that names a built-in method also accept a user's class, such as `mine.py:Median`.
+#: Not `str`: it runs signal handlers, and pydantic would turn their Ctrl-C or SIGTERM into an error of its own.
+OR_OWN = WrapValidator(_own_or_built_in), PlainSerializer(str.__str__, return_type=str)
+
+
+class Section(BaseModel):
+    """A section of the job file. It is immutable, and refuses wrong types and unknown keys."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
+
+    def __eq__(self, other: object) -> bool:
+        """Compare the values of all keys, whether or not they were set explicitly."""
+        return type(other) is type(self) and dict(self) == dict(other)
+
+    @classmethod
+    def default_of(cls, key: str) -> Any:
+        """Return the format's default for a key; None if there is no such key, or it has no default."""
+        field = cls.model_fields.get(key)
+        return None if field is None or field.is_required() else field.get_default(call_default_factory=True)
+
+    def non_defaults(self) -> dict[str, Any]:
+        """Return the keys that differ from their defaults, with JSON-compatible values.
+
+        Only these keys are sent and stored, so processes of other versions accept the job if they know all of them.
+        For the same reason, a default can never change.
+        """
+        return self.model_dump(mode="json", exclude_defaults=True)
+
+    def to_json(self) -> str:
+        """Return `non_defaults` as JSON text."""
+        return self.model_dump_json(exclude_defaults=True)

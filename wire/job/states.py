@@ -1,0 +1,38 @@
+"""States and causes. They travel as enums of the .proto, and are lower-case words in Python and in JSON."""
+
+from __future__ import annotations
+
+from typing import Any, Literal, NamedTuple
+
+from google.protobuf.descriptor import EnumDescriptor
+
+JobState = Literal["idle", "statistics", "initialise", "train", "done", "failed", "stopped", "refused", "following"]
+#: Why a job is done or stopped; empty in its other states.
+Cause = Literal["", "steps", "converged", "stalled", "target", "validation", "time", "request", "interrupt"]
+#: Which error ended a job or a worker's part in it, see `errors.failure`.
+FailureKind = Literal["", "job", "data", "model", "not_finite"]
+WorkerState = Literal["ready", "silent", "stuck", "slow", "failed", "left", "died"]
+WorkerActivity = Literal["", "computes", "waits", "finished"]
+
+
+class Ending(NamedTuple):
+    """Why training ends: the cause for programs, and the reason for people."""
+
+    cause: Cause
+    reason: str
+
+
+def to_enum(enum: Any, word: str) -> Any:
+    """Return the value of an enum, such as `pb.JobState`, for a word. The empty word is the unspecified value."""
+    return enum.Value(_prefix(enum.DESCRIPTOR) + word.upper()) if word else 0
+
+
+def to_word(enum: Any, value: int) -> Any:
+    """Return the word for the value of an enum; empty if the value is unspecified or from a newer release."""
+    descriptor = getattr(enum, "DESCRIPTOR", enum)
+    found = descriptor.values_by_number.get(value) if value else None
+    return "" if found is None else found.name.removeprefix(_prefix(descriptor)).lower()
+
+
+def _prefix(enum: EnumDescriptor) -> str:
+    return str(enum.values_by_number[0].name.removesuffix("UNSPECIFIED"))

@@ -1,0 +1,1 @@
+"""Keys, certificates, and text that is safe to print."""

@@ -1,0 +1,281 @@
+"""The shared key: processes that have it can connect to each other. Others are refused in the TLS handshake.
+
+For a week after `paramserver key --new`, the old key is accepted too. The processes of a local run have a key of their
+own and accept no other. `certificates.py` derives certificates from keys. docs/security.md says what this protects.
+"""
+
+from __future__ import annotations
+
+import base64
+import hmac
+import os
+import secrets
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from paramserver.wire.errors import RequestError
+from paramserver.wire.security.certificates import Certificate, Key, certificate_for
+from paramserver.wire.system.new_files import PRIVATE, atomically, write_text
+
+#: Environment variables with the key, and with the path of a file that holds it.
+KEY_VARIABLE = "PARAMSERVER_KEY"
+FILE_VARIABLE = "PARAMSERVER_KEY_FILE"
+
+#: Environment variable of the processes of a run: the run's key, or `@FILE`. They use it for all connections, and the
+#: user's key only for signatures.
+RUN_VARIABLE = "PARAMSERVER_RUN_KEY"
+
+#: Value of `KEY_VARIABLE` for connections without encryption and without a key, as `--insecure` sets it.
+INSECURE = "insecure"
+
+#: How long an old key can still be used after `paramserver key --new`.
+CHANGE = timedelta(days=7)
+
+#: The keys of `use_key_for`, by address.
+_of_servers: dict[str, bytes] = {}
+
+_KEY_BYTES = 32
+
+#: Minimum number of distinct bytes in a key. A random key has fewer with a probability below 10^-15.
+_DIFFERENT_BYTES = 16
+
+
+def key_file() -> Path:
+    """Return the file of the user's key."""
+    named = os.environ.get(FILE_VARIABLE)
+    if named:
+        return Path(named)
+    return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "paramserver" / "key"
+
+
+def use_no_key() -> None:
+    """Turn off encryption and the key, in this process and in those that it starts from now on."""
+    os.environ[KEY_VARIABLE] = INSECURE
+
+
+def use_key_for(server: str, key: str) -> None:
+    """Use a separate key for the server at an address; with an empty key, use this process's key again."""
+    if key:
+        _of_servers[server] = _decode(key, server)
+    else:
+        _of_servers.pop(server, None)
+
+
+def key_beside(address_file: Path) -> Path:
+    """Return the file in which a run keeps the key for the server in an address file."""
+    return address_file.with_name(f"{address_file.name}.key")
+
+
+def use_key_beside(address_file: Path, server: str) -> None:
+    """Use the key of `key_beside` for a server, if this user has written one.
+
+    Raises:
+        RequestError: if it is malformed, or other users can read it.
+    """
+    file = key_beside(address_file)
+    with suppress(OSError):
+        # Another user's key would make this process trust their server.
+        if file.stat().st_uid == os.geteuid():
+            _of_servers[server] = _decode(_read(file).strip(), str(file))
+
+
+def own_key(server: str = "") -> bytes | None:
+    """Return the key to use for `server`, by default this process's own; None if it connects without a key.
+
+    Raises:
+        RequestError: if there is no key, or it is malformed.
+    """
+    return _run_key(server) or _user_key()
+
+
+def _run_key(server: str) -> bytes | None:
+    """Return the key of the run that a server or this process belongs to; None if there is none."""
+    if server in _of_servers:
+        return _of_servers[server]
+    text = os.environ.get(RUN_VARIABLE, "").strip()
+    if not text.startswith("@"):
+        return _decode(text, RUN_VARIABLE) if text else None
+    try:
+        return _decode(_read(Path(text[1:])).strip(), text[1:])
+    except FileNotFoundError:
+        raise RequestError(f"the key of the run is missing: {text[1:]}") from None
+
+
+def _user_key() -> bytes | None:
+    text = os.environ.get(KEY_VARIABLE)
+    if text == INSECURE:
+        return None
+    if text:
+        return _decode(text.strip(), KEY_VARIABLE)
+    path = key_file()
+    try:
+        return _decode(_read(path).strip(), str(path))
+    except FileNotFoundError:
+        raise RequestError(
+            f"there is no key at {path}, and {KEY_VARIABLE} is not set. Run `paramserver key` on the server's machine, "
+            f"and set {KEY_VARIABLE} here to the key that it prints"
+        ) from None
+
+
+def own_certificate(server: str = "", only_as_client: bool = False) -> Certificate | None:
+    """Return the certificate to use for `server`, by default this process's own; None if it connects without a key.
+
+    Raises:
+        RequestError: if there is no key, or it is malformed.
+    """
+    if key := _run_key(server):
+        return certificate_for(key)
+    key, now = _user_key(), datetime.now(UTC)
+    if key is None:
+        return None
+    old_keys = tuple(old for old in _old_keys() if old.until > now and old.secret != key)
+    return certificate_for(key, old_keys, only_as_client)
+
+
+def ensure_key() -> None:
+    """Create a key if the user has none. If it cannot be saved, only this process and its children use it.
+
+    Raises:
+        RequestError: if the user's key is malformed.
+    """
+    if os.environ.get(KEY_VARIABLE) or key_file().exists():
+        _user_key()
+        return
+    try:
+        write_key(key_file(), new_key())
+    except OSError:
+        os.environ[KEY_VARIABLE] = new_key()
+
+
+def new_key() -> str:
+    """Return a random key as text."""
+    return _encode(secrets.token_bytes(_KEY_BYTES))
+
+
+def encoded_key() -> str:
+    """Return the user's key as text, or `INSECURE`."""
+    key = _user_key()
+    return INSECURE if key is None else _encode(key)
+
+
+def write_key(path: Path, key: str, replace: bool = False) -> None:
+    """Write a key to a file that only its owner can read. Keep an existing key, unless `replace`.
+
+    Raises:
+        OSError: if the file cannot be written.
+    """
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with atomically(path, PRIVATE, replace) as file:
+        file.write(f"{key}\n".encode())
+
+
+def change_key() -> datetime | None:
+    """Give the user a new key. Return when the old key expires; None if the old key is unusable.
+
+    Raises:
+        OSError: if the files cannot be written.
+    """
+    path, until = key_file(), None
+    try:
+        old = encoded_key()
+        kept = "".join(f"{_encode(key.secret)} {key.until.isoformat()}\n" for key in _old_keys())
+    except RequestError:
+        # Others know this key, or could guess it.
+        old = kept = ""
+    if old:
+        until = datetime.now(UTC).replace(microsecond=0) + CHANGE
+        write_text(old_key_file(), f"{old} {until.isoformat()}\n{kept}", PRIVATE)
+    write_key(path, new_key(), replace=True)
+    return until
+
+
+def old_key_file() -> Path:
+    """Return the file of the user's earlier keys: one on each line with its expiry time, the newest first."""
+    path = key_file()
+    return path.with_name(f"{path.name}.old")
+
+
+def sign(text: str) -> str:
+    """Return a signature of the text with the user's key (HMAC-SHA256); empty without a key."""
+    key = _user_key()
+    return "" if key is None else _signature(key, text)
+
+
+def derive_key(purpose: str) -> str:
+    """Return a key that depends only on the user's key and the purpose, and reveals neither; empty without a key."""
+    return _encode(bytes.fromhex(sign(f"key for {purpose}")))
+
+
+def is_signed(text: str, signature: str) -> bool:
+    """Say whether a text was signed with the user's key, or with one of their earlier keys."""
+    key = _user_key()
+    if key is None or not signature:
+        return False
+    keys = [key, *(old.secret for old in _old_keys())]
+    return any(hmac.compare_digest(_signature(each, text), signature) for each in keys)
+
+
+def _signature(key: bytes, text: str) -> str:
+    return hmac.new(key, text.encode(), "sha256").hexdigest()
+
+
+def _old_keys() -> list[Key]:
+    """Return the user's earlier keys, including those that can no longer be used to connect."""
+    if os.environ.get(KEY_VARIABLE):
+        return []
+    path = old_key_file()
+    try:
+        lines = _read(path).splitlines()
+    except FileNotFoundError:
+        return []
+    try:
+        return [Key(_decode(key, str(path)), datetime.fromisoformat(until)) for key, until in map(str.split, lines)]
+    except ValueError:
+        raise RequestError(f"{path} is damaged: delete it. The old keys are then no longer accepted") from None
+
+
+def _read(path: Path) -> str:
+    """Read a file with keys.
+
+    Raises:
+        FileNotFoundError: if there is none.
+        RequestError: if it cannot be read, or other users can read or change it.
+    """
+    try:
+        with path.open(encoding="ascii", errors="replace") as file:
+            status = os.fstat(file.fileno())
+            text = file.read()
+    except FileNotFoundError:
+        raise
+    except OSError as error:
+        raise RequestError(f"the key {path} cannot be read: {error.strerror}") from None
+    # The same rule as in ssh, except for root: secrets in containers belong to root, often with mode 644.
+    is_own = status.st_uid == os.geteuid() != 0
+    if status.st_mode & (0o066 if is_own else 0o022):
+        raise RequestError(
+            f"other users can {'change' if status.st_mode & 0o022 else 'read'} the key {path}, which has mode "
+            f"{status.st_mode & 0o777:o}. To prevent this, run `chmod {'600' if is_own else 'go-w'} {path}`. If "
+            "somebody may already have done it, also run `paramserver key --new`"
+        )
+    return text
+
+
+def _encode(key: bytes) -> str:
+    return base64.urlsafe_b64encode(key).decode().rstrip("=")
+
+
+def _decode(text: str, where: str) -> bytes:
+    try:
+        key = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
+    except ValueError:
+        key = b""
+    if len(key) != _KEY_BYTES:
+        raise RequestError(
+            f"{where} does not contain a valid key. A key has 43 characters: letters, digits, '-' and '_'. To get it, "
+            "run `paramserver key` on the server's machine"
+        )
+    if len(set(key)) < _DIFFERENT_BYTES:
+        way = "run `paramserver key --new`" if where != KEY_VARIABLE else f"unset {where} and run `paramserver key`"
+        raise RequestError(f"the key in {where} is not random, so others could guess it. To make a random one, {way}")
+    return key

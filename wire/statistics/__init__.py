@@ -1,0 +1,1 @@
+"""What workers report about their shards, and how those reports are combined."""

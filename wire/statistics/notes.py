@@ -1,0 +1,20 @@
+"""Notes for the user: guesses about the data, and warnings from the job's code. Workers send them to the server."""
+
+from __future__ import annotations
+
+import re
+
+#: Maximum number of notes about the data.
+MAX_NOTES = 20
+#: Maximum number of warnings from a worker, and of characters in a warning.
+MAX_WARNINGS, MAX_WARNING = 10, 500
+
+
+def left_out(missing: str, rows: int) -> str:
+    """Return the note on rows that this value of `data.missing` has left out."""
+    return f"rows {'with an empty cell' if missing == 'drop' else 'without a label'} are left out ({rows} in all)"
+
+
+def kind_of(warning: str) -> str:
+    """Return the text with every number replaced by 0, since warnings often differ only in a value or a batch size."""
+    return re.sub(r"\d+", "0", warning)

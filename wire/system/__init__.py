@@ -1,0 +1,1 @@
+"""What every process needs from the operating system: cores, files, signals and logging."""

@@ -1,0 +1,68 @@
+"""Counts the cores and GPUs that this process may use. A container may allow fewer than the machine has."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterator
+from itertools import takewhile
+from pathlib import Path, PurePosixPath
+
+_ROOT = Path("/")
+
+
+def usable_cores() -> int:
+    """Return the number of cores that this process may run on, or its CPU quota rounded up if that is less."""
+    return min([len(os.sched_getaffinity(0)), *map(math.ceil, _quotas())])
+
+
+def gpu_devices() -> list[str]:
+    """Return the device files of the NVIDIA GPUs that this process may open."""
+    return sorted(file.name for file in _ROOT.glob("dev/nvidia[0-9]*") if os.access(file, os.R_OK | os.W_OK))
+
+
+def listed_gpus() -> list[str] | None:
+    """Return the GPUs that CUDA_VISIBLE_DEVICES names; None if it is not set."""
+    listed = os.environ.get("CUDA_VISIBLE_DEVICES")
+    if listed is None:
+        return None
+    # CUDA ignores the first entry that names no device, such as -1, and all that follow.
+    entries = map(str.strip, listed.split(","))
+    return list(takewhile(lambda entry: entry.isdecimal() or entry.startswith(("GPU-", "MIG-")), entries))
+
+
+def visible_gpus() -> int:
+    """Return the number of NVIDIA GPUs that this process sees, without loading a driver or a framework."""
+    listed = listed_gpus()
+    return len(gpu_devices() if listed is None else listed)
+
+
+def automatic_processes() -> int:
+    """Return how many processes can compute at the same time: one for each GPU, or else one for each core."""
+    return visible_gpus() or usable_cores()
+
+
+def _quotas() -> Iterator[float]:
+    """Yield the CPU quota, in cores, of each control group that limits this process."""
+    for line in _read(_ROOT / "proc/self/cgroup").splitlines():
+        _, controllers, path = line.split(":", 2)
+        if not controllers:
+            mount, files = "sys/fs/cgroup", ["cpu.max"]
+        elif "cpu" in controllers.split(","):
+            mount, files = "sys/fs/cgroup/cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
+        else:
+            continue
+        # A parent's quota applies too. A container may see its own group as the root, whatever the path says.
+        group = PurePosixPath(path.lstrip("/"))
+        for folder in (group, *group.parents):
+            words = " ".join(_read(_ROOT / mount / folder / file) for file in files).split()
+            # Without a limit, the quota is "max" or -1.
+            if len(words) == 2 and all(word.isdecimal() and int(word) > 0 for word in words):
+                yield int(words[0]) / int(words[1])
+
+
+def _read(file: Path) -> str:
+    try:
+        return file.read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return ""

@@ -1,0 +1,148 @@
+"""The signals that end a process. Every program of this package installs its handlers through this module."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from types import FrameType
+from typing import Any
+
+#: A scheduler sends SIGTERM, Ctrl-C sends SIGINT, and a terminal that closes sends SIGHUP.
+ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+
+log = logging.getLogger(__name__)
+
+
+def handle(number: signal.Signals, handler: Callable[[int, FrameType | None], Any]) -> None:
+    """Install a handler, unless the process was started with the signal ignored.
+
+    `nohup` ignores SIGHUP, and a shell script ignores SIGINT for its background processes.
+    """
+    if signal.getsignal(number) is not signal.SIG_IGN:
+        signal.signal(number, handler)
+
+
+def on_end(act: Callable[[], object]) -> None:
+    """Call `act` in the running event loop when a signal asks the process to end. Ignored signals stay ignored."""
+    for number in ENDING:
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            asyncio.get_running_loop().add_signal_handler(number, act)
+
+
+class SignalGuard:
+    """Delays the handlers of `ENDING` while the main thread is inside `with guard`, so that updates stay atomic.
+
+    The guard is active only inside `installed`. Entering it makes no system call.
+    """
+
+    def __init__(self) -> None:
+        self._depth = 0
+        self._delayed: list[Callable[[], object]] = []
+
+    def __enter__(self) -> None:
+        self._depth += 1
+
+    def __exit__(self, *_: object) -> None:
+        self._depth -= 1
+        while self._delayed and not self._depth:
+            self._delayed.pop(0)()
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """Put the guard in front of the program's handlers until the block ends."""
+        is_main = threading.current_thread() is threading.main_thread()
+        handlers = {number: each for number in ENDING if is_main and callable(each := signal.getsignal(number))}
+
+        def guarded(number: int, frame: FrameType | None) -> None:
+            handler = partial(handlers[signal.Signals(number)], number, frame)
+            if self._depth:
+                self._delayed.append(handler)
+            else:
+                handler()
+
+        try:
+            for number in handlers:
+                signal.signal(number, guarded)
+            yield
+        finally:
+            for number, handler in handlers.items():
+                # A debugger may have installed its own handler meanwhile.
+                if signal.getsignal(number) is guarded:
+                    signal.signal(number, handler)
+
+
+def exit_now(status: int) -> None:
+    """End the process without waiting for threads, such as one that is still computing a step."""
+    logging.shutdown()
+    sys.stdout.flush()
+    os._exit(status)
+
+
+class Terminated(KeyboardInterrupt):
+    """The process received SIGTERM or SIGHUP, often from a scheduler that will start it again.
+
+    Local processes are stopped, as after Ctrl-C, but the job of a running server continues.
+    """
+
+    def __init__(self, number: int) -> None:
+        super().__init__(signal.Signals(number).name)
+        self.number = number
+
+
+class CtrlC:
+    """A context manager in which the first Ctrl-C does not raise `KeyboardInterrupt`, but sets `is_pressed`.
+
+    If the program has its own handler, as the `paramserver` commands do, that handler stays in place.
+
+    Args:
+        has_model: returns whether there is a model to keep. Without one, the first Ctrl-C raises.
+    """
+
+    def __init__(self, has_model: Callable[[], bool]) -> None:
+        self._has_model = has_model
+        self._is_installed = False
+        self.is_pressed = False
+
+    def __enter__(self) -> None:
+        is_main = threading.current_thread() is threading.main_thread()
+        self._is_installed = is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        if self._is_installed:
+            signal.signal(signal.SIGINT, self._press)
+
+    def __exit__(self, *_: object) -> None:
+        if self._is_installed:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+
+    def _press(self, number: int, frame: FrameType | None) -> None:
+        if self.is_pressed or not self._has_model():
+            signal.default_int_handler(number, frame)
+        self.is_pressed = True
+        log.warning("Ctrl-C: training stops after this step and returns the model so far; press again to interrupt")
+
+
+@contextmanager
+def exit_on_sigterm() -> Iterator[None]:
+    """Let SIGTERM interrupt the block, which can then save its run or remove its temporary files. Then exit."""
+    is_main = threading.current_thread() is threading.main_thread()
+    if not is_main or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
+        yield
+        return
+
+    def interrupt(number: int, _frame: FrameType | None) -> None:
+        # Not `SystemExit`, which counts as an error of the model if it comes from the user's code.
+        raise Terminated(number)
+
+    signal.signal(signal.SIGTERM, interrupt)
+    try:
+        yield
+    except Terminated as error:
+        sys.exit(128 + error.number)
+    finally:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)

@@ -1,0 +1,1 @@
+"""How tensors are laid out, divided among servers, hashed and compressed."""

@@ -1,0 +1,72 @@
+"""`wire.pull` with 8 or 4 bits. They are too few for θ, but enough for the change that one update makes.
+
+The server rounds its own update, so θ is the same on the server and on every worker. A worker that has the previous
+version receives the encoded change. All others receive θ in full precision, or read it in shared memory.
+
+In a user's loop, the vector is the sum of one round and owes nothing to its previous version. Its change counts from 0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.codecs.codec import Codec, Origin
+from paramserver.wire.tensors.layout import GRID, Array, Layout
+
+#: Takes the place of the shards in an `Origin`, so that no gradient has the same random numbers.
+_SHARD, _SHARDS = 2**16 - 1, 2**16
+
+
+class Changes:
+    """Encodes and applies the changes of one server's part of θ, which starts at a multiple of the codec's block.
+
+    A change is the encodings of consecutive ranges of `GRID` values, back to back.
+    """
+
+    def __init__(self, job: Job, part: Layout, codec: Codec) -> None:
+        self._seed, self._part, self._codec = job.train.seed, part, codec
+        self._is_from_zero = job.is_loop
+        self.nbytes = part.size // GRID * codec.nbytes(GRID) + codec.nbytes(part.size % GRID)
+
+    def fits(self, held: int | None, version: int) -> bool:
+        """Return whether a worker that has the version `held` can apply the change that has led to `version`."""
+        return self._is_from_zero or held == version - 1
+
+    def base(self, theta: Array) -> Array:
+        """Return a new array with the values from which the next change counts."""
+        return np.zeros_like(theta) if self._is_from_zero else theta.copy()
+
+    @np.errstate(over="ignore", invalid="ignore")
+    def round(self, theta: Array, base: Array, version: int) -> Array | None:
+        """Round the change from `base` to `theta` in place, and return its bytes; None if it is not finite."""
+        coded = np.empty(self.nbytes, np.uint8)
+        for place, data in self._ranges(coded):
+            origin = Origin(self._seed, _SHARD, version, self._part.start + place.start, _SHARDS)
+            if not self._codec.encode(theta[place] - base[place], data, origin):
+                return None
+        theta[:] = base
+        self.apply(coded, theta)
+        return coded
+
+    @np.errstate(over="ignore", invalid="ignore")
+    def apply(self, coded: Array, theta: Array) -> None:
+        """Bring `theta` to the next version.
+
+        Raises:
+            TensorError: if the bytes are not a valid encoding.
+        """
+        if self._is_from_zero:
+            theta[:] = 0
+        scratch = np.empty(min(GRID, theta.size), np.float32)
+        for place, data in self._ranges(coded):
+            change = scratch[: place.stop - place.start]
+            self._codec.decode(data.data, change)
+            theta[place] += change
+
+    def _ranges(self, coded: Array) -> Iterator[tuple[slice, Array]]:
+        length, size = self._codec.nbytes(GRID), self._part.size
+        for number, start in enumerate(range(0, size, GRID)):
+            yield slice(start, min(start + GRID, size)), coded[number * length : (number + 1) * length]

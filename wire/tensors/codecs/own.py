@@ -1,0 +1,44 @@
+"""Encodes gradients with a user's compressor, see `paramserver.wire.job.methods`."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from paramserver.wire.errors import ModelError
+from paramserver.wire.job.methods import Compressor, checked, explained, generator
+from paramserver.wire.tensors.codecs.codec import Origin
+from paramserver.wire.tensors.layout import Array, Layout
+
+
+class OwnCompressor:
+    """Encodes and decodes the whole flat vector of a layout.
+
+    Both ends get the same random numbers, so randomly chosen positions need not be sent.
+    """
+
+    def __init__(self, layout: Layout, method: Compressor, name: str) -> None:
+        self._name, self._method, self._count = name, method, layout.size
+        #: Number of elements of the encoded vector.
+        self.size = self._encoded(np.zeros(layout.size, np.float32), Origin(0, 0, 0, 0)).size
+        if not 0 < self.size <= max(1, layout.size):
+            raise ModelError(f"{name}.encode returned {self.size} numbers; allowed are 1 to {layout.size}")
+
+    def encode(self, flat: Array, origin: Origin) -> Array:
+        """Return the encoded vector."""
+        coded = self._encoded(flat.copy(), origin)
+        return checked(coded, (self.size,), coded.dtype, f"{self._name}.encode")
+
+    def decode(self, coded: Array, out: Array, origin: Origin) -> None:
+        """Decode a vector to `out`."""
+        what = f"{self._name}.decode"
+        with explained(what):
+            found = self._method.decode(coded, self._count, _generator(origin))
+        out[:] = checked(found, out.shape, out.dtype, what)
+
+    def _encoded(self, flat: Array, origin: Origin) -> Array:
+        with explained(f"{self._name}.encode"):
+            return np.asarray(self._method.encode(flat, _generator(origin)), np.float32).reshape(-1)
+
+
+def _generator(origin: Origin) -> np.random.Generator:
+    return generator(origin.seed, origin.shard, origin.step)

@@ -1,0 +1,256 @@
+"""Embedding tables: which server has a row, and its initial values.
+
+All of this is computed from keys and the seed with 64-bit integers, so it is the same on every machine, in any order
+and for any number of servers. docs/embeddings.md has the formulas.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import JobError, RequestError, TensorError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.job.section import is_own
+from paramserver.wire.tensors.layout import MAX_NAME, Array
+
+#: int64, of any shape; some functions require sorted unique keys.
+Keys = NDArray[np.int64]
+Words = NDArray[np.uint64]
+
+#: Limits for tables from peers.
+MAX_TABLES = 1024
+#: The widest row and its key fit in a chunk of 1 MiB.
+MAX_DIM = 65_536
+
+_GAMMA = np.uint64(0x9E3779B97F4A7C15)
+_FIRST = np.uint64(0xBF58476D1CE4E5B9)
+_SECOND = np.uint64(0x94D049BB133111EB)
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    """A table of a model: rows of `dim` numbers by int64 key. Initial values are uniform in [−scale, scale).
+
+    The last `memory` numbers start at 0. They exist only in jobs with local steps, and only the model's `learn` method
+    sees them.
+
+    Raises:
+        RequestError: if a number is out of bounds.
+    """
+
+    dim: int
+    scale: float = 0.0
+    memory: int = 0
+
+    def __post_init__(self) -> None:
+        if isinstance(self.dim, bool) or not isinstance(self.dim, int) or not 1 <= self.dim <= MAX_DIM:
+            raise RequestError(f"a table has dim = {self.dim!r}; a whole number from 1 to {MAX_DIM} is expected")
+        if isinstance(self.scale, bool) or not isinstance(self.scale, int | float) or not 0 <= self.scale < math.inf:
+            raise RequestError(f"a table has scale = {self.scale!r}; a finite number of 0 or more is expected")
+        if isinstance(self.memory, bool) or not isinstance(self.memory, int) or not 0 <= self.memory < self.dim:
+            raise RequestError(f"a table has memory = {self.memory!r}; a number from 0 to {self.dim - 1} is expected")
+
+
+class TableRows(NamedTuple):
+    """Rows of a table, shape (n, dim), and their keys, shape (n,)."""
+
+    keys: Keys
+    rows: Array
+    #: The version of each row's last update, int64, shape (n,); None unless the job can remove rows.
+    versions: Array | None = None
+
+    def take(self, places: slice | Array) -> TableRows:
+        """Return some of the rows."""
+        return TableRows(self.keys[places], self.rows[places], None if self.versions is None else self.versions[places])
+
+    def in_order(self) -> TableRows:
+        """Return the rows sorted by key; the same arrays if they are sorted already."""
+        return self if ascending(self.keys) else self.take(np.argsort(self.keys))
+
+    def tensors(self, table: str) -> dict[str, Array]:
+        """Return the rows as tensors of θ."""
+        names = (*tensor_names(table), versions_name(table))
+        return {name: values for name, values in zip(names, self, strict=True) if values is not None}
+
+    @property
+    def row_bytes(self) -> int:
+        """Bytes that each row takes in a payload."""
+        return 8 + self.rows.itemsize * int(self.rows.shape[1]) + 8 * (self.versions is not None)
+
+    def payload(self) -> bytes:
+        """Return the wire form: all keys, then all rows, then all versions."""
+        return b"".join(values.tobytes() for values in self if values is not None)
+
+
+def read_rows(
+    message: pb.PushRows | pb.Initial | pb.TableChunk, payload: bytes | memoryview, dim: int, dtype: np.dtype[Any]
+) -> TableRows:
+    """Return views of the rows in the payload of a message. The keys are not checked.
+
+    Raises:
+        TensorError: if the payload has the wrong size.
+    """
+    count, has_versions = message.count, not isinstance(message, pb.PushRows) and message.has_versions
+    end, size = count * (8 + dim * dtype.itemsize), memoryview(payload).nbytes
+    if size != (expected := end + 8 * count * has_versions):
+        raise TensorError(f"{size} bytes came for {count} rows of table {message.table}, not {expected}")
+    rows = np.frombuffer(payload, dtype, count * dim, 8 * count).reshape(count, dim)
+    versions = np.frombuffer(payload, "<i8", count, end) if has_versions else None
+    return TableRows(np.frombuffer(payload, "<i8", count), rows, versions)
+
+
+def joined(parts: Sequence[TableRows]) -> TableRows:
+    """Concatenate one or more parts of a table."""
+    versions = [part.versions for part in parts if part.versions is not None]
+    return TableRows(
+        np.concatenate([part.keys for part in parts]),
+        np.concatenate([part.rows for part in parts]),
+        np.concatenate(versions) if len(versions) == len(parts) else None,
+    )
+
+
+def check_tables(tables: Mapping[str, Table], tensors: Iterable[str]) -> None:
+    """Check the tables of a job and their names.
+
+    Raises:
+        RequestError: if there are too many, or a name is invalid or used twice.
+    """
+    if len(tables) > MAX_TABLES:
+        raise RequestError(f"{len(tables)} tables; allowed are {MAX_TABLES}")
+    taken = set(tensors)
+    for name in tables:
+        if not 1 <= len(name) <= MAX_NAME:
+            raise RequestError(f"table name {name[:40]!r} has {len(name)} characters, allowed are 1 to {MAX_NAME}")
+        for own in (name, *tensor_names(name), versions_name(name)):
+            if own in taken:
+                raise RequestError(f"table {name!r} and a tensor of the parameters are both named {own!r}")
+            taken.add(own)
+
+
+def check_job(job: Job, tables: Iterable[str]) -> None:
+    """Check that a job has no option that its tables, given by name, do not support.
+
+    Raises:
+        JobError: naming the key.
+    """
+    train, optimizer = job.train, job.optimizer
+    wrong = {
+        "privacy, which must hide the rows that a batch looks up,": job.privacy is not None,
+        f"train.local_steps = {train.local_steps} with local_update = 'gradient': 'difference' is expected; this": (
+            train.local_steps > 1 and train.local_update == "gradient"
+        ),
+        f"train.aggregate = {train.aggregate!r}: 'mean' is expected": train.aggregate != "mean",
+        f"train.clip_shard_norm = {train.clip_shard_norm:g}": train.clip_shard_norm > 0,
+        f"train.refuse_norm = {train.refuse_norm:g}": train.refuse_norm > 0,
+        f"server.durability = {job.server.durability!r}": job.server.durability == "log",
+        f"wire.push = {job.wire.push!r}, which uses error feedback": job.wire.has_residual,
+        f"optimizer.name = {optimizer.name!r}, which needs whole tensors": (
+            optimizer.searches or is_own(optimizer.name)
+        ),
+    }
+    for what, found in wrong.items():
+        if found:
+            raise JobError(
+                f"{what} cannot be combined with a model that has tables, such as embeddings with sparse=True; see "
+                "docs/embeddings.md"
+            )
+    for name in sorted(optimizer.averaged(tables)):
+        raise JobError(
+            f"optimizer.groups: a group with average = true matches {name!r}, but the rows of a table cannot be "
+            "averaged: name only tensors in this group"
+        )
+
+
+def tables_to_proto(tables: Mapping[str, Table]) -> list[pb.Table]:
+    """Return the protobuf form."""
+    return [
+        pb.Table(name=name, dim=table.dim, scale=table.scale, memory=table.memory) for name, table in tables.items()
+    ]
+
+
+def tables_from_proto(described: Iterable[pb.Table], tensors: Iterable[str]) -> dict[str, Table]:
+    """Return the tables that a peer declares.
+
+    Raises:
+        TensorError: if they are out of bounds or names repeat.
+    """
+    described = list(described)
+    try:
+        tables = {table.name: Table(table.dim, table.scale, table.memory) for table in described}
+        if len(tables) < len(described):
+            raise RequestError(f"{len(described)} tables have {len(tables)} names")
+        check_tables(tables, tensors)
+    except RequestError as error:
+        raise TensorError(str(error)) from None
+    return tables
+
+
+def tensor_names(table: str) -> tuple[str, str]:
+    """Return the names of a table's keys and rows among the tensors of θ."""
+    return f"{table}.keys", f"{table}.rows"
+
+
+def versions_name(table: str) -> str:
+    """Return the name of `TableRows.versions` among the tensors of θ."""
+    return f"{table}.versions"
+
+
+def mix(words: Words) -> Words:
+    """Hash 64-bit words into a new array. The hash is a bijection, and every output bit depends on every input bit.
+
+    Source: Steele, Lea & Flood, "Fast Splittable Pseudorandom Number Generators", 2014, with the constants of
+    Stafford's variant 13 (the finalizer of SplitMix64).
+    """
+    mixed = words ^ (words >> np.uint64(30))
+    mixed *= _FIRST
+    mixed ^= mixed >> np.uint64(27)
+    mixed *= _SECOND
+    mixed ^= mixed >> np.uint64(31)
+    return mixed
+
+
+def initial_rows(seed: int, name: str, table: Table, keys: Keys, dtype: np.dtype[Any]) -> Array:
+    """Return the rows of these keys (shape (n,)) before their first update, shape (n, dim).
+
+    Column c of a row is word c of a SplitMix64 stream that starts at a hash of seed, table name and key, scaled to
+    [−scale, scale). The last `memory` columns are 0.
+    """
+    rows = np.zeros((keys.size, table.dim), dtype)
+    random = table.dim - table.memory
+    if not table.scale:
+        return rows
+    digest = hashlib.blake2b(f"{seed}/{name}".encode(), digest_size=8).digest()
+    own = np.frombuffer(digest, "<u8").astype(np.uint64)
+    counters = np.arange(1, random + 1, dtype=np.uint64) * _GAMMA
+    words = mix(mix(keys.view(np.uint64) ^ own)[:, None] + counters)
+    # 53 bits are exact in float64: the only rounding is the last one, to the table's dtype.
+    rows[:, :random] = ((words >> np.uint64(11)) * 2.0**-52 - 1.0) * table.scale
+    return rows
+
+
+def read_keys(payload: memoryview, count: int) -> Keys:
+    """Return a copy of the first `count` keys of a payload, after checking that they are strictly ascending.
+
+    Raises:
+        TensorError: if the payload is too short, or the keys are not strictly ascending.
+    """
+    if not 0 < 8 * count <= payload.nbytes:
+        raise TensorError(f"{payload.nbytes} bytes cannot hold {count} keys; 1 key or more of 8 bytes is expected")
+    keys = np.frombuffer(payload, "<i8", count).astype(np.int64)
+    if not ascending(keys):
+        place = int(np.flatnonzero(keys[1:] <= keys[:-1])[0])
+        raise TensorError(f"key {keys[place + 1]} follows {keys[place]}; keys must be strictly ascending")
+    return keys
+
+
+def ascending(keys: Keys) -> bool:
+    """Return whether keys, shape (n,), are sorted and unique."""
+    return bool((keys[1:] > keys[:-1]).all())

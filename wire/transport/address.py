@@ -1,0 +1,186 @@
+"""Addresses of servers, and reasons why a server does not answer."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from paramserver.wire.errors import RequestError, Unreachable
+from paramserver.wire.security.keys import use_key_beside
+
+DEFAULT_PORT = 50051
+DEFAULT_SERVER = f"127.0.0.1:{DEFAULT_PORT}"
+
+_HOST_PORT = re.compile(r"(?P<host>\[[0-9A-Fa-f:.]+(%[\w.\-]+)?\]|[A-Za-z0-9_.\-]+):(?P<port>[0-9]+)")
+
+#: Where a server is: `host:port`, `unix:PATH`, `@FILE` for a file that contains the address, or a function that returns
+#: the address. Files are read and functions called again before each attempt to connect, so the server may move. A
+#: function may wait until the server is there; the timeouts of clients do not include this time.
+Server = str | Callable[[], str]
+
+#: How long `likely_cause` waits for an answer.
+_PROBE_S = 1.0
+
+
+def fault_of(address: str, lowest_port: int = 1) -> str:
+    """Return what is wrong with an address; empty if it is `host:port`, `[ipv6]:port` or `unix:PATH`."""
+    if address.startswith("unix:") and len(address) > len("unix:"):
+        return ""
+    match = _HOST_PORT.fullmatch(address)
+    if match is not None:
+        fits = lowest_port <= int(match["port"]) <= 65535
+        return "" if fits else f"the port must be a number from {lowest_port} to 65535"
+    scheme, found, rest = address.partition("://")
+    hint = ""
+    if found:
+        hint = f"; leave out '{scheme}://', as in {rest.rstrip('/')!r}"
+    elif re.fullmatch(r"[A-Za-z0-9_.\-]+:?", address):
+        hint = f"; the port is missing, as in '{address.rstrip(':')}:{DEFAULT_PORT}'"
+    elif address.count(":") > 1 and re.fullmatch(r"\[?[0-9A-Fa-f:.]+\]?", address):
+        hint = f"; an IPv6 address needs brackets and a port, as in '[::1]:{DEFAULT_PORT}'"
+    return f"allowed are 'host:port' and 'unix:PATH'{hint}"
+
+
+def check_address(address: str) -> str:
+    """Return the address if it is valid, see `fault_of`.
+
+    Raises:
+        RequestError: if it is not.
+    """
+    if fault := fault_of(address):
+        raise RequestError(f"address {address!r}: {fault}")
+    return address
+
+
+def check_addresses(text: str) -> list[str]:
+    """Return the addresses of a list such as `coordinator:50051,other:50051`.
+
+    Raises:
+        RequestError: if one of them is invalid.
+    """
+    return [check_address(address) for address in text.split(",")]
+
+
+def addresses_of(server: Server) -> list[str]:
+    """Return the current address of a server; if several servers share θ, all of them, the coordinator first.
+
+    If the address file is that of a run, further connections to its server use the run's key.
+
+    Raises:
+        RequestError: if an address is invalid.
+        Unreachable: if the file is missing or empty, or the function returns an empty string.
+    """
+    text = server() if callable(server) else server
+    if not text and callable(server):
+        raise Unreachable("the address of the server is not known yet")
+    if text.startswith("@"):
+        file = Path(text.removeprefix("@"))
+        try:
+            text = file.read_text(encoding="utf-8", errors="replace").strip()
+        except OSError as error:
+            raise Unreachable(f"there is no server address in {file}: {error.strerror}") from None
+        if not text:
+            raise Unreachable(f"there is no server address in {file}: the file is empty")
+        for address in check_addresses(text):
+            use_key_beside(file, address)
+    return check_addresses(text)
+
+
+def split_address(address: str) -> tuple[str, int]:
+    """Return the host, without brackets, and the port of a TCP address."""
+    host, _, port = address.rpartition(":")
+    return host.removeprefix("[").removesuffix("]"), int(port)
+
+
+def join_address(host: str, port: int | str) -> str:
+    """Return `host:port`, with brackets around an IPv6 address."""
+    return f"[{host}]:{port}" if ":" in host and not host.startswith("[") else f"{host}:{port}"
+
+
+def port_of(address: str) -> int:
+    """Return the port of an address; 0 for a Unix socket."""
+    return 0 if address.startswith("unix:") else split_address(address)[1]
+
+
+def likely_cause(address: str) -> str:
+    """Return why no server answers at an address and what to do; empty if unknown.
+
+    This looks up the name and tries to connect for up to a second.
+    """
+    if address.startswith("unix:"):
+        return "" if _exists(address.removeprefix("unix:")) else "there is no such socket on this machine"
+    host, port = split_address(address)
+    try:
+        socket.create_connection((host, port), _PROBE_S).close()
+    except socket.gaierror as error:
+        return _unknown(host, error)
+    except ConnectionRefusedError:
+        if is_loopback(address):
+            return (
+                "no server listens there; if you stopped it, start it again with the same --listen and --state, or "
+                f"start a new one with: paramserver serve --listen {address}"
+            )
+        return (
+            f"no server listens on port {port} there, or it listens on 127.0.0.1, which only its own machine reaches; "
+            f"start it there with --listen 0.0.0.0:{port}, and with the same --state if it ran before"
+        )
+    except TimeoutError:
+        return f"{host} does not answer; is the address right, and does a firewall let port {port} through?"
+    except OSError as error:
+        return str(error.strerror or error)
+    return ""
+
+
+def check_name(address: str) -> None:
+    """Look up the host of an address.
+
+    Raises:
+        Unreachable: if the name is unknown.
+    """
+    if not address.startswith("unix:"):
+        host, port = split_address(address)
+        try:
+            socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        except socket.gaierror as error:
+            raise Unreachable(f"no server answers at {address}: {_unknown(host, error)}") from None
+
+
+def reached_at(address: str) -> str:
+    """Return the address that clients use for a server that listens at `address`, such as `0.0.0.0:50051`."""
+    host, _, port = address.rpartition(":")
+    return join_address(own_host(), port) if host in ("0.0.0.0", "[::]") else address
+
+
+def own_host() -> str:
+    """Return the IP address of this machine's name, or the name if other machines have to look it up themselves.
+
+    Other containers often do not know the name of this one. If the name has several addresses, the name is returned
+    too, because only the other machine can find out which one it reaches. IPv6 counts only if there is no IPv4 address.
+    """
+    name = socket.gethostname()
+    for family in (socket.AF_INET, socket.AF_INET6):
+        with suppress(OSError):
+            found = {ipaddress.ip_address(entry[4][0]) for entry in socket.getaddrinfo(name, None, family)}
+            # Debian gives the machine's own name a loopback address.
+            if usable := [each for each in found if not each.is_loopback and not each.is_link_local]:
+                return str(usable[0]) if len(usable) == 1 else name
+    return name
+
+
+def is_loopback(address: str) -> bool:
+    """Return whether only this machine can connect to `host:port`."""
+    found = socket.getaddrinfo(*split_address(address), type=socket.SOCK_STREAM)
+    return all(ipaddress.ip_address(entry[4][0]).is_loopback for entry in found)
+
+
+def _unknown(host: str, error: socket.gaierror) -> str:
+    return f"this machine does not know the name {host!r} ({error.strerror})"
+
+
+def _exists(path: str) -> bool:
+    with socket.socket(socket.AF_UNIX) as probe:
+        return probe.connect_ex(path) == 0

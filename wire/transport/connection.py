@@ -1,0 +1,54 @@
+"""A connected socket, as a data channel reads and writes it. `encrypted` has the same for other machines."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+
+
+class Connection(AbstractContextManager["Connection"]):
+    """A connected, non-blocking socket, which it owns; bytes are not encrypted."""
+
+    #: If true, `read` and `write` cost processor time, and `read` returns at most one record.
+    is_encrypted = False
+    #: Number of bytes that must still arrive before `read` can return any.
+    missing = 1
+    #: Whether `read` has bytes to return even if the socket is empty.
+    has_leftover = False
+    #: Number of bytes that `write` has accepted but not sent yet.
+    unsent = 0
+
+    def __init__(self, connected: socket.socket) -> None:
+        self.socket = connected
+        self._descriptor = connected.fileno()
+        #: Number of bytes that were read from the socket, even if `read` has not returned them yet.
+        self.received = 0
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the socket."""
+        self.socket.close()
+
+    def write(self, buffers: Sequence[bytes | memoryview]) -> int:
+        """Send bytes from the start of `buffers`, and return how many were taken.
+
+        Raises:
+            BlockingIOError: if there is no room.
+            OSError: if the peer is gone.
+        """
+        return os.writev(self._descriptor, buffers) if buffers else 0
+
+    def read(self, room: memoryview) -> int:
+        """Fill `room` from its start, and return the number of bytes; 0 at the end.
+
+        Raises:
+            BlockingIOError: if nothing has arrived.
+            Unreachable: if the data was changed in transit.
+        """
+        count = os.readv(self._descriptor, [room])
+        self.received += count
+        return count

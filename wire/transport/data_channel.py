@@ -1,0 +1,417 @@
+"""Messages over a socket, a faster alternative to the gRPC stream.
+
+A message through gRPC passes between several threads, and its tensor is copied several times. Here a message costs only
+system calls: a tensor is sent from the array that holds it, and received directly into its destination. Each message is
+preceded by its length, 4 bytes, little-endian. A message of length 0 is a ping, see `pings`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import select
+import socket
+import struct
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
+
+import numpy as np
+
+from paramserver.wire.errors import ParamserverError, ProtocolError, Unreachable
+from paramserver.wire.system.cores import usable_cores
+from paramserver.wire.transport.connection import Connection
+from paramserver.wire.transport.framing import Data, InPlaceMessage, Message, SplitMessage
+from paramserver.wire.transport.pings import Pings
+
+#: Maximum length of a message, as on the gRPC stream.
+MAX_BYTES = 16 << 20
+
+_LENGTH = struct.Struct("<I")
+_LENGTH_BYTES = _LENGTH.size
+
+#: Messages longer than this get their own buffer; shorter ones are read several at a time.
+_LARGE = 1 << 15
+
+#: Maximum number of bytes that are read or written before other tasks of the event loop run.
+_TURN = 1 << 22
+
+#: The kernel reports a large message once this many bytes of it have arrived, or a quarter if that is more. Otherwise
+#: it would wake the process for every packet.
+_WORTH_READING = 1 << 20
+
+#: Number of messages in one system call, which takes up to 1024 buffers.
+_BATCH = 64
+
+#: A thread sends answers of at least this many bytes, so that the kernel copies for several workers at once. For
+#: smaller answers the threads would mostly wait for the interpreter lock.
+_BULK = 1 << 23
+
+#: The same for encryption, which releases that lock. It also applies to messages that arrive, see `DataChannel`.
+_ENCRYPTED_BULK = 1 << 22
+
+#: How long a thread waits for a full socket before it gives way to other senders.
+_PATIENCE_MS = 5
+
+_threads = ThreadPoolExecutor(min(4, usable_cores()), "data-channel")
+#: Separate, because a sender keeps its thread for a whole answer.
+_readers = ThreadPoolExecutor(min(4, usable_cores()), "decryption")
+
+#: After a data channel breaks, how long to wait for the gRPC stream to report the reason.
+GRACE_S = 2.0
+
+
+class DataChannel:
+    """Sends and receives messages over a connection, which it owns, in the running event loop.
+
+    Args:
+        connection: how bytes travel.
+        on_message: called with every message that arrives.
+        on_drained: called whenever everything in `outbox` has been sent.
+        on_failure: called once if the peer sends an invalid message, or if it is gone for `GRACE_S` seconds.
+            No message arrives after that.
+        reads_in_threads: decrypt large messages in threads, because the event loop serves other channels too.
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        on_message: Callable[[Data], None],
+        on_drained: Callable[[], None],
+        on_failure: Callable[[ParamserverError], None],
+        reads_in_threads: bool = False,
+    ) -> None:
+        self._connection = connection
+        self._descriptor = connection.socket.fileno()
+        self._on_message, self._on_drained, self._on_failure = on_message, on_drained, on_failure
+        self._loop = asyncio.get_running_loop()
+        #: Answers of one or more messages each. Call `flush` after adding one.
+        self.outbox: deque[Sequence[Message]] = deque()
+        #: The rest of the answer that is being sent, and how many bytes of its first message have been sent.
+        self._unsent: deque[Message] = deque()
+        self._sent = 0
+        self._waits_for_room = False
+        #: A thread is sending `_unsent`.
+        self._thread_sends = False
+        self._bulk = _ENCRYPTED_BULK if connection.is_encrypted else _BULK
+        self._reads_in_threads = reads_in_threads and connection.is_encrypted
+        #: A thread is filling `_large`.
+        self._thread_reads = False
+        #: Small messages are read to this buffer, of which the first `_filled` bytes are in use.
+        self._buffer = memoryview(bytearray(_LENGTH_BYTES + _LARGE))
+        #: Also counts the bytes of `_large`, while there is one.
+        self._filled = 0
+        #: A large message that is arriving, and the memory that receives the rest of it.
+        self._large: tuple[Data, memoryview] | None = None
+        #: Chooses the memory for a large message, given its beginning and its size; None: new memory.
+        self.allocate: Callable[[memoryview, int], InPlaceMessage | None] = lambda _beginning, _size: None
+        #: The kernel wakes this process once this many bytes have arrived.
+        self._low_water_mark = 1
+        self._stopped_reading = False
+        self._failing: asyncio.TimerHandle | None = None
+        #: None unless one of the ends has begun to send pings.
+        self._pings: Pings | None = None
+        self.closed = False
+        self._loop.add_reader(self._descriptor, self.read)
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether everything has been sent."""
+        return not self.outbox and not self._unsent and not self._connection.unsent
+
+    @property
+    def received(self) -> int:
+        """Number of bytes that have arrived."""
+        return self._connection.received
+
+    @property
+    def is_open(self) -> bool:
+        """Whether messages may still arrive."""
+        return not self._stopped_reading
+
+    def expect_answers(self) -> None:
+        """Send pings from now on, and fail if the peer does not answer them. It must support pings."""
+        self._pings = Pings(self, expects_answers=True)
+        # The peer answers only after a first ping, which could otherwise wait behind a long upload.
+        self.send(b"")
+
+    def fail(self, error: ParamserverError) -> None:
+        """Stop reading, and tell the owner."""
+        self._stop_reading()
+        self._on_failure(error)
+
+    def send(self, message: Message) -> None:
+        """Send a message after those in `outbox`; never waits."""
+        self.outbox.append((message,))
+        self.flush()
+
+    def flush(self) -> None:
+        """Send as much as the socket takes now; the rest is sent in the background."""
+        if self._waits_for_room or self._thread_sends or self.closed:
+            return
+        try:
+            while not self.is_drained:
+                if not self._unsent and self.outbox:
+                    self._unsent.extend(self.outbox.popleft())
+                    if self._send_small():
+                        continue
+                if sum(map(len, self._unsent)) >= self._bulk:
+                    self._thread_sends = True
+                    self._loop.run_in_executor(_threads, self._send_in_thread).add_done_callback(self._on_thread_done)
+                    return
+                self._count_sent(self._connection.write(self._next_buffers()))
+        except BlockingIOError:
+            self._wait_for_room()
+            return
+        except OSError:
+            self._give_up()
+        self._on_drained()
+
+    def _send_small(self) -> bool:
+        """Try the fast path for the commonest answer, a single small message; return whether all of it was sent."""
+        first, *others = _parts(self._unsent[0])
+        if others or len(self._unsent) > 1:
+            return False
+        self._sent = self._connection.write([first])
+        if self._sent < len(first):
+            return False
+        self._unsent.clear()
+        self._sent = 0
+        return True
+
+    def _wait_for_room(self) -> None:
+        self._waits_for_room = True
+        self._loop.add_writer(self._descriptor, self._on_room)
+
+    def _on_room(self) -> None:
+        self._loop.remove_writer(self._descriptor)
+        self._waits_for_room = False
+        self.flush()
+
+    def _give_up(self) -> None:
+        """Drop what is unsent: the peer is gone."""
+        self.outbox.clear()
+        self._unsent.clear()
+        self._on_peer_gone()
+
+    def _send_in_thread(self) -> None:
+        """Send `_unsent`.
+
+        Raises:
+            BlockingIOError: if the socket stays full.
+            OSError: if the peer is gone.
+        """
+        room = select.poll()
+        room.register(self._descriptor, select.POLLOUT)
+        while (self._unsent or self._connection.unsent) and not self.closed:
+            try:
+                self._count_sent(self._send_first(self._unsent[0]) if self._unsent else self._connection.write([]))
+            except BlockingIOError:
+                if not room.poll(_PATIENCE_MS):
+                    raise
+
+    def _send_first(self, message: Message) -> int:
+        if not isinstance(message, SplitMessage):
+            return self._connection.write(_skip(_parts(message), self._sent))
+        with message.lock:
+            return self._connection.write(_skip(_parts(message), self._sent))
+
+    def _on_thread_done(self, sending: asyncio.Future[None]) -> None:
+        self._thread_sends = False
+        if self.closed:
+            self._release()
+            return
+        error = sending.exception()
+        if isinstance(error, BlockingIOError):
+            self._wait_for_room()
+        elif error is None:
+            self.flush()
+        else:
+            self._give_up()
+            self._on_drained()
+
+    def _next_buffers(self) -> list[bytes | memoryview]:
+        """Return the unsent bytes of the next messages, up to about `_TURN`."""
+        parts: list[bytes | memoryview] = []
+        size = -self._sent
+        for message in islice(self._unsent, _BATCH):
+            parts += _parts(message)
+            size += len(message)
+            if size >= _TURN:
+                break
+        return _skip(parts, self._sent)
+
+    def _count_sent(self, count: int) -> None:
+        self._sent += count
+        while self._unsent and self._sent >= (size := _LENGTH_BYTES + len(self._unsent[0])):
+            self._sent -= size
+            self._unsent.popleft()
+
+    def read(self) -> None:
+        """Read what has arrived. The event loop calls this too."""
+        total = 0
+        # The event loop would not report what is left of a record.
+        while (total < _TURN or self._connection.has_leftover) and not (self._stopped_reading or self._thread_reads):
+            target = self._buffer if self._large is None else self._large[1]
+            if self._reads_in_threads and len(target) >= _ENCRYPTED_BULK:
+                self._thread_reads = True
+                self._loop.remove_reader(self._descriptor)
+                self._loop.run_in_executor(_readers, self._read_in_thread, target).add_done_callback(self._on_read)
+                return
+            room = len(target) - self._filled
+            try:
+                count = self._connection.read(target[self._filled :])
+            except BlockingIOError:
+                break
+            except Unreachable as error:
+                self.fail(error)
+                return
+            except OSError:
+                count = 0
+            if not count:
+                self._on_peer_gone()
+                break
+            total += count
+            self._filled += count
+            if self._large is None:
+                self._take_small_messages()
+            elif self._filled == len(target):
+                self._end_large()
+            if count < room and not self._connection.is_encrypted:
+                # The socket is most likely empty. If not, the event loop calls again.
+                break
+        if not (self._stopped_reading or self._thread_reads):
+            self._set_low_water_mark()
+
+    def _read_in_thread(self, target: memoryview) -> None:
+        """Fill the rest of a large message.
+
+        Raises:
+            BlockingIOError: if the rest has not arrived yet.
+            OSError: if the peer is gone.
+            Unreachable: if the data was changed in transit.
+        """
+        while self._filled < len(target) and not self.closed:
+            if not (count := self._connection.read(target[self._filled :])):
+                raise ConnectionError
+            self._filled += count
+
+    def _on_read(self, reading: asyncio.Future[None]) -> None:
+        self._thread_reads = False
+        error = reading.exception()
+        if self._stopped_reading:
+            self._release()
+            return
+        self._loop.add_reader(self._descriptor, self.read)
+        if error is None:
+            self._end_large()
+            self.read()
+        elif isinstance(error, BlockingIOError):
+            self._set_low_water_mark()
+        elif isinstance(error, Unreachable):
+            self.fail(error)
+        else:
+            self._on_peer_gone()
+
+    def _end_large(self) -> None:
+        assert self._large is not None
+        message, self._large, self._filled = self._large[0], None, 0
+        self._on_message(message)
+
+    def _set_low_water_mark(self) -> None:
+        mark = 1
+        if self._large is not None and self._connection.is_encrypted:
+            mark = self._connection.missing
+        elif self._large is not None:
+            size = len(self._large[1])
+            mark = min(max(_WORTH_READING, size // 4), size - self._filled)
+        if mark != self._low_water_mark:
+            self._low_water_mark = mark
+            self._connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, mark)
+
+    def _take_small_messages(self) -> None:
+        """Take the complete messages out of the buffer, and move the beginning of the next one to its front."""
+        buffer, start = self._buffer, 0
+        while self._filled - start >= _LENGTH_BYTES:
+            begin = start + _LENGTH_BYTES
+            (length,) = _LENGTH.unpack_from(buffer, start)
+            if length > MAX_BYTES:
+                self.fail(ProtocolError(f"received a message of {length} bytes; the maximum is {MAX_BYTES}"))
+                return
+            if begin + length > self._filled:
+                if length > _LARGE:
+                    self._begin_large(buffer[begin : self._filled], length)
+                    return
+                break
+            start = begin + length
+            if length:
+                self._on_message(buffer[begin:start].tobytes())
+            elif self._pings is None:
+                self._pings = Pings(self, expects_answers=False)
+            if self._stopped_reading:
+                return
+        self._filled -= start
+        if start and self._filled:
+            buffer[: self._filled] = bytes(buffer[start : start + self._filled])
+
+    def _begin_large(self, beginning: memoryview, length: int) -> None:
+        """Choose the memory for a large message, and copy into it the bytes that have already arrived."""
+        allocated = self.allocate(beginning, length)
+        if allocated is None:
+            target = np.empty(length, np.uint8).data
+            self._large = target, target
+        else:
+            target = allocated.payload
+            beginning = beginning[length - len(target) :]
+            self._large = allocated, target
+        self._filled = len(beginning)
+        target[: self._filled] = beginning
+
+    def _on_peer_gone(self) -> None:
+        """Stop reading, and fail after `GRACE_S` unless the owner, who may learn the reason by gRPC, closes first."""
+        self._stop_reading()
+        if self._failing is None:
+            error = Unreachable("the data channel's connection broke")
+            self._failing = self._loop.call_later(GRACE_S, self._on_failure, error)
+
+    def _stop_reading(self) -> None:
+        self._stopped_reading = True
+        self._loop.remove_reader(self._descriptor)
+
+    def close(self) -> None:
+        """Close the socket; unsent messages are dropped."""
+        if self.closed:
+            return
+        self.closed = True
+        self._stop_reading()
+        if self._failing is not None:
+            self._failing.cancel()
+        if self._pings is not None:
+            self._pings.stop()
+        self._loop.remove_writer(self._descriptor)
+        self._release()
+
+    def _release(self) -> None:
+        """Close the socket of a closed channel once no thread uses it."""
+        if self.closed and not (self._thread_sends or self._thread_reads):
+            self._connection.close()
+
+
+def _skip(parts: list[bytes | memoryview], count: int) -> list[bytes | memoryview]:
+    """Return the parts without their first `count` bytes."""
+    if not count:
+        return parts
+    rest: list[bytes | memoryview] = []
+    for part in parts:
+        if count < len(part):
+            rest.append(memoryview(part)[count:] if count else part)
+        count = max(0, count - len(part))
+    return rest
+
+
+def _parts(message: Message) -> list[bytes | memoryview]:
+    """Return the length of a message and its bytes, as buffers to send."""
+    length = _LENGTH.pack(len(message))
+    if isinstance(message, SplitMessage):
+        return [length + message.head, message.payload]
+    return [length + message] if len(message) <= _LARGE else [length, message]

@@ -1,0 +1,168 @@
+"""An encrypted connection for tensors.
+
+Data is sent in records: a length (4 bytes, little-endian), up to 1 MiB of data encrypted by AES-128-GCM
+(NIST SP 800-38D), and a tag of 16 bytes. The nonce is the number of the record, the length is authenticated, and each
+direction has keys of its own, a new one after every 2^16 records. Python's `ssl` and gRPC take at least twice the time
+for large tensors.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import struct
+from collections.abc import Sequence
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from paramserver.wire.errors import Unreachable
+from paramserver.wire.transport.connection import Connection
+
+Buffer = bytes | memoryview
+
+_LENGTH = struct.Struct("<I")
+_TAG_BYTES = 16
+#: Maximum data per record: small enough that one record is encrypted while the previous one is in transit.
+RECORD_BYTES = 1 << 20
+#: Number of records per key. That is 64 GiB at most, far below the limits of GCM.
+_RECORDS_A_KEY = 1 << 16
+
+
+class EncryptedConnection(Connection):
+    """A connection whose ends have the same `secret`; one of them is the server."""
+
+    is_encrypted = True
+
+    def __init__(self, connected: socket.socket, secret: bytes, is_server: bool) -> None:
+        super().__init__(connected)
+        self._send_keys = _Keys(secret, b"from the server" if is_server else b"from the worker")
+        self._receive_keys = _Keys(secret, b"from the worker" if is_server else b"from the server")
+        #: The record that is being sent, and what is left of it.
+        self._out = memoryview(bytearray(_LENGTH.size + RECORD_BYTES + _TAG_BYTES))
+        self._left = self._out[:0]
+        #: The record that is being received, and how many of its bytes have arrived.
+        self._in = memoryview(bytearray(_LENGTH.size + RECORD_BYTES + _TAG_BYTES))
+        self._count = 0
+        #: Decrypted data that did not fit in the reader's buffer.
+        self._decrypted = memoryview(b"")
+
+    @property
+    def unsent(self) -> int:  # type: ignore[override]
+        """Number of unsent bytes of the current record."""
+        return len(self._left)
+
+    @property
+    def missing(self) -> int:  # type: ignore[override]
+        """Number of missing bytes of the current record; 1 if its length is unknown."""
+        if self._count < _LENGTH.size:
+            return 1
+        return _LENGTH.size + int(_LENGTH.unpack_from(self._in)[0]) + _TAG_BYTES - self._count
+
+    @property
+    def has_leftover(self) -> bool:  # type: ignore[override]
+        """Whether a part of the last record has not been returned yet."""
+        return bool(self._decrypted)
+
+    def write(self, buffers: Sequence[Buffer]) -> int:
+        """Encrypt bytes from the start of `buffers` and send what there is room for; return how many were taken.
+
+        Raises:
+            BlockingIOError: if there is no room, not even for the rest of the previous record.
+            OSError: if nobody reads any more.
+        """
+        while self._left:
+            self._left = self._left[os.write(self._descriptor, self._left) :]
+        data = _first_bytes(buffers, RECORD_BYTES)
+        if data:
+            _LENGTH.pack_into(self._out, 0, len(data))
+            end = _LENGTH.size + len(data) + _TAG_BYTES
+            cipher, nonce = self._send_keys.next()
+            cipher.encrypt_into(nonce, data, bytes(self._out[: _LENGTH.size]), self._out[_LENGTH.size : end])
+            self._left = self._out[:end]
+            with contextlib.suppress(BlockingIOError):
+                self._left = self._left[os.write(self._descriptor, self._left) :]
+        return len(data)
+
+    def read(self, room: memoryview) -> int:
+        """Fill `room` from its start once a whole record has arrived, and return the number of bytes; 0 at the end.
+
+        Raises:
+            BlockingIOError: if no whole record has arrived.
+            Unreachable: if a record was changed in transit. The peer is not to blame, and a new connection helps.
+        """
+        if not self._decrypted:
+            size = self._receive()
+            if size == 0:
+                return 0
+            ciphertext = self._in[_LENGTH.size : size]
+            length = len(ciphertext) - _TAG_BYTES
+            # Large tensors are decrypted directly into their destination.
+            out = room[:length] if length <= len(room) else memoryview(bytearray(length))
+            self._decrypt(ciphertext, out)
+            self._count = 0
+            if length <= len(room):
+                return length
+            self._decrypted = out
+        count = min(len(room), len(self._decrypted))
+        room[:count] = self._decrypted[:count]
+        self._decrypted = self._decrypted[count:]
+        return count
+
+    def _receive(self) -> int:
+        """Read one record whole and return its size; 0 at the end."""
+        size = _LENGTH.size
+        while True:
+            if self._count >= _LENGTH.size:
+                (length,) = _LENGTH.unpack_from(self._in)
+                if not 0 < length <= RECORD_BYTES:
+                    raise Unreachable(f"received an encrypted record of {length} bytes; allowed: 1 to {RECORD_BYTES}")
+                size = _LENGTH.size + length + _TAG_BYTES
+            if self._count == size:
+                return size
+            count = super().read(self._in[self._count : size])
+            if not count:
+                return 0
+            self._count += count
+
+    def _decrypt(self, ciphertext: memoryview, out: memoryview) -> None:
+        cipher, nonce = self._receive_keys.next()
+        try:
+            cipher.decrypt_into(nonce, ciphertext, bytes(self._in[: _LENGTH.size]), out)
+        except InvalidTag:
+            raise Unreachable("an encrypted record was changed in transit or belongs to another connection") from None
+
+
+class _Keys:
+    """The keys of one direction, in the order of its records."""
+
+    def __init__(self, secret: bytes, direction: bytes) -> None:
+        self._secret, self._direction = secret, direction
+        self._records = 0
+
+    def next(self) -> tuple[AESGCM, bytes]:
+        """Return cipher and nonce of the next record."""
+        generation, number = divmod(self._records, _RECORDS_A_KEY)
+        if number == 0:
+            info = self._direction + generation.to_bytes(8, "little")
+            self._cipher = AESGCM(HKDF(SHA256(), 16, None, info).derive(self._secret))
+        self._records += 1
+        return self._cipher, number.to_bytes(12, "little")
+
+
+def _first_bytes(buffers: Sequence[Buffer], most: int) -> Buffer:
+    """Return up to `most` leading bytes as one buffer, without a copy if the first buffer is long enough."""
+    first = buffers[0] if buffers else b""
+    if len(first) >= most:
+        return memoryview(first)[:most]
+    if len(buffers) < 2:
+        return first
+    joined = bytearray()
+    for buffer in buffers:
+        joined += memoryview(buffer)[: most - len(joined)]
+        if len(joined) == most:
+            break
+    return bytes(joined)

@@ -1,0 +1,91 @@
+"""The version of the protocol, and the optional features of workers.
+
+A worker names its features in `Join.features`. It gets no job that needs a feature it lacks, since it would silently
+compute the wrong gradients or skip validation. Every key of a job needs a feature unless this module lists it, so a
+worker cannot ignore a key that was added after it was written.
+"""
+
+from __future__ import annotations
+
+from typing import get_args
+
+from paramserver.wire.job.schema import Job
+from paramserver.wire.job.section import is_own
+
+#: Rises whenever a worker that follows docs/wire-format.md would compute something else for the same job.
+#: tests/wire/test_protocol_version.py records what each version computes.
+PROTOCOL = 4
+
+#: Needed if the model declares embedding tables. There is no job key for it.
+TABLES = "tables"
+
+#: Needed for the training loop of a user. Ordinary workers do not have it.
+LOOP = "loop"
+
+#: The keys that every worker must implement.
+CORE_KEYS = (
+    "task.use",
+    "task.options",
+    "data.source",
+    "data.label",
+    "data.shards",
+    "data.batch_size",
+    "data.batch_of",
+    "data.standardize",
+    "train.seed",
+    "train.dtype",
+    "optimizer.name",
+)
+
+#: Keys that only the server or the client reads, and keys that are part of another key's feature.
+_WITHOUT_FEATURE = {
+    "task": "",
+    "data": "test validate_every",
+    "train": "mode backup_workers staleness max_delay staleness_scaling reduce aggregate trim byzantine "
+    "clip_shard_norm refuse_norm epochs steps local_learning_rate",
+    "optimizer": "learning_rate momentum nesterov weight_decay beta1 beta2 epsilon rho initial_accumulator l1 l2 beta "
+    "clip_norm schedule warmup_steps decay_steps decay_rate final_learning_rate groups",
+    "wire": "exact_every",
+}
+
+#: Each value of these keys is a feature, such as `wire.push=int8`. `own` stands for a class of the user.
+_BY_VALUE = ("train.local_update", "wire.push", "wire.pull")
+
+
+def _optional_keys(section: str) -> list[str]:
+    names = Job.model_fields[section].annotation.model_fields  # type: ignore[union-attr]
+    without = _WITHOUT_FEATURE[section].split()
+    return [name for name in names if name not in without and f"{section}.{name}" not in CORE_KEYS]
+
+
+def _feature(key: str, value: str) -> str:
+    return f"{key}={'own' if is_own(value) else value}" if key in _BY_VALUE else key
+
+
+def _features_of(section: str, name: str) -> list[str]:
+    key = f"{section}.{name}"
+    if key not in _BY_VALUE:
+        return [key]
+    field = Job.model_fields[section].annotation.model_fields[name]  # type: ignore[union-attr]
+    values = [value for value in get_args(field.annotation) if value != field.default]
+    return [f"{key}={value}" for value in (*values, *(["own"] if key == "wire.push" else ()))]
+
+
+_OPTIONAL = [(section, name) for section in _WITHOUT_FEATURE for name in _optional_keys(section)]
+
+#: All features. docs/wire-format-optional.md explains them.
+FEATURES = (*(feature for key in _OPTIONAL for feature in _features_of(*key)), "privacy", TABLES)
+
+#: The features of `Worker`. The others are left out, since the user's loop would have to implement them.
+OF_OWN_LOOP = tuple(each for each in FEATURES if not each.startswith(("train.local_", "optimizer.", "privacy")))
+
+
+def needed(job: Job, has_tables: bool = False) -> list[str]:
+    """Return the features that a worker needs for a job."""
+    given = job.non_defaults()
+    features = [
+        _feature(f"{section}.{name}", given[section][name])
+        for section, name in _OPTIONAL
+        if name in given.get(section, ())
+    ]
+    return features + ["privacy"] * (job.privacy is not None) + [TABLES] * has_tables + [LOOP] * job.is_loop

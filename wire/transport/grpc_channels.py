@@ -1,0 +1,111 @@
+"""Opens every gRPC channel and port of the product, with mutual TLS unless the process runs without a key."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import grpc
+
+from paramserver.wire.errors import RequestError
+from paramserver.wire.security.certificates import TLS_NAME, Certificate
+from paramserver.wire.security.keys import own_certificate
+from paramserver.wire.transport.progress import limit_unsent
+
+Options = Sequence[tuple[str, Any]]
+
+#: `http_proxy` in the environment is meant for web pages. A web proxy cannot carry this traffic.
+_ALWAYS = (("grpc.enable_http_proxy", 0),)
+
+#: Pings reveal a peer that has vanished without closing its connection. They are sent only while nothing arrives.
+PINGS = (
+    ("grpc.keepalive_time_ms", 5_000),
+    # Applies if TCP gets no answer either, as when a cable is pulled or the power fails.
+    ("grpc.keepalive_timeout_ms", 10_000),
+    # Detects a proxy or tunnel that still acknowledges TCP data but no longer forwards it. A sender's ping waits
+    # behind its own data, see `limit_unsent`.
+    ("grpc.http2.ping_timeout_ms", 25_000),
+    ("grpc.http2.max_pings_without_data", 0),
+    # gRPC would also send pings while it receives, to choose its window. On a slow link, their answers wait behind
+    # large messages for longer than any timeout. So the window is fixed.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", 8 << 20),
+    ("grpc.http2.max_frame_size", 4 << 20),
+)
+
+
+def open_channel(address: str, options: Options = ()) -> grpc.Channel:
+    """Return a channel to a server.
+
+    Raises:
+        RequestError: if this process has no key.
+    """
+    credentials, options = _credentials(address, options)
+    if credentials is None:
+        return grpc.insecure_channel(address, options)
+    return grpc.secure_channel(address, credentials, options)
+
+
+def open_async_channel(address: str, options: Options = ()) -> grpc.aio.Channel:
+    """Return a channel to a server, for the running event loop.
+
+    Raises:
+        RequestError: if this process has no key.
+    """
+    credentials, options = _credentials(address, options)
+    if credentials is None:
+        return grpc.aio.insecure_channel(address, options)
+    return grpc.aio.secure_channel(address, credentials, options)
+
+
+def add_port(server: grpc.Server | grpc.aio.Server, address: str, key_of: str = "") -> int:
+    """Make a server listen at an address once it is started; return the port, which is 1 for a Unix socket.
+
+    If the user changes the key, the server accepts the new one too, without a restart. With `key_of`, it has the
+    key that `use_key_for` has set for that address.
+
+    Raises:
+        RequestError: if this process has no key.
+        RuntimeError: if the address cannot be bound.
+    """
+    port = _bind(server, address, key_of)
+    limit_unsent(port, is_remote=False)
+    return port
+
+
+def _bind(server: grpc.Server | grpc.aio.Server, address: str, key_of: str) -> int:
+    own = own_certificate(key_of)
+    if own is None:
+        return server.add_insecure_port(address)
+    last = own
+
+    def changed() -> grpc.ServerCertificateConfiguration | None:
+        """Return what has changed since the last handshake, or None."""
+        nonlocal last
+        try:
+            now = own_certificate(key_of)
+        except RequestError:
+            # If the key file is unusable, the server continues with the last key.
+            return None
+        if now is None or now == last:
+            return None
+        last = now
+        return _configuration(now)
+
+    # The stubs do not know that None is allowed.
+    credentials = grpc.dynamic_ssl_server_credentials(_configuration(own), changed, True)  # type: ignore[arg-type]
+    return server.add_secure_port(address, credentials)
+
+
+def _configuration(own: Certificate) -> grpc.ServerCertificateConfiguration:
+    return grpc.ssl_server_certificate_configuration([(own.private_key, own.certificate)], own.authority)
+
+
+def _credentials(address: str, options: Options) -> tuple[grpc.ChannelCredentials | None, Options]:
+    own = own_certificate(address)
+    options = (*_ALWAYS, *options)
+    if own is None:
+        return None, options
+    credentials = grpc.ssl_channel_credentials(own.authority, own.private_key, own.certificate)
+    # Certificates carry one fixed name; a peer is authenticated by its key, not by its address.
+    return credentials, (*options, ("grpc.ssl_target_name_override", TLS_NAME))

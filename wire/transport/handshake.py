@@ -1,0 +1,63 @@
+"""Finds out whether a connection fails because the server has a different key."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import ssl
+
+from paramserver.wire.errors import RequestError
+from paramserver.wire.security.certificates import TLS_NAME
+from paramserver.wire.security.keys import KEY_VARIABLE, own_certificate
+from paramserver.wire.transport.address import split_address
+
+#: Longest wait for each answer of the server.
+_ANSWER_S = 1.0
+
+
+def check_key(address: str) -> None:
+    """Check that a server has this process's key. Do nothing if no server answers at the address.
+
+    Raises:
+        RequestError: if the server has a different key, or if only one side uses `--insecure`.
+    """
+    own = own_certificate(address)
+    context = ssl.create_default_context(cadata="" if own is None else own.authority.decode())
+    context.set_alpn_protocols(["h2"])
+    if own is None:
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    with contextlib.suppress(OSError), _connect(address) as connection:
+        try:
+            context.wrap_socket(connection, server_hostname=TLS_NAME).close()
+        except ssl.SSLCertVerificationError:
+            raise RequestError(
+                f"the server at {address} has a different key. If it is your server, run `paramserver key` on its "
+                f"machine, and set {KEY_VARIABLE} here to the key that it prints. If it belongs to a run of yours, "
+                "connect to @RUN_DIR/logs/server.address instead"
+            ) from None
+        except ssl.SSLError as error:
+            # Anything else may be a server that is shutting down.
+            if own is None or error.reason != "WRONG_VERSION_NUMBER":
+                return
+            raise RequestError(
+                f"the server at {address} runs without encryption, so it cannot prove that it has your key. If it "
+                "is your server, restart it without --insecure. To connect anyway, use --insecure here too"
+            ) from None
+        if own is None:
+            raise RequestError(
+                f"the server at {address} accepts only connections with its key. Connect without --insecure. If the "
+                f"server is on another machine, also set {KEY_VARIABLE} to the key that `paramserver key` prints there"
+            )
+
+
+def _connect(address: str) -> socket.socket:
+    if address.startswith("unix:"):
+        connection = socket.socket(socket.AF_UNIX)
+        connection.settimeout(_ANSWER_S)
+        try:
+            connection.connect(address.removeprefix("unix:"))
+        except OSError:
+            connection.close()
+            raise
+        return connection
+    return socket.create_connection(split_address(address), _ANSWER_S)

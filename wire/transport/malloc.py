@@ -1,0 +1,57 @@
+"""Settings of the memory allocator in a process that sends and receives tensors."""
+
+from __future__ import annotations
+
+import ctypes
+
+_M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -2, -3, -8
+#: An unlimited threshold. The largest number that fits the argument, 2 GiB, would be too small for a θ of that size.
+_NEVER = -1
+
+#: For the environment of a new process. glibc's thread cache keeps the bytes around an aligned tensor apart from it,
+#: which causes the gaps that `release_gaps` describes. It can only be turned off before the process starts.
+WITHOUT_GAPS = {"GLIBC_TUNABLES": "glibc.malloc.tcache_count=0"}
+
+_libc = ctypes.CDLL(None)
+#: The end of the heap when `release_gaps` last looked; None unless freed memory is kept.
+_heap_end: int | None = None
+
+
+def keep_freed_memory() -> None:
+    """Keep the memory of freed messages for the next message.
+
+    glibc returns large buffers to the kernel. The next buffer then costs a page fault per page, which takes longer than
+    filling it. With another C library this function does nothing.
+    """
+    global _heap_end
+    mallopt = getattr(_libc, "mallopt", None)
+    if mallopt is not None:
+        mallopt(_M_MMAP_THRESHOLD, 1 << 30)
+        mallopt(_M_TRIM_THRESHOLD, _NEVER)
+        mallopt(_M_TOP_PAD, 64 << 20)
+        # Other arenas would be returned to the kernel when they are empty.
+        mallopt(_M_ARENA_MAX, 1)
+    if hasattr(_libc, "malloc_trim"):
+        _libc.sbrk.restype, _libc.sbrk.argtypes = ctypes.c_size_t, [ctypes.c_ssize_t]
+        _heap_end = _libc.sbrk(0)
+
+
+def release_gaps() -> None:
+    """Return the gaps in the heap to the kernel, if the heap has grown since the last call.
+
+    To align a tensor, glibc needs a few bytes more than its size. So the gap that a freed tensor of PyTorch or JAX
+    leaves is often too small for the next one, and stays unused. The heap usually stops growing after a few steps, and
+    from then on this function does nothing.
+    """
+    global _heap_end
+    if _heap_end is not None and (end := _libc.sbrk(0)) != _heap_end:
+        _heap_end = end
+        # Keep the free end of the heap, or it would grow again in every step.
+        _libc.malloc_trim(ctypes.c_size_t(1 << 62))
+
+
+def release_free_memory() -> None:
+    """Return free memory to the kernel, for example at the end of a job."""
+    trim = getattr(_libc, "malloc_trim", None)
+    if trim is not None:
+        trim(0)

@@ -1,0 +1,134 @@
+"""Asks the kernel whether bytes move on a TCP connection, so that no deadline expires during a slow transfer.
+
+gRPC and encrypted connections report only complete messages, which can take minutes on a slow link. gRPC does not
+expose its sockets either, so they are found among the descriptors of this process. They are used by number through the
+C library, because a Python socket would own them. On systems other than Linux, no transfer is ever detected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import ipaddress
+import math
+import os
+import socket
+import struct
+import sys
+import time
+from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator
+from contextlib import asynccontextmanager, suppress
+from typing import NamedTuple
+
+#: Heartbeats and pings are not a transfer. They stay below this many bytes, plus this many per second.
+_IDLE_BYTES, _IDLE_BYTES_PER_S = 512, 100
+
+#: See `limit_unsent`.
+_UNSENT_BYTES = 1 << 17
+
+#: The start of `struct tcp_info` in linux/tcp.h: last_data_recv (ms ago), bytes_acked, bytes_received, rcv_ooopack.
+_TCP_INFO = struct.Struct("=52xI64xQQ88xI")
+
+#: Packets behind a lost one count as received only when it is resent, which takes seconds on a slow link. Until then,
+#: each counts as this many bytes.
+_OUT_OF_ORDER_BYTES = 200
+
+_libc = ctypes.CDLL(None)
+
+
+class End(NamedTuple):
+    """A socket of this process, and the IP address and port of one of its ends."""
+
+    descriptor: int
+    host: str
+    port: int
+
+
+def sockets(ports: Container[int], is_remote: bool = True) -> Iterator[End]:
+    """Yield the sockets of this process whose remote end, or else local end, has one of these ports."""
+    numbers: list[str] = []
+    with suppress(OSError):
+        numbers = os.listdir("/proc/self/fd") if sys.platform == "linux" else []
+    read_name = _libc.getpeername if is_remote else _libc.getsockname
+    name, size = ctypes.create_string_buffer(128), ctypes.c_uint()
+    for descriptor in map(int, numbers):
+        size.value = len(name)
+        if read_name(descriptor, name, ctypes.byref(size)) == 0 and (port := int.from_bytes(name.raw[2:4])) in ports:
+            family = int.from_bytes(name.raw[:2], sys.byteorder)
+            if family in (socket.AF_INET, socket.AF_INET6):
+                yield End(descriptor, plain_ip(name.raw[4:8] if family == socket.AF_INET else name.raw[8:24]), port)
+
+
+def plain_ip(host: str | bytes) -> str:
+    """Return an IP address without a zone. A dual-stack socket reports IPv4 addresses in IPv6 form."""
+    address = ipaddress.ip_address(host.partition("%")[0] if isinstance(host, str) else host)
+    return str(getattr(address, "ipv4_mapped", None) or address)
+
+
+def limit_unsent(port: int, is_remote: bool = True) -> None:
+    """Let the kernel hold only a few unsent bytes for `sockets` of a port. Those that a listener accepts inherit this.
+
+    By default it holds megabytes. A ping of gRPC would wait behind them for longer than its timeout.
+    """
+    value = ctypes.c_int(_UNSENT_BYTES)
+    for end in sockets((port,), is_remote):
+        option = socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT
+        _libc.setsockopt(end.descriptor, *option, ctypes.byref(value), ctypes.sizeof(value))
+
+
+class Meter:
+    """Watches the sockets whose descriptors `find` returns; with `counts_sent`, in both directions."""
+
+    def __init__(self, find: Callable[[], Iterable[int]], counts_sent: bool = False) -> None:
+        self._find, self._counts_sent = find, counts_sent
+        #: The bytes of each socket at the last reading: in order, and out of order.
+        self._counts: dict[int, tuple[int, int]] = {}
+        self._read_at = time.monotonic()
+
+    def idle_s(self) -> float:
+        """Return the seconds since bytes last arrived; infinity if there was no transfer since the last call."""
+        before, self._counts, now = self._counts, {}, time.monotonic()
+        least, self._read_at = _IDLE_BYTES + _IDLE_BYTES_PER_S * (now - self._read_at), now
+        idle_s = math.inf
+        for descriptor in self._find():
+            idle_ms, sent, received, packets = _read_info(descriptor)
+            counts = self._counts[descriptor] = received + sent * self._counts_sent, packets * _OUT_OF_ORDER_BYTES
+            earlier = before.get(descriptor, (0, 0))
+            if counts[1] - earlier[1] >= least:
+                idle_s = 0.0
+            elif counts[0] - earlier[0] >= least:
+                idle_s = min(idle_s, idle_ms / 1000)
+        return idle_s
+
+    def has_moved(self) -> bool:
+        """Return whether there was a transfer since the last reading."""
+        return self.idle_s() < math.inf
+
+
+@asynccontextmanager
+async def silence_limit(silence_s: float, meter: Meter) -> AsyncIterator[None]:
+    """Like `asyncio.timeout`, but the timer restarts whenever bytes of a transfer arrive."""
+    loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
+
+    def look() -> None:
+        nonlocal timer
+        if (left_s := silence_s - meter.idle_s()) > 0:
+            timer = loop.call_later(left_s, look)
+        else:
+            limit.reschedule(loop.time())
+
+    async with asyncio.timeout(None) as limit:
+        timer = loop.call_later(silence_s, look)
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+
+def _read_info(descriptor: int) -> tuple[int, ...]:
+    """Return the fields of `_TCP_INFO`; zeros if they are unknown."""
+    info, size = ctypes.create_string_buffer(_TCP_INFO.size), ctypes.c_uint(_TCP_INFO.size)
+    if sys.platform == "linux":
+        _libc.getsockopt(descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size))
+    return _TCP_INFO.unpack(info.raw)

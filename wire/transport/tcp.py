@@ -1,0 +1,119 @@
+"""Opens the TCP connection of a data channel.
+
+The worker connects and sends its token, which tells the server whose connection it is; see `Welcome` and `Move`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+
+from paramserver.wire.transport.address import split_address
+from paramserver.wire.transport.connection import Connection
+from paramserver.wire.transport.progress import plain_ip, sockets
+
+#: The first bytes of a token tell the server whose connection it is. The rest, if any, encrypts what follows.
+TOKEN_BYTES = 16
+
+#: The connection breaks if the peer does not answer for this long, as on the gRPC stream.
+DEAD_MS = 15_000
+
+#: How long a worker tries to connect. A firewall may drop everything; then messages use gRPC.
+CONNECT_S = 2.0
+
+
+def identity_of(connected: socket.socket, is_server: bool) -> str:
+    """Return an identifier of a TCP connection that is the same at both ends if they are on this machine.
+
+    It consists of the network namespace and the addresses of worker and server. No other connection has the same ones.
+    If a proxy forwards the connection, the identifiers differ. The identifier is empty if the addresses are unknown.
+    """
+    if connected.family not in (socket.AF_INET, socket.AF_INET6):
+        return ""
+    try:
+        ends = [connected.getsockname(), connected.getpeername()]
+        network = os.readlink("/proc/self/ns/net")
+    except OSError:
+        return ""
+    return " ".join((network, *map(_address, reversed(ends) if is_server else ends)))
+
+
+def _address(end: tuple[str, int]) -> str:
+    return f"{plain_ip(end[0])}:{end[1]}"
+
+
+def open_connection(connected: socket.socket, token: bytes, is_server: bool) -> Connection:
+    """Return a connection for a token. It is encrypted if the token includes a secret."""
+    if len(token) == TOKEN_BYTES:
+        return Connection(connected)
+    # Needs cryptography, which takes a while to import.
+    from paramserver.wire.transport.encrypted import EncryptedConnection
+
+    return EncryptedConnection(connected, token[TOKEN_BYTES:], is_server)
+
+
+async def connect(server: str, port: int, token: bytes) -> Connection:
+    """Connect to a port of the server whose gRPC address is `server`, send the token, and return the connection.
+
+    Raises:
+        OSError: if it fails.
+        TimeoutError: after `CONNECT_S` seconds.
+    """
+    loop = asyncio.get_running_loop()
+    host, grpc_port = split_address(server)
+    found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    # The name may have an address for each interface of the server. The one that gRPC has reached comes first.
+    reached = {end.host for end in sockets((grpc_port,))}
+    found = sorted(found, key=lambda entry: plain_ip(str(entry[4][0])) not in reached)
+    async with asyncio.timeout(CONNECT_S):
+        for family, kind, protocol, _, address in found:
+            connection = socket.socket(family, kind, protocol)
+            try:
+                prepare(connection)
+                await loop.sock_connect(connection, address)
+                disable_pacing(connection)
+                await loop.sock_sendall(connection, token[:TOKEN_BYTES])
+                return open_connection(connection, token, is_server=False)
+            except OSError as error:
+                connection.close()
+                failure = error
+            except BaseException:
+                connection.close()
+                raise
+    raise failure
+
+
+def explain_fallback(who: str, server: str, port: int, error: OSError | None = None) -> str:
+    """Return why `who` has no data channel to a server, and what helps. `error` is that of `connect`, if any."""
+    if error is None:
+        why = "the server did not receive the connection"
+    else:
+        why = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error) or "no answer"
+    return (
+        f"{who} cannot reach port {port} of the server at {server} ({why}) and uses gRPC, which is about half as fast "
+        "for large models: choose that port with `paramserver serve --data-port PORT`, and open or forward it too"
+    )
+
+
+def prepare(connection: socket.socket) -> None:
+    """Set a connection to be non-blocking, to send small messages at once and to notice a dead peer."""
+    connection.setblocking(False)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    # These options have other names, or do not exist, on other systems.
+    for name, value in (("TCP_USER_TIMEOUT", DEAD_MS), ("TCP_KEEPIDLE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 2)):
+        if hasattr(socket, name):
+            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def disable_pacing(connection: socket.socket) -> None:
+    """Set a connection within one machine to send without pacing.
+
+    The system may use BBR (Cardwell et al., "BBR: Congestion-Based Congestion Control", 2016), which spreads packets
+    over time. Within a machine no packets are lost. Reno, which every Linux has, sends as fast as the peer receives.
+    """
+    if hasattr(socket, "TCP_CONGESTION") and connection.getsockname()[0] == connection.getpeername()[0]:
+        with contextlib.suppress(OSError):
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")

@@ -1,0 +1,254 @@
+"""What a worker computes for one job. `shard_gradient` is the way from θ and a step to the gradient that is pushed.
+
+This module does not talk to the server. Any method may take a long time, because it may read data and run the user's
+code.
+"""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import dataclass
+from functools import cache, cached_property, partial
+
+import numpy as np
+
+from paramserver.models.batches import Batch
+from paramserver.models.embeddings import declared_tables, keys_of
+from paramserver.models.framework_model import reads_examples
+from paramserver.models.loading.access import NO_CODE, Access
+from paramserver.models.loading.error_text import exit_call
+from paramserver.models.loading.file_versions import check_code
+from paramserver.models.loading.model_names import load_model, method_loader
+from paramserver.models.model import Model, curvature, evaluate, loss_and_gradient, loss_unit, takes_out
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import ModelError, NotFinite
+from paramserver.wire.job.methods import Methods, resolve
+from paramserver.wire.job.schema import Job
+from paramserver.wire.statistics.moments import Moments
+from paramserver.wire.tensors.embeddings import Keys, Table, check_job
+from paramserver.wire.tensors.layout import Array
+from paramserver.wire.transport.malloc import release_gaps
+from paramserver.worker.data.job_data import JobData
+from paramserver.worker.first_parameters import first_parameters
+from paramserver.worker.steps.denominators import check_additive, last_denominator
+from paramserver.worker.steps.local_steps import local_steps
+from paramserver.worker.steps.online_learning import OnlineLearning
+from paramserver.worker.steps.private import private_gradient
+
+
+@dataclass(frozen=True, slots=True)
+class Gradient:
+    """Mean loss and mean gradient over `samples` examples."""
+
+    loss: float
+    arrays: dict[str, Array]
+    samples: int
+    #: See `Push.denominator`; None if the loss is a mean over the examples.
+    denominator: float | None = None
+    #: The tensors are already in the buffer for the push, times `scale`. `arrays` holds only table rows.
+    is_packed: bool = False
+
+    @property
+    def scale(self) -> float:
+        """The factor that turns the arrays into the sums that are pushed."""
+        return self.denominator or self.samples
+
+
+def shard_gradient(
+    computation: GradientComputation,
+    theta: dict[str, Array],
+    shard: int,
+    step: int,
+    out: dict[str, Array] | None = None,
+) -> Gradient:
+    """Return the gradient of (shard, step), as the job defines it; `out` as in `GradientComputation.gradient`.
+
+    Every computation of a gradient must use this function: a different order of operations would change the last bits.
+    """
+    release_gaps()
+    job, model, data = computation.job, computation.model, computation.data
+    if job.privacy is not None:
+        # The loss would reveal something about the examples.
+        return Gradient(
+            0.0, *private_gradient(model, data, theta, shard, step, computation.sampling_key, job.privacy.clip)
+        )
+    if (online := computation.online_learning()) is not None:
+        return Gradient(*online.learn(theta, shard, step))
+    if job.train.uses_local_steps:
+        return Gradient(*local_steps(model, data, computation.gradient, theta, shard, step))
+    batch = computation.batch(shard, step)
+    try:
+        loss, arrays = computation.gradient(theta, batch, shard, step, out)
+    except NotFinite:
+        if not (step and job.optimizer.searches):
+            raise
+        # The line search has overshot. A huge loss makes it backtrack.
+        return Gradient(sys.float_info.max, {name: np.zeros_like(values) for name, values in theta.items()}, batch.n)
+    if not step and job.optimizer.curvature:
+        with data.in_step(shard, step):
+            return Gradient(loss, curvature(model, theta, batch), batch.n)
+    if not reads_examples(model):
+        return Gradient(loss, arrays, batch.n)
+    gradient = Gradient(loss, arrays, batch.n, last_denominator(job, model, batch.n))
+    if gradient.denominator is not None:
+        # Running statistics are means over the examples, whatever their targets are.
+        for name in job.optimizer.averaged(arrays):
+            arrays[name] *= gradient.samples / gradient.scale
+    check_additive(model, data, theta, shard, step, batch.n)
+    return gradient
+
+
+class GradientComputation:
+    """The model and the data of a job on one worker. Both are loaded when they are first needed.
+
+    Args:
+        job: the job.
+        access: the code and the data that the job may use.
+    """
+
+    def __init__(self, job: Job, access: Access = NO_CODE) -> None:
+        self.job, self._access = job, access
+        # Not a method of this object: a reference cycle would keep the shards in memory after the job.
+        self._model = cache(partial(_load_model, job, access))
+        self.data = JobData(job, self._model, access)
+        #: See `JobStarted.sampling_key`.
+        self.sampling_key = b""
+        #: Shard, step and batch from the last call of `keys`, kept for the gradient that is computed next.
+        self._batch: tuple[int, int, Batch] | None = None
+        self._online: OnlineLearning | None = None
+
+    @cached_property
+    def methods(self) -> Methods:
+        """The user's compressor, if there is one. Only servers need the other methods."""
+        return resolve(self.job, method_loader(self._access), ["wire.push"])
+
+    @cached_property
+    def model(self) -> Model:
+        """The model. The user's compressor is loaded with it, to find its errors early."""
+        _ = self.methods
+        return self._model()
+
+    @cached_property
+    def tables(self) -> dict[str, Table]:
+        """The embedding tables that the model declares."""
+        tables = declared_tables(self.model, self.job.train.uses_local_steps)
+        if tables:
+            check_job(self.job, tables)
+            if self.job.train.uses_local_steps and not hasattr(self.model, "learn"):
+                raise ModelError(
+                    f"train.local_update = 'difference' needs a model with the method 'learn', which "
+                    f"{type(self.model).__name__} lacks; see docs/embeddings.md"
+                )
+        return tables
+
+    def online_learning(self) -> OnlineLearning | None:
+        """Return what takes the steps if the job has local steps and the model has embedding tables; otherwise None."""
+        if self._online is None and self.tables and self.job.train.uses_local_steps:
+            self._online = OnlineLearning(self.model, self.tables, self.data)
+        return self._online
+
+    def prepare(self, stats: pb.DatasetStats, moments: Moments | None) -> None:
+        """Take the statistics of all shards, with which rows are encoded."""
+        self.data.prepare(stats, moments)
+
+    def shard_stats(self, shard: int) -> tuple[pb.ShardStats, Moments | None]:
+        """Read a shard and return its statistics and moments. Also load the model, to find its errors early."""
+        _ = self.tables
+        return self.data.shard_stats(shard)
+
+    def initial(self, shard: int) -> dict[str, Array]:
+        """Return the parameters that the job begins with, see `first_parameters`."""
+        if self.job.data.validation:
+            # Finds errors in the validation data before hours of training.
+            _ = self.data.validation
+        return first_parameters(self.model, self.tables, self.data, self.batch(shard, 0))
+
+    def batch(self, shard: int, step: int) -> Batch:
+        """Return the batch of (shard, step)."""
+        if self._batch is not None and self._batch[:2] == (shard, step):
+            batch, self._batch = self._batch[2], None
+            return batch
+        return (self.online_learning() or self.data).batch(shard, step)
+
+    def keys(self, shard: int, step: int) -> dict[str, Keys]:
+        """Return the keys of the rows that (shard, step) needs, by table.
+
+        Raises:
+            ModelError: if the model's `keys` fails.
+        """
+        if (online := self.online_learning()) is not None:
+            return online.keys(shard, step)
+        batch = self.batch(shard, step)
+        self._batch = shard, step, batch
+        return keys_of(self.model, self.tables, batch)
+
+    def gradient(
+        self,
+        theta: dict[str, Array],
+        batch: Batch,
+        shard: int,
+        step: int,
+        out: dict[str, Array] | None = None,
+    ) -> tuple[float, dict[str, Array]]:
+        """Return the checked mean loss and gradient of a batch, written to `out` if the model supports that.
+
+        The loss has the unit of the labels. The gradient is that of the standardised labels, so the same learning rate
+        suits all units.
+
+        Raises:
+            ModelError: with the shard and the step, if the model fails or returns something wrong.
+        """
+        with self.data.in_step(shard, step):
+            loss, gradient = loss_and_gradient(self.model, theta, batch, out if out and self._takes_out else None)
+            return self.in_unit_of_labels(batch, loss, gradient)
+
+    def in_unit_of_labels(
+        self, batch: Batch, loss: float, gradient: dict[str, Array]
+    ) -> tuple[float, dict[str, Array]]:
+        """Return the loss and the gradient of `batch.standardized()` as they are pushed, see `gradient`."""
+        unit = loss_unit(self.model, batch)
+        if unit != 1 and self.job.optimizer.searches:
+            # A line search compares the slope with the loss, so both need the same unit.
+            gradient = {name: values * unit for name, values in gradient.items()}
+        return unit * loss, gradient
+
+    @cached_property
+    def _takes_out(self) -> bool:
+        return takes_out(self.model)
+
+    def validation_keys(self) -> dict[str, Keys]:
+        """Return the keys of the rows that the validation data needs, by table."""
+        if reads_examples(self.model):
+            return self.model.all_keys()
+        return keys_of(self.model, self.tables, self.data.validation)
+
+    def scores(self, theta: dict[str, Array]) -> tuple[float, dict[str, float]]:
+        """Return the mean loss over the validation data, NaN if it is not finite, and the model's metrics.
+
+        Raises:
+            ModelError: if the model fails.
+        """
+        if self.online_learning() is not None:
+            theta = theta | {name: theta[name][..., : t.dim - t.memory] for name, t in self.tables.items()}
+        try:
+            return evaluate(self.model, theta, self.data.validation)
+        except ModelError as error:
+            raise type(error)(f"validation data: {error}") from error
+
+    def forget(self, shard: int) -> None:
+        """Free the memory of a shard that another worker has now; it is read again if needed."""
+        self.data.forget(shard)
+        if self._online is not None:
+            self._online.forget(shard)
+
+
+def without_exit(error: Exception | SystemExit) -> Exception:
+    """Convert a `SystemExit` from the user's code to a `ModelError`; return other errors unchanged."""
+    if isinstance(error, SystemExit):
+        return ModelError(f"the model or the data function ended the program: {exit_call(error)}")
+    return error
+
+
+def _load_model(job: Job, access: Access) -> Model:
+    check_code(job, job.task.use, access)
+    return load_model(job.task.use, job.task.options, access)

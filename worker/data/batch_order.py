@@ -1,0 +1,205 @@
+"""Which rows of the data belong to which shard, and to which of its batches.
+
+The order of rows comes from the raw words of the generator Philox4x64-10. numpy guarantees that these never change,
+but not that `Generator.permutation` stays the same. So all versions of numpy, and workers in other languages, have the
+same batches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from fractions import Fraction
+from functools import lru_cache
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.wire.errors import DataError
+from paramserver.wire.job.schema import DataSection
+
+#: No training reaches this epoch, so its order is independent of the order of any batches.
+_DEALING_EPOCH = 2**64 - 1
+#: Maximum number of blocks for each shard. More blocks make a shard a better sample, and fewer are faster to read.
+BLOCKS_PER_SHARD = 1024
+
+
+def steps_per_epoch(rows: int, batch_size: int) -> int:
+    """Return the number of batches that cover these rows once; a batch size of 0 means all of them."""
+    return -(-rows // batch_size) if batch_size else 1
+
+
+class ShardBatches(NamedTuple):
+    """Batches of `batch_size` rows of the shard. The last one of an epoch may be smaller."""
+
+    #: Number of rows in the shard.
+    rows: int
+    batch_size: int
+
+    @property
+    def per_epoch(self) -> int:
+        """The number of batches in an epoch of the shard."""
+        return steps_per_epoch(self.rows, self.batch_size)
+
+    def part(self, position: int) -> tuple[int, int]:
+        """Return (start, stop) of a batch within the epoch's row order."""
+        start = position * self.batch_size
+        return start, min(start + self.batch_size, self.rows) if self.batch_size else self.rows
+
+
+class StepBatches(NamedTuple):
+    """The shard's part of batches of `batch_size` rows, which all shards share in proportion to their rows.
+
+    All shards end their epochs with the same step. If their sizes differ by at most one row, the parts of a step have
+    exactly `batch_size` rows together. The last two steps of an epoch share the remaining rows, since a step with only
+    a few rows would change the parameters at random.
+    """
+
+    #: Number of rows in the shard.
+    rows: int
+    batch_size: int
+    #: Rows of all shards.
+    total: int
+    shard: int
+    shards: int
+
+    @property
+    def per_epoch(self) -> int:
+        """The number of steps in an epoch."""
+        return steps_per_epoch(self.total, self.batch_size)
+
+    def part(self, position: int) -> tuple[int, int]:
+        """Return (start, stop) of the shard's part within the epoch's row order. It has at least one row."""
+        start = min(self._before(position), self.rows - 1)
+        return start, max(self._before(position + 1), start + 1)
+
+    def _before(self, position: int) -> int:
+        """Return the number of the shard's rows in the first `position` steps of an epoch."""
+        if position in (0, self.per_epoch):
+            return self.rows if position else 0
+        used = position * self.batch_size
+        if position == self.per_epoch - 1:
+            used = (used - self.batch_size + self.total + 1) // 2
+        is_even = abs(self.rows * self.shards - self.total) < self.shards
+        share = self.total if is_even else self.rows * self.shards
+        # The shards round at different steps, so that the sum over equal shards is exact (Hermite's identity).
+        return (used * share + self.shard * self.total) // (self.total * self.shards)
+
+
+def batches_of(data: DataSection, shard: int, rows: int, total: int) -> ShardBatches | StepBatches:
+    """Return how a shard's epoch is divided into batches; `total` is the number of rows in all shards."""
+    if data.batch_of == "shard" or not data.batch_size:
+        return ShardBatches(rows, data.batch_size)
+    return StepBatches(rows, data.batch_size, total, shard, data.shards)
+
+
+def epoch_order(seed: int, shard: int, epoch: int, rows: int) -> NDArray[np.int64]:
+    """Return the order of a shard's rows in an epoch: a permutation, shape (rows,).
+
+    It is the stable argsort of the first `rows` words of Philox4x64-10 with the 128-bit key
+    (seed · 2³² + shard, epoch), lower word first. Source: Salmon et al., "Parallel random numbers: as easy
+    as 1, 2, 3" (SC 2011).
+    """
+    key = np.array([(seed << 32) | shard, epoch], dtype=np.uint64)
+    words = np.random.Philox(key=key).random_raw(rows)
+    return np.argsort(words, kind="stable")
+
+
+class BatchOrder:
+    """The rows of every batch of one shard."""
+
+    def __init__(self, seed: int, shard: int, batches: ShardBatches | StepBatches) -> None:
+        self._seed = seed
+        self._shard = shard
+        self._batches = batches
+        self._per_epoch = batches.per_epoch
+        #: The last epoch and its order of rows, which take time to compute.
+        self._order = -1, np.empty(0, dtype=np.int64)
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether every batch is the whole shard."""
+        return self._per_epoch == 1
+
+    def rows_to_learn(self, step: int, batches: int) -> NDArray[np.int64]:
+        """Return the shuffled rows, relative to the shard, of `batches` batches starting at batch step · batches."""
+        return np.concatenate([self._rows_of(number) for number in range(step * batches, (step + 1) * batches)])
+
+    def rows_of(self, step: int) -> slice | NDArray[np.int64]:
+        """Return the rows of a batch, counted from the start of the shard, in ascending order.
+
+        A batch that covers the whole shard is a slice.
+        """
+        if self.is_whole:
+            return slice(0, self._batches.rows)
+        # Reading a memory-mapped file forwards is faster.
+        return np.sort(self._rows_of(step))
+
+    def _rows_of(self, step: int) -> NDArray[np.int64]:
+        """Return the rows of a batch in the order of the epoch."""
+        epoch, position = divmod(step, self._per_epoch)
+        start, stop = self._batches.part(position)
+        return self._order_of(epoch)[start:stop]
+
+    def _order_of(self, epoch: int) -> NDArray[np.int64]:
+        # Two threads may read different epochs, so epoch and order are stored as one tuple.
+        known, order = self._order
+        if epoch != known:
+            order = epoch_order(self._seed, self._shard, epoch, self._batches.rows)
+            self._order = epoch, order
+        return order
+
+
+def dealt_rows(data: DataSection, seed: int, shard: int, rows: int) -> NDArray[np.int64]:
+    """Return the numbers of a shard's rows in ascending order: a random sample, or all rows of a site.
+
+    The rows are cut into blocks, which are single rows if the data are small. The blocks are permuted, and the shard
+    takes its range of the rows in that order.
+
+    Raises:
+        DataError: if the shard would be empty.
+    """
+    if data.sites:
+        return np.arange(rows)
+    start, stop = shard_range(rows, data.shards, shard, data.shard_weights)
+    length = -(-rows // (BLOCKS_PER_SHARD * data.shards))
+    firsts = _permutation(seed, -(-rows // length)) * length
+    # Where each block begins and ends in the permuted rows. The last block of the data may be shorter.
+    sizes = np.minimum(length, rows - firsts)
+    ends = np.cumsum(sizes)
+    begins = ends - sizes
+    taken = np.clip(ends, start, stop) - np.clip(begins, start, stop)
+    return np.sort(np.arange(start, stop) + np.repeat(firsts - begins, taken))
+
+
+@lru_cache(maxsize=1)
+def _permutation(seed: int, blocks: int) -> NDArray[np.int64]:
+    return epoch_order(seed, 0, _DEALING_EPOCH, blocks)
+
+
+def shard_range(rows: int, shards: int, shard: int, weights: Sequence[float] = ()) -> tuple[int, int]:
+    """Return (start, stop) of a shard within the permuted rows.
+
+    Sizes differ by at most one row, or are proportional to `weights`.
+
+    Raises:
+        DataError: if a shard would be empty.
+    """
+    if not 0 <= shard < shards:
+        raise DataError(f"shard {shard} does not exist: the job has shards 0 to {shards - 1}")
+    if shards > rows:
+        raise DataError(
+            f"{shards} shards are more than the {rows} rows of data: every shard needs a row; set shards={rows} or less"
+        )
+    if not weights:
+        return shard * rows // shards, (shard + 1) * rows // shards
+    # Fractions are exact, so all machines round alike.
+    shares = [Fraction(weight) for weight in weights]
+    total, before = sum(shares), sum(shares[:shard])
+    start, stop = int(rows * before / total), int(rows * (before + shares[shard]) / total)
+    if start == stop:
+        raise DataError(
+            f"shard {shard} with weight {weights[shard]:g} of {float(total):g} gets none of the {rows} rows of data:"
+            " every shard needs a row"
+        )
+    return start, stop

@@ -1,0 +1,144 @@
+"""Data that the model reads itself: only the indices of the examples are known here."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.models.batches import Batch
+from paramserver.models.examples import Examples, as_given
+from paramserver.models.framework_model import reads_examples
+from paramserver.models.loading.access import Access
+from paramserver.models.model import Model, Params, call, initial_parameters
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import DataError
+from paramserver.wire.job.privacy import REPEATED_ROWS
+from paramserver.wire.job.schema import Job
+from paramserver.wire.statistics.moments import Moments
+from paramserver.worker.data.batch_order import BatchOrder, batches_of, dealt_rows
+from paramserver.worker.data.row_sketch import sketch_of_examples, values_of
+
+#: Keys of the section `data` that choose or change columns. If any is set, the data is treated as a table.
+_OF_TABLES = ("label", "standardize", "hash", "features", "ignore", "categories", "numbers", "weight")
+
+
+class ExampleShard:
+    """The examples of one shard, see `OpenShard`."""
+
+    order: BatchOrder
+
+    def __init__(self, job: Job, shard: int, examples: Examples) -> None:
+        if job.privacy is not None and examples.has_repeats:
+            raise DataError(REPEATED_ROWS)
+        self._job, self._shard, self._examples = job, shard, examples
+        self._rows = dealt_rows(job.data, job.train.seed, shard, len(examples))
+        self.rows = len(self._rows)
+
+    def stats(self) -> tuple[pb.ShardStats, None]:
+        """Return the number of examples, and the type of their targets."""
+        names = self._examples.names
+        return pb.ShardStats(
+            shard=self._shard,
+            rows=self.rows,
+            classes=len(names),
+            names=names,
+            source_rows=0 if self._job.data.sites else len(self._examples),
+            label_type="" if names else self._examples.label_type,
+        ), None
+
+    def prepare(self, stats: pb.DatasetStats) -> None:
+        """Set up the batch order from the total number of examples. Must be called once, before the first batch."""
+        batches = batches_of(self._job.data, self._shard, self.rows, stats.rows or len(self._examples))
+        self.order = BatchOrder(self._job.train.seed, self._shard, batches)
+
+    def batch_of(self, rows: slice | NDArray[np.int64], step: int) -> Batch:
+        """Return these examples of the shard as the batch of a step."""
+        return batch_of(self._examples, self._rows[rows], self._job, (self._job.train.seed, self._shard, step))
+
+    def check_unchanged(self) -> None:
+        """Do nothing: examples read their own files, so changes are not detected."""
+
+
+@dataclass(frozen=True)
+class ExampleDataset:
+    """The `Dataset` of a model that reads its examples itself."""
+
+    job: Job
+    model: Model
+    access: Access
+    examples: Examples
+
+    def open_shard(self, number: int) -> ExampleShard:
+        """Choose the examples of a shard."""
+        return ExampleShard(self.job, number, self.examples)
+
+    def stats_of(self, shard: ExampleShard) -> tuple[pb.ShardStats, None]:
+        """Return the number of examples, and the type of their targets."""
+        return shard.stats()
+
+    def prepare(self, shard: ExampleShard, stats: pb.DatasetStats, moments: Moments | None) -> None:  # noqa: ARG002
+        """Set up the batch order of a shard."""
+        shard.prepare(stats)
+
+    def validation(self, stats: pb.DatasetStats, moments: Moments | None) -> Batch:  # noqa: ARG002
+        """Return `data.validation` as one batch."""
+        return all_examples(self.job, self.job.data.validation, self.model, self.access)
+
+    def initial_parameters(self, rng: np.random.Generator, batch: Batch, stats: pb.DatasetStats) -> Params:  # noqa: ARG002
+        """Return the model's initial parameters."""
+        return initial_parameters(self.model, rng, batch)
+
+    def sketch(self) -> str:
+        """Return the version of the examples."""
+        return sketch_of_examples(self.examples)
+
+    @property
+    def rows_at_hand(self) -> int:
+        """The number of all examples."""
+        return len(self.examples)
+
+    def values_of_row(self, row: NDArray[np.int64]) -> list[NDArray[Any]]:
+        """Return the numbers in each tensor of an example."""
+        return values_of(self.examples.take(row))
+
+
+def all_examples(job: Job, name: str, model: Model, access: Access) -> Batch:
+    """Return validation or test data as one batch, for a job whose training data are examples.
+
+    Raises:
+        DataError: if they are a table, or malformed.
+    """
+    if (examples := open_examples(job, name, model, access)) is None:
+        raise DataError(f"{name} is a table, but the training data are not: give both in the same form")
+    return batch_of(examples, np.arange(len(examples)), job)
+
+
+def open_examples(job: Job, name: str, model: Model, access: Access) -> Examples | None:
+    """Return the examples with this name if the model reads them itself; None if they are a table.
+
+    Raises:
+        DataError: if only a table can be trained on, or the data are malformed.
+    """
+    if any(getattr(job.data, key) for key in _OF_TABLES) or job.data.missing != "error":
+        return None
+    if not reads_examples(model):
+        return None
+    data = as_given(name, access)
+    if data is None or isinstance(data, Examples):
+        return data
+    examples: Examples = call(model, "examples", data)
+    return examples
+
+
+def are_read_by_model(stats: pb.DatasetStats) -> bool:
+    """Return whether the model read the training data itself, so that nothing is known about columns."""
+    return not stats.features and not stats.columns
+
+
+def batch_of(examples: Examples, rows: NDArray[np.int64], job: Job, place: tuple[int, int, int] = (0, 0, 0)) -> Batch:
+    """Return some examples as a batch."""
+    kind = "values" if examples.label_type == "float" else "classes"
+    return Batch(rows, np.zeros(len(rows), job.train.dtype), kind=kind, place=place, examples=examples)

@@ -1,0 +1,176 @@
+"""The shards that a worker holds for one job."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cached_property
+from pkgutil import resolve_name
+from typing import Any
+
+import numpy as np
+
+from paramserver.models.batches import Batch
+from paramserver.models.built_in import OPEN_EARLIER_MODEL, TABLE_DATASET
+from paramserver.models.framework_model import reads_examples
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.file_versions import check_data, check_same_version, check_source, needs_sketch
+from paramserver.models.model import Model
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import DataError, JobError, ModelError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.statistics.moments import Moments
+from paramserver.worker.data.dataset import Dataset, EarlierModel, OpenShard
+from paramserver.worker.data.examples import ExampleDataset, open_examples
+
+#: The sample has this many times √n of n rows. If all rows occur twice, it then has about 200 pairs of equal rows.
+SAMPLE_FACTOR = 20
+#: The mean number of copies per row from which there is a note. A few rows of different people may be equal.
+MIN_COPIES = 0.1
+
+
+class JobData:
+    """Reads a shard when it is first needed, and checks that all workers have the same data.
+
+    Args:
+        job: the job.
+        model: returns its model, which decides the form of the data.
+        access: the code and the data that the job may use.
+    """
+
+    def __init__(self, job: Job, model: Callable[[], Model], access: Access) -> None:
+        self.job, self._model, self._access = job, model, access
+        #: The dataset statistics; empty until `prepare` is called.
+        self.stats = pb.DatasetStats()
+        self.moments: Moments | None = None
+        self._is_prepared = False
+        self._shards: dict[int, OpenShard] = {}
+        #: The version of the training data; empty until the data is opened, see `check_source`.
+        self._version = ""
+
+    @cached_property
+    def dataset(self) -> Dataset[Any]:
+        """The data, opened when they are first needed."""
+        job, model, known = self.job, self._model(), self.stats.source_version
+        self._version = check_source(job, self._access, known)
+        dataset: Dataset[Any]
+        if (examples := open_examples(job, job.data.source, model, self._access)) is not None:
+            dataset = ExampleDataset(job, model, self._access, examples)
+        else:
+            earlier = None if self.earlier_model is None else self.earlier_model.stats
+            dataset = resolve_name(TABLE_DATASET)(job, model, self._access, earlier)
+        if not self._version and needs_sketch(job):
+            self._version = dataset.sketch()
+            check_same_version(job, self._version, known)
+        return dataset
+
+    @cached_property
+    def earlier_model(self) -> EarlierModel | None:
+        """The model that the job starts from, if any."""
+        return resolve_name(OPEN_EARLIER_MODEL)(self.job, self._access) if self.job.task.start else None
+
+    def shard_stats(self, shard: int) -> tuple[pb.ShardStats, Moments | None]:
+        """Read a shard and return its statistics and moments."""
+        opened = self._shards[shard] = self.dataset.open_shard(shard)
+        stats, moments = self.dataset.stats_of(opened)
+        stats.source_version = self._version
+        if self.job.privacy is not None:
+            if stats.names and reads_examples(self._model()):
+                raise DataError("text targets cannot be combined with privacy: number the classes yourself, from 0")
+            if (not shard or self.job.data.sites) and (note := note_on_repeats(self.dataset)):
+                stats.notes.append(note)
+        if self.earlier_model is not None:
+            moments = self.earlier_model.add_to(stats, moments, self._model())
+        if self._is_prepared:
+            # The job has started again, and `prepare` ignores repeated statistics.
+            self.dataset.prepare(opened, self.stats, self.moments)
+        return stats, moments
+
+    def prepare(self, stats: pb.DatasetStats, moments: Moments | None) -> None:
+        """Apply the dataset statistics. The server repeats them on every stream."""
+        if self._is_prepared:
+            return
+        # The server has not compared this worker's data if another worker has taken over its shards.
+        check_same_version(self.job, self._version, stats.source_version)
+        if self.job.privacy is not None:
+            _check_delta(self.job.privacy.delta, stats.rows)
+        self.stats, self.moments, self._is_prepared = stats, moments, True
+        for shard in self._shards.values():
+            self.dataset.prepare(shard, stats, moments)
+
+    def shard(self, shard: int) -> OpenShard:
+        """Return a shard that is ready to give batches."""
+        if shard not in self._shards:
+            opened = self.dataset.open_shard(shard)
+            self.dataset.prepare(opened, self.stats, self.moments)
+            self._shards[shard] = opened
+        # Checked here too, because a user's own training loop bypasses `in_step`.
+        self._shards[shard].check_unchanged()
+        return self._shards[shard]
+
+    def batch(self, shard: int, step: int) -> Batch:
+        """Return the batch of (shard, step)."""
+        opened = self.shard(shard)
+        return opened.batch_of(opened.order.rows_of(step), step)
+
+    @cached_property
+    def validation(self) -> Batch:
+        """The validation data, read when they are first needed."""
+        assert self._is_prepared
+        check_data(self.job, self.job.data.validation, self._access)
+        return self.dataset.validation(self.stats, self.moments)
+
+    @contextmanager
+    def in_step(self, shard: int, step: int) -> Iterator[None]:
+        """Name the shard and the step in errors of the model, and check afterwards that the data did not change."""
+        try:
+            yield
+        except ModelError as error:
+            raise type(error)(f"shard {shard}, step {step}: {error}") from error
+        if (opened := self._shards.get(shard)) is not None:
+            opened.check_unchanged()
+
+    def has_read(self, shard: int) -> bool:
+        """Return whether a shard is in memory."""
+        return shard in self._shards
+
+    def forget(self, shard: int) -> None:
+        """Free the memory of a shard; it is read again if needed."""
+        self._shards.pop(shard, None)
+
+
+def _check_delta(delta: float, rows: int) -> None:
+    """Refuse a δ so large that publishing a random row would satisfy it."""
+    if delta * rows >= 1:
+        raise JobError(
+            f"privacy.delta = {delta:g} is too large for {rows:,} rows: it must be well below 1 / rows, such as "
+            f"{0.1 / rows:.0e}. If you use noise_for(), pass it the same delta"
+        )
+
+
+def note_on_repeats(dataset: Dataset[Any]) -> str:
+    """Return a warning if many rows are equal to others, or else an empty string.
+
+    This is no error, because different people can have equal rows.
+    """
+    rows = dataset.rows_at_hand
+    size = min(rows, SAMPLE_FACTOR * math.isqrt(rows))
+    sample = np.sort(np.random.default_rng(0).choice(rows, size, replace=False))
+    try:
+        counts = Counter(
+            hashlib.sha256(b"".join(map(np.ndarray.tobytes, row))).digest()
+            for row in map(dataset.values_of_row, sample[:, None])
+        )
+    except Exception:
+        # Training reports an example that cannot be read, with its shard and step.
+        return ""
+    copies = sum(count * (count - 1) for count in counts.values()) * (rows - 1) / max(1, size * (size - 1))
+    if copies < MIN_COPIES:
+        return ""
+    return (
+        f"in a sample of {size:,} rows, {size - len(counts):,} are equal to an earlier one. If they are copies, the "
+        "reported ε is too low: use each row once, and train for more epochs instead"
+    )

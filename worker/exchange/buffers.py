@@ -1,0 +1,78 @@
+"""The memory in which gradients are written and added before they are sent."""
+
+from __future__ import annotations
+
+import itertools
+
+import numpy as np
+
+from paramserver.wire.tensors.layout import Array, Layout
+from paramserver.wire.transport.shared_memory import SharedVector
+
+#: A buffer that was not needed in this many turns is freed, as when other workers have taken over shards.
+IDLE_TURNS = 4
+
+
+class Buffer:
+    """A flat vector for a gradient or a sum of gradients, and views of its tensors."""
+
+    def __init__(self, number: int, layout: Layout, is_shared: bool) -> None:
+        self.number = number
+        #: None if no other process needs the vector.
+        self.shared = SharedVector.create(layout.size, layout.dtype) if is_shared else None
+        self.flat: Array = np.empty(layout.size, layout.dtype) if self.shared is None else self.shared.values
+        self.views = layout.views(self.flat)
+        #: The first shard of the push that it still holds; None if it was used for something else since.
+        self.pushed: int | None = None
+        #: A server reads it in shared memory to update θ to this version; -1 if no server does.
+        self.lent_for = -1
+        #: The last turn in which it was taken.
+        self.used_in = 0
+
+
+class SendBuffers:
+    """A pool of buffers. A worker that adds 2ⁿ shards in order needs n + 1 of them, or n with `add_directly`."""
+
+    def __init__(self, layout: Layout) -> None:
+        self._layout = layout
+        self._all: list[Buffer] = []
+        self._free: list[Buffer] = []
+        self._numbers = itertools.count()
+        self._turn = 0
+        #: The buffer of the last push that began at each shard.
+        self._last: dict[int, Buffer] = {}
+
+    def begin(self, version: int) -> None:
+        """Begin work at this version of θ: free all buffers except those that a server has yet to apply."""
+        self._turn += 1
+        # Freeing one that a server has mapped would save nothing.
+        if self._all and self._all[-1].used_in < self._turn - IDLE_TURNS and self._all[-1].lent_for < 0:
+            self._all.pop().pushed = None
+            self._last = {shard: buffer for shard, buffer in self._last.items() if buffer.pushed == shard}
+        self._free = [buffer for buffer in reversed(self._all) if buffer.lent_for <= version]
+
+    def take(self, is_shared: bool) -> Buffer:
+        """Return a free buffer; a new one is in shared memory if `is_shared` is set."""
+        if not self._free:
+            self._all.append(Buffer(next(self._numbers), self._layout, is_shared))
+            self._free.append(self._all[-1])
+        buffer = self._free.pop()
+        buffer.pushed, buffer.used_in = None, self._turn
+        return buffer
+
+    def release(self, buffer: Buffer) -> None:
+        """Take back a buffer whose values are no longer needed."""
+        self._free.append(buffer)
+
+    def note_push(self, buffer: Buffer, shard: int, version: int, is_lent: bool) -> None:
+        """Note that a buffer was pushed at a version of θ. If it `is_lent`, it must not change until the next one."""
+        buffer.pushed, self._last[shard] = shard, buffer
+        if is_lent:
+            buffer.lent_for = version + 1
+        else:
+            self.release(buffer)
+
+    def last(self, shard: int) -> Buffer | None:
+        """Return the buffer with the last push that began at a shard; None if it was overwritten."""
+        buffer = self._last.get(shard)
+        return buffer if buffer is not None and buffer.pushed == shard else None

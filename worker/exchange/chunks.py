@@ -1,0 +1,89 @@
+"""Cuts vectors into chunks, one for each message, and puts received chunks in their place."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+import numpy as np
+
+from paramserver.wire.errors import ProtocolError
+from paramserver.wire.tensors.codecs import Codec
+from paramserver.wire.tensors.layout import Array, read_values
+from paramserver.wire.transport.framing import Message
+from paramserver.worker.exchange.stream import Stream
+
+#: The part of a vector that one message carries: its offset in elements, and its values or their encoded bytes.
+Chunk = tuple[int, Array]
+
+
+@dataclass(frozen=True, slots=True)
+class LazyChunks:
+    """Chunks that are encoded on demand into one buffer, so that each is still in the cache when it is sent."""
+
+    plain: list[Chunk]
+    #: Maps offset and values to bytes, which are valid until the next call.
+    encode: Callable[[int, Array], Array]
+
+    def __len__(self) -> int:
+        return len(self.plain)
+
+    def __iter__(self) -> Iterator[Chunk]:
+        return ((start, self.encode(start, values)) for start, values in self.plain)
+
+
+#: The chunks of a gradient for one server.
+Chunks = list[Chunk] | LazyChunks
+
+
+def in_chunks(flat: Array, chunk_bytes: int) -> list[Chunk]:
+    """Return the chunks of a vector, at least one, each with its offset."""
+    size = chunk_bytes // flat.itemsize
+    return [(start, flat[start : start + size]) for start in range(0, max(1, flat.size), size)]
+
+
+def in_blocks(count: int, size: int) -> Iterator[slice]:
+    """Yield consecutive blocks of up to `size` of `count` items; none if there are no items."""
+    return (slice(start, min(start + size, count)) for start in range(0, count, size))
+
+
+async def send_chunks(stream: Stream, chunks: Chunks, framed: Callable[[int, Array, bool], Message]) -> None:
+    """Send the chunks of a gradient; `framed(offset, chunk, is_last)` builds the message for each.
+
+    Raises:
+        grpc.RpcError: if the stream has ended or broken.
+        ModelError: if a chunk cannot be encoded.
+    """
+    numbered = enumerate(chunks, start=1)
+    messages = (framed(start, chunk, number == len(chunks)) for number, (start, chunk) in numbered)
+    if isinstance(chunks, list):
+        await stream.send_all(list(messages))
+        return
+    for message in messages:
+        await stream.send_all([message])
+
+
+def read_chunk(out: Array, offset: int, payload: memoryview, codec: Codec | None) -> bool:
+    """Decode a chunk to its place in a vector, and return whether all values are finite.
+
+    Raises:
+        ProtocolError: if it does not fit.
+    """
+    if codec is None:
+        values = read_values(payload, out.dtype, offset, out.size)
+        target = out[offset : offset + values.size]
+        # A chunk that was received in place needs no copy.
+        if not np.may_share_memory(target, values):
+            target[:] = values
+        return True
+    count = payload.nbytes // codec.nbytes(1)
+    if count == 0 or offset + count > out.size or payload.nbytes != codec.nbytes(count):
+        raise ProtocolError(f"a chunk of {payload.nbytes} bytes of θ at offset {offset} does not fit")
+    return codec.decode(payload, out[offset : offset + count])
+
+
+def bytes_of_chunk(out: Array, offset: int, nbytes: int) -> memoryview | None:
+    """Return the bytes of a vector that a chunk fills, or None if it does not fit."""
+    start = offset * out.itemsize
+    fits = nbytes % out.itemsize == 0 and start + nbytes <= out.nbytes
+    return out.view(np.uint8).data[start : start + nbytes] if fits else None

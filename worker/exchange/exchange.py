@@ -1,0 +1,309 @@
+"""Moves θ and the gradients of one job between a worker and its servers. It computes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+
+from paramserver.models.model import check_finite, check_flat
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import ModelError
+from paramserver.wire.job.methods import Methods
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.codecs import chunk_elements, pull_codecs
+from paramserver.wire.tensors.embeddings import Keys, tables_from_proto
+from paramserver.wire.tensors.layout import GRID, Array, Layout, add_scaled, is_finite, pack
+from paramserver.wire.tensors.partitions import parts_of
+from paramserver.wire.transport.shared_memory import SharedVector
+from paramserver.worker.compute import Gradient
+from paramserver.worker.exchange.buffers import Buffer, SendBuffers
+from paramserver.worker.exchange.chunks import Chunks, in_chunks
+from paramserver.worker.exchange.compression import Encoder
+from paramserver.worker.exchange.embedding_rows import Wanted, pull_rows, push_rows
+from paramserver.worker.exchange.servers import Servers, gather_all
+from paramserver.worker.exchange.sums import Addend, Sum
+
+#: A smaller θ takes about as long to arrive as any other message.
+MUCH_BYTES = 1 << 16
+
+#: At this size and above, it is worth saving a buffer, see `adds_directly`.
+LARGE_BYTES = 1 << 22
+
+#: The chunks of a push without values: they are in shared memory, or the server holds no part of θ but counts pushes.
+_NO_VALUES: Chunks = [(0, np.empty(0, np.uint8))]
+
+
+class Exchange:
+    """The worker's θ and its buffers for gradients, each a whole vector of which every server has a range.
+
+    After `pull`, `theta` is complete and does not change until a push asks for the next work. A gradient is written to
+    a `buffer`, then passed to `prepare`, perhaps added to others, and passed to `push`. Each server gets its range in
+    shared memory if it is on this machine, and otherwise in messages.
+
+    Args:
+        described: the first server's description of θ.
+        has_processes: whether computing processes need θ and the buffers in shared memory.
+
+    Raises:
+        ProtocolError: if the server names memory that cannot be mapped.
+    """
+
+    def __init__(
+        self, servers: Servers, described: pb.Layout, job: Job, methods: Methods, has_processes: bool = False
+    ) -> None:
+        self.servers, self._job, self._has_processes = servers, job, has_processes
+        #: The memory of `theta`, if it is a copy that computing processes read.
+        self._shared_theta: SharedVector | None = None
+        self._layout = layout = Layout.from_proto(described.tensors, job.train.dtype)
+        self._parts = parts_of(layout, job)
+        self.tables = tables_from_proto(described.tables, (tensor.name for tensor in layout.tensors))
+        #: Read-only views of the tensors of θ, in a local copy or in the server's memory.
+        self.theta = layout.views(self._place_theta(described))
+        #: Maximum number of tensor bytes in a message to each server.
+        self._limits = [
+            (each.stream.uses_data_channel and described.chunk_bytes) or each.welcome.chunk_bytes for each in servers
+        ]
+        #: Whether each server shares memory. The other servers say so with their first θ.
+        self._shares = [server.shares_memory for server in servers]
+        self._is_large = layout.size * layout.dtype.itemsize > MUCH_BYTES
+        self._buffers = SendBuffers(layout)
+        #: Whether `add_directly` should be used. It saves a buffer if the model has its own memory for a gradient.
+        self.adds_directly = False
+        #: None if gradients are sent as they are.
+        self._encoder: Encoder | None = None
+        if job.wire.push != "full":
+            self._encoder = Encoder(job, methods, layout, [chunk_elements(job, limit) for limit in self._limits])
+
+    def _place_theta(self, described: pb.Layout) -> Array:
+        """Tell each server where its range of θ belongs, and return a read-only view of the whole vector."""
+        first, codecs = self.servers.first, [pull_codecs(self._job, part) for part in self._parts]
+        first.take_layout(described)
+        shared = first.map(self._parts[0]).values if first.shares_memory else None
+        if shared is not None and not described.moves and codecs[0][0] is None and len(self._parts) == 1:
+            flat = _read_only(shared)
+        elif self._has_processes:
+            self._shared_theta = SharedVector.create(self._layout.size, self._layout.dtype)
+            flat = self._shared_theta.values
+        else:
+            flat = np.empty(self._layout.size, self._layout.dtype)
+        for server, part, (codec, changes) in zip(self.servers, self._parts, codecs, strict=True):
+            server.hold(part, part.part_of(flat), codec, changes)
+        return _read_only(flat)
+
+    async def pull(self, work: pb.Work) -> int:
+        """Complete θ for work whose messages the first server has taken, and return the version to report.
+
+        Every range then has the version of the work. If the policy allows stale gradients, it may have a later one.
+
+        Raises:
+            WorkGivenUp: if the job has ended.
+        """
+        first, others = self.servers.first, self.servers.others
+        if others and self._reads_all_servers(work):
+            await gather_all([server.pull(work.version, work.in_step) for server in others])
+            self._shares = [server.shares_memory for server in self.servers]
+        self._buffers.begin(work.version)
+        # A later version of one range says nothing about the other ranges.
+        return first.version if first.version and self._parts[0].size == self._layout.size else work.version
+
+    def _reads_all_servers(self, work: pb.Work) -> bool:
+        kinds = {assignment.kind for assignment in work.assignments}
+        if self._job.optimizer.searches:
+            # The other servers hold nothing, and never reach the last version, which is validated. See `parts_of`.
+            return pb.Assignment.KIND_GRADIENT in kinds
+        return not kinds <= {pb.Assignment.KIND_STATISTICS, pb.Assignment.KIND_INITIAL}
+
+    def is_at(self, version: int) -> bool:
+        """Return whether all of `theta` still has this version. It may not if the worker has lost its shards."""
+        return all(server.is_at(version) for server in self.servers)
+
+    def check_theta(self) -> None:
+        """Check that θ can be used.
+
+        Raises:
+            ModelError: if a parameter exceeds the range of the codec in which θ travels.
+        """
+        for server in self.servers:
+            if server.fault:
+                raise ModelError(server.fault)
+
+    async def with_rows(
+        self, assignment: pb.Assignment, keys: Mapping[str, Keys]
+    ) -> tuple[dict[str, Array], dict[str, Wanted]]:
+        """Return θ with the embedding rows of these keys, and the distinct keys of each table for `prepare`.
+
+        Raises:
+            WorkGivenUp: if the step is obsolete.
+        """
+        wanted = {name: Wanted.of(keys[name]) for name in self.tables}
+        rows = await pull_rows(self.servers, assignment, self.tables, {name: w.keys for name, w in wanted.items()})
+        return self.theta | {name: wanted[name].spread(values) for name, values in rows.items()}, wanted
+
+    @property
+    def receives_much(self) -> bool:
+        """Whether θ arrives in messages that may take a noticeable time."""
+        return self._is_large and not all(self._shares)
+
+    def buffer(self) -> Buffer:
+        """Return a buffer for the next gradient."""
+        return self._buffers.take(self._has_processes or any(self._shares))
+
+    async def prepare(
+        self, assignment: pb.Assignment, version: int, gradient: Gradient, buffer: Buffer, wanted: Mapping[str, Wanted]
+    ) -> Sum:
+        """Write a gradient to its buffer, and send the gradients of its embedding rows, which have to arrive first.
+
+        Raises:
+            ModelError: if the job has tables and a value is not finite. Otherwise `add` or the server checks that.
+        """
+        if not gradient.is_packed:
+            if buffer.flat.nbytes >= LARGE_BYTES and self._encoder is None and not self.tables:
+                outside = sum(view.size for name, view in buffer.views.items() if gradient.arrays[name] is not view)
+                self.adds_directly = 2 * outside > buffer.flat.size
+            pack(gradient.arrays, buffer.views, scale=gradient.scale)
+        where = f"shard {assignment.shard}, step {assignment.step}: "
+        if self.tables:
+            check_flat(buffer.flat, self._layout, where)
+        push = _header(assignment, version, gradient)
+        if not self.tables:
+            return Sum([Addend(push, ())], buffer)
+        sums = {name: w.gather(gradient.arrays[name], gradient.scale) for name, w in wanted.items()}
+        check_finite(sums, where)
+        rows = await push_rows(self.servers, assignment, {name: w.keys for name, w in wanted.items()}, sums)
+        return Sum([Addend(push, rows)], buffer)
+
+    def ranges(self, count: int) -> list[slice]:
+        """Return up to `count` ranges of the vector that can be added independently."""
+        size = self._layout.size
+        length = -(-size // (count * GRID)) * GRID
+        return [slice(start, min(start + length, size)) for start in range(0, size, length)]
+
+    def add(self, left: Sum, right: Sum, place: slice) -> None:
+        """Add a range of the right half of a subtree to the left half, as the server would. `joined` follows.
+
+        Raises:
+            ModelError: if a value is not finite, or exceeds the range of the codec.
+        """
+        for half in (left, right):
+            flat, step = half.buffer.flat, half.first.step
+            if self._encoder is not None:
+                self._encoder.round(flat, half.node, step, place)
+            elif len(half.addends) == 1 and not is_finite(flat[place]):
+                # The server could not tell which shard is at fault.
+                check_flat(flat, self._layout, f"shard {half.first.shard}, step {step}: ")
+        total = left.buffer.flat[place]
+        # The server refuses a sum that overflows.
+        with np.errstate(over="ignore", invalid="ignore"):
+            np.add(total, right.buffer.flat[place], out=total)
+
+    def add_directly(self, left: Sum, assignment: pb.Assignment, version: int, gradient: Gradient) -> Sum:
+        """Return the sum of a left half and a gradient that has no buffer. The bits are those of `prepare` and `add`.
+
+        Raises:
+            ModelError: if a value is not finite.
+        """
+        if len(left.addends) == 1:
+            check_flat(left.buffer.flat, self._layout, f"shard {left.first.shard}, step {left.first.step}: ")
+        with np.errstate(over="ignore", invalid="ignore"):
+            if not add_scaled(gradient.arrays, left.buffer.views, gradient.scale):
+                scaled = {name: gradient.arrays[name] * gradient.scale for name in left.buffer.views}
+                check_finite(scaled, f"shard {assignment.shard}, step {assignment.step}: ")
+        return Sum([*left.addends, Addend(_header(assignment, version, gradient), ())], left.buffer)
+
+    def joined(self, left: Sum, right: Sum) -> Sum:
+        """Return the sum of two halves, all of whose ranges were added."""
+        self._buffers.release(right.buffer)
+        return Sum(left.addends + right.addends, left.buffer)
+
+    async def push(self, total: Sum, in_step: bool, computing_s: float | None) -> None:
+        """Send each server its range of a gradient or a sum.
+
+        Args:
+            in_step: from the current work.
+            computing_s: if it is set, the push reports these seconds and asks for the next work.
+        """
+        asks, servers, buffer = computing_s is not None, self.servers, total.buffer
+        header, chunks = total.header(0), self._chunks(total)
+        header.computing_s = computing_s or 0.0
+        pushing = servers.first.push(header, chunks[0], asks, buffer)
+        if not servers.others:
+            await pushing
+        else:
+            # All links are used at once. The first server holds a pull back until every server has the gradient.
+            others = [
+                server.push(total.header(number), chunks[number], asks and in_step and not server.shares_memory, buffer)
+                for number, server in enumerate(servers.others, start=1)
+            ]
+            await gather_all([pushing, *others])
+        self._buffers.note_push(buffer, header.shard, header.version, any(self._shares))
+
+    def _chunks(self, total: Sum) -> list[Chunks]:
+        """Return the chunks of a sum for each server. In shared memory, store what a message would deliver."""
+        flat, shares = total.buffer.flat, self._shares
+        chunks: Sequence[Chunks]
+        if self._encoder is None and all(shares):
+            return [_NO_VALUES] * len(shares)
+        if self._encoder is None:
+            chunks = [
+                _NO_VALUES if is_shared else in_chunks(part.part_of(flat), limit)
+                for part, limit, is_shared in zip(self._parts, self._limits, shares, strict=True)
+            ]
+        elif any(shares):
+            chunks = self._encoder.encode(flat, total.node, total.first.step, in_place=True)
+        else:
+            chunks = self._encoder.encode_lazily(flat, total.node, total.first.step)
+        return [_NO_VALUES if is_shared or not part else part for part, is_shared in zip(chunks, shares, strict=True)]
+
+    def fit_one_message(self, assignments: Sequence[pb.Assignment]) -> bool:
+        """Return whether the gradients of these assignments can be sent by `push_together`."""
+        first = self.servers.first
+        if self.tables or self.servers.others:
+            return False
+        if self._encoder is not None and len({assignment.step for assignment in assignments}) > 1:
+            # Encoded gradients of different steps may differ in length.
+            return False
+        nbytes = len(assignments) * self._layout.size * self._layout.dtype.itemsize
+        return first.shares_memory or nbytes <= first.welcome.chunk_bytes
+
+    async def push_together(self, sums: Sequence[Sum], computing_s: float) -> None:
+        """Send several gradients or sums in one message, and ask for the next work."""
+        first, headers = self.servers.first, [total.header(0) for total in sums]
+        headers[-1].pull, headers[-1].computing_s = True, computing_s
+        values: list[Array] = []
+        for total, header in zip(sums, headers, strict=True):
+            values += [chunk for _, chunk in self._chunks(total)[0]]
+            if first.shares_memory:
+                header.shared, header.slot = True, total.buffer.number
+                await first.offer(total.buffer)
+        payload = None if first.shares_memory else np.concatenate(values)
+        await self.servers.send(pb.TrainRequest(pushes=pb.Pushes(pushes=headers)), payload)
+        for total in sums:
+            self._buffers.note_push(total.buffer, total.first.shard, total.first.version, first.shares_memory)
+
+    def check_last(self, shard: int, step: int) -> None:
+        """Check the last push that began at a shard again, after the server has refused it.
+
+        Raises:
+            NotFinite: if it holds NaN or infinity, which means that the model is at fault.
+        """
+        if (buffer := self._buffers.last(shard)) is not None:
+            check_flat(buffer.flat, self._layout, f"shard {shard}, step {step}: ")
+
+
+def _header(assignment: pb.Assignment, version: int, gradient: Gradient) -> pb.Push:
+    return pb.Push(
+        shard=assignment.shard,
+        term=assignment.term,
+        step=assignment.step,
+        version=version,
+        samples=gradient.samples,
+        loss=gradient.loss,
+        denominator=gradient.denominator,
+    )
+
+
+def _read_only(values: Array) -> Array:
+    view = values.view()
+    view.flags.writeable = False
+    return view

@@ -1,0 +1,73 @@
+"""Sends each server its part of the parameters that a job begins with."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+import numpy as np
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.embeddings import Table, TableRows, tables_to_proto, tensor_names, versions_name
+from paramserver.wire.tensors.layout import Array, Layout
+from paramserver.wire.tensors.partitions import partition_of, parts_of
+from paramserver.worker.exchange.chunks import Chunk, in_blocks
+from paramserver.worker.exchange.servers import Servers
+
+
+async def send_initial(
+    servers: Servers, assignment: pb.Assignment, job: Job, tables: Mapping[str, Table], arrays: dict[str, Array]
+) -> None:
+    """Send the initial θ. `arrays` has its tensors, and the keys and rows of tables that do not start empty."""
+    rows = [
+        TableRows(arrays.pop(keys), arrays.pop(values), arrays.pop(versions_name(name), None))
+        for name, (keys, values) in zip(tables, map(tensor_names, tables), strict=True)
+        if keys in arrays
+    ]
+    layout = Layout.of(arrays, job.train.dtype)
+    first, *others = zip(servers, parts_of(layout, job), _count_rows(rows, len(servers)), strict=True)
+    for server, part, count in (*others, first):
+        for start, chunk in chunks_of(arrays, part, server.welcome.chunk_bytes):
+            message = pb.Initial(shard=assignment.shard, term=assignment.term, offset=start)
+            if start == 0:
+                message.MergeFrom(pb.Initial(tensors=layout.to_proto(), tables=tables_to_proto(tables), rows=count))
+            await server.stream.send(pb.TrainRequest(initial=message), chunk)
+    for number, table in enumerate(rows):
+        await _send_rows(servers, pb.Initial(shard=assignment.shard, term=assignment.term, table=number), table)
+
+
+def chunks_of(arrays: Mapping[str, Array], part: Layout, chunk_bytes: int) -> Iterator[Chunk]:
+    """Yield the chunks of a part of the flat vector, at least one, without building the whole vector."""
+    size, tensors = chunk_bytes // part.dtype.itemsize, part.whole.tensors
+    flat = [np.ravel(arrays[tensor.name]) for tensor in tensors]
+    for start in range(0, max(1, part.size), size):
+        first, stop = part.start + start, part.start + min(start + size, part.size)
+        pieces = [
+            each[max(0, first - t.offset) : stop - t.offset]
+            for t, each in zip(tensors, flat, strict=True)
+            if t.offset <= stop
+        ]
+        yield start, np.concatenate(pieces, dtype=part.dtype)
+
+
+async def _send_rows(servers: Servers, header: pb.Initial, table: TableRows) -> None:
+    streams, sent = [server.stream for server in servers], [0] * len(servers)
+    header.has_versions = table.versions is not None
+    # There may be millions of rows, so only those of one message are copied at a time.
+    for block in in_blocks(table.keys.size, servers.first.welcome.chunk_bytes // table.row_bytes):
+        owners = partition_of(table.keys[block], len(servers))
+        for owner in np.unique(owners).tolist():
+            places = block.start + np.flatnonzero(owners == owner)
+            header.count, header.offset = places.size, sent[owner]
+            payload = np.frombuffer(table.take(places).payload(), np.uint8)
+            await streams[owner].send(pb.TrainRequest(initial=header), payload)
+            sent[owner] += places.size
+
+
+def _count_rows(rows: Sequence[TableRows], servers: int) -> list[int]:
+    """Return how many of these rows each server holds."""
+    counts = np.zeros(servers, np.int64)
+    for keys, _, _ in rows:
+        for block in in_blocks(keys.size, 1 << 20):
+            counts += np.bincount(partition_of(keys[block], servers), minlength=servers)
+    return counts.tolist()

@@ -1,0 +1,73 @@
+"""The worker's link to its servers: how fast it is, and whether a transfer is in progress."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Sequence
+
+import grpc
+
+from paramserver.wire.transport.progress import Meter, sockets
+from paramserver.worker.exchange.stream import Stream
+
+#: A measurement sends payloads of these sizes, 1 MB in all. It stops early once they have taken `ENOUGH_S`.
+SIZES = tuple(16_000 << doublings for doublings in range(6))
+ENOUGH_S = 0.3
+#: Longest wait for the answer to a payload, and to the first request, which also makes the connection.
+PAYLOAD_S, CONNECT_S = 1.5, 5.0
+
+
+class Link:
+    """Lives as long as the worker. Without a network, as with a Unix socket, it measures nothing."""
+
+    def __init__(self) -> None:
+        #: The speed towards the first server; 0 if it is unknown.
+        self.bytes_per_s = 0.0
+        self._streams: Sequence[Stream] = ()
+        #: None without a network.
+        self.meter: Meter | None = None
+
+    async def attach(self, streams: Sequence[Stream]) -> None:
+        """Watch new streams, and measure the speed unless it is known. Errors are left for the streams to report."""
+        if not streams[0].ports:
+            return
+        self._streams, self.meter = streams, Meter(self._descriptors, counts_sent=True)
+        if not self.bytes_per_s:
+            self.bytes_per_s = await measure(streams[0].probe)
+
+    def _descriptors(self) -> list[int]:
+        return [end.descriptor for end in sockets({port for stream in self._streams for port in stream.ports})]
+
+
+async def measure(
+    probe: Callable[[int, float], Awaitable[None]], clock: Callable[[], float] = time.perf_counter
+) -> float:
+    """Return the bytes per second of a link; 0 if the server does not answer. For `probe`, see `Stream.probe`.
+
+    If the link is too slow for a payload, the result is an upper bound.
+    """
+
+    async def timed(size: int, timeout_s: float = PAYLOAD_S) -> float:
+        began = clock()
+        await probe(size, timeout_s)
+        return clock() - began
+
+    async def busy_s(size: int) -> float:
+        took_s = await timed(size, PAYLOAD_S + round_trip_s)
+        # The round trip varies, and must not cancel out the whole time.
+        return max(took_s - round_trip_s, took_s / 4)
+
+    size, total_s = 0, 0.0
+    try:
+        await timed(0, CONNECT_S)
+        round_trip_s = await timed(0)
+        for size in SIZES:
+            last_s = await busy_s(size)
+            total_s += last_s
+            if total_s > ENOUGH_S:
+                # A limited link lets a burst pass at once, which may have included a part of the last payload.
+                size = max(1, min(size, round(size / last_s * ENOUGH_S / 2)))
+                return size / await busy_s(size)
+    except grpc.RpcError as error:
+        return size / PAYLOAD_S if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED else 0.0
+    return size / last_s

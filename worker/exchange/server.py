@@ -1,0 +1,312 @@
+"""One server as a worker sees it: it holds a range of θ and some rows of the embedding tables."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+
+import numpy as np
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import PeerGone, ProtocolError
+from paramserver.wire.tensors.codecs import Changes, Codec, Origin, round_in_place
+from paramserver.wire.tensors.embeddings import Keys, Table
+from paramserver.wire.tensors.layout import Array, Layout
+from paramserver.wire.transport.framing import Message, frame
+from paramserver.wire.transport.shared_memory import SharedVector
+from paramserver.worker.exchange.buffers import Buffer
+from paramserver.worker.exchange.chunks import Chunks, bytes_of_chunk, in_blocks, read_chunk, send_chunks
+from paramserver.worker.exchange.stream import Stream
+
+log = logging.getLogger(__name__)
+
+#: Maximum number of unanswered pulls of rows, well below the number of answers that the server queues.
+MAX_ASKED = 16
+
+#: Acts on a message of a server and its payload.
+OnMessage = Callable[[pb.TrainResponse, memoryview], Awaitable[None]]
+
+
+class WorkGivenUp(Exception):
+    """The assigned work is obsolete: the lease or the job has ended. `asks_again` is False if the job has."""
+
+    def __init__(self, asks_again: bool) -> None:
+        super().__init__()
+        self.asks_again = asks_again
+
+
+class Server:
+    """Keeps the worker's copy of one range of θ up to date, and sends the server its part of each gradient.
+
+    Servers differ only in how they are asked. The first one answers a request for work, and its range comes with that
+    work. The others answer a `pull` for the version that the work names. Both answers go through `take`.
+
+    Args:
+        on_message: only for the first server: acts on its messages that arrive while rows are awaited.
+    """
+
+    #: The range of θ, the worker's copy of it, and the codecs of its values and of its changes; see `hold`.
+    _part: Layout
+    _values: Array
+    _codec: Codec | None
+    _changes: Changes | None
+
+    def __init__(self, stream: Stream, on_message: OnMessage | None = None) -> None:
+        self.stream = stream
+        self.welcome = pb.Welcome()
+        self._hands_out_work = on_message is not None
+        self._on_message = on_message or self._take_unrequested
+        #: The numbers of the last pull of θ and of rows. Answers repeat them.
+        self._pulls = self._row_pulls = 0
+        self.start_job("")
+        self._has_layout = True
+
+    def start_job(self, job_id: str) -> None:
+        """Forget the previous job and free its θ. The id is empty if there is no job."""
+        self._job_id = job_id
+        #: False until the job's layout arrives. Messages before it belong to the previous job.
+        self._has_layout = False
+        #: Where the server keeps its range, if it shares memory, and the mapping once it is needed.
+        self._memory: pb.SharedMemory | None = None
+        self._mapped: SharedVector | None = None
+        #: The version that the last push asked for, see `push`.
+        self._prefetched: int | None = None
+        self.stream.destination = None
+        self._values = np.empty(0)
+
+    def hold(self, part: Layout, values: Array, codec: Codec | None, changes: Changes | None = None) -> None:
+        """Keep this server's range `part` of θ in `values` from now on; `codec` is None for full precision."""
+        self._part, self._values, self._codec, self._changes = part, values, codec, changes
+        #: Collects the chunks of a change, which is applied only when it is complete.
+        self._change = np.empty(0 if changes is None else changes.nbytes, np.uint8)
+        #: The version in `values`; None while they are incomplete.
+        self.version: int | None = None
+        #: Names the parameter that exceeds the range of the codec; empty if none does.
+        self.fault = ""
+        #: The numbers of the buffers that the server has mapped.
+        self._slots: set[int] = set()
+
+    @property
+    def shares_memory(self) -> bool:
+        """Whether θ and gradients are exchanged in shared memory. Known once the server has sent θ."""
+        return self._memory is not None
+
+    async def offer(self, buffer: Buffer) -> None:
+        """Let a server that shares memory map a buffer, unless it already has."""
+        assert buffer.shared is not None
+        if buffer.number not in self._slots:
+            self._slots.add(buffer.number)
+            memory = pb.SharedMemory(pid=os.getpid(), descriptor=buffer.shared.descriptor)
+            await self.stream.send(pb.TrainRequest(slot=pb.Slot(number=buffer.number, memory=memory)))
+
+    def take_layout(self, layout: pb.Layout) -> None:
+        """Note whether the server shares its range in memory."""
+        self._memory = layout.theta if layout.HasField("theta") else None
+        self._mapped, self._has_layout = None, True
+
+    def map(self, part: Layout) -> SharedVector:
+        """Return the range `part` in the memory of a server that shares it.
+
+        Raises:
+            ProtocolError: if the memory cannot be mapped.
+        """
+        assert self._memory is not None
+        if self._mapped is None:
+            self._mapped = SharedVector.open(self._memory.pid, self._memory.descriptor, part.size, part.dtype)
+        return self._mapped
+
+    def take(self, work: pb.Work, payload: memoryview) -> None:
+        """Store one message of an answer. After the last one, the copy of the range is complete.
+
+        Raises:
+            ProtocolError: if the payload does not fit.
+        """
+        is_finite = True
+        if payload.nbytes and self._memory is not None:
+            raise ProtocolError(f"{self.stream.address} sent parameters to a worker that shares its memory")
+        if work.is_change:
+            self._take_change(work, payload)
+        elif payload.nbytes:
+            is_finite = read_chunk(self._values, work.offset, payload, self._codec)
+        if work.last:
+            # From now on θ is being read, so nothing may be received into it.
+            self.stream.destination = None
+            self.version = work.version
+            # A read-only θ is the server's memory itself.
+            if self._memory is not None and self._values.size and self._values.flags.writeable:
+                # The server may have moved on to a later version.
+                self.version = self.map(self._part).copy_whole(self._values)
+                is_finite = self._codec is None or round_in_place(self._codec, self._values, Origin(0, 0, 0, 0))
+        if not is_finite:
+            first = self._part.start + int(np.argmax(~np.isfinite(self._values)))
+            name, element = self._part.whole.locate(first)
+            self.fault = f"parameter {name!r} exceeds the range of wire.pull at element {element}; use 'full'"
+
+    def _take_change(self, work: pb.Work, payload: memoryview) -> None:
+        end, size = work.offset + payload.nbytes, self._change.size
+        if self._changes is None or end > size or (work.last and end < size):
+            raise ProtocolError(f"{payload.nbytes} bytes of a change of θ at offset {work.offset} do not fit")
+        self._change[work.offset : end] = np.frombuffer(payload, np.uint8)
+        # An answer may arrive twice.
+        if not work.last or self.version == work.version:
+            return
+        if not self._changes.fits(self.version, work.version):
+            raise ProtocolError(f"received the change to version {work.version}, but θ has version {self.version}")
+        self._changes.apply(self._change, self._values)
+
+    def is_at(self, version: int) -> bool:
+        """Return whether the range has this version, and has had it since it was taken."""
+        is_in_place = self._mapped is not None and not self._values.flags.writeable
+        return self.version == version and not (is_in_place and self.map(self._part).sequence[0] != 2 * version)
+
+    async def pull(self, version: int, in_step: bool) -> None:
+        """Bring the copy of the range to `version` or a later one. The first server is never pulled.
+
+        Args:
+            in_step: False if the policy has changed since the last push, which makes a prefetched version useless.
+
+        Raises:
+            WorkGivenUp: if the job has ended.
+        """
+        prefetched, self._prefetched = self._prefetched, None
+        self._receive_in_place()
+        if not (in_step and prefetched == version):
+            if prefetched is not None:
+                # The prefetched version may have overwritten the version that the worker had.
+                self.version = None
+            self._pulls += 1
+            held = self.version if self._memory is None else None
+            request = pb.PullWork(version=version, job_id=self._job_id, number=self._pulls, held=held)
+            await self.stream.send(pb.TrainRequest(pull=request))
+        while (received := await self.stream.receive()) is not None:
+            message, payload = received
+            match message.WhichOneof("kind"):
+                case "work" if self._is_outdated(message.work, version):
+                    pass
+                case "work":
+                    self.take(message.work, payload)
+                    if message.work.last:
+                        return
+                case "ended" if message.ended.job_id == self._job_id:
+                    raise WorkGivenUp(asks_again=False)
+                case _:
+                    await self._on_message(message, payload)
+        raise PeerGone(f"{self.stream.address} ended the stream")
+
+    def _is_outdated(self, work: pb.Work, version: int) -> bool:
+        """Return whether `work` answers an earlier pull than the one for `version`, or is a duplicate."""
+        if not self._has_layout:
+            return True
+        return work.number != self._pulls if work.last else work.version < max(version, self.version or 0)
+
+    def _receive_in_place(self) -> None:
+        """Let the stream write the next answer straight into θ, unless it is shared or needs decoding."""
+        if self._codec is None and self._changes is None and self._memory is None:
+            self.stream.destination = partial(bytes_of_chunk, self._values)
+
+    async def push(self, push: pb.Push, chunks: Chunks, asks: bool, buffer: Buffer | None = None) -> None:
+        """Send this server's part of a gradient.
+
+        Args:
+            push: the gradient's header, which is not changed.
+            chunks: this server's part; one empty chunk if the gradient is in shared memory.
+            buffer: holds the whole gradient, which a server that shares memory reads there.
+            asks: also ask for what comes next, which saves a round trip: the first server for work, another one for
+                the next version. `pull` then only waits for it.
+        """
+        message = pb.TrainRequest(push=push)
+        header = message.push
+        if buffer is not None and self._memory is not None:
+            header.shared, header.slot = True, buffer.number
+            if buffer.number not in self._slots:
+                await self.offer(buffer)
+
+        def framed(start: int, chunk: Array, is_last: bool) -> Message:
+            header.offset = start
+            if asks and is_last:
+                self._receive_in_place()
+                if self._hands_out_work:
+                    header.pull = True
+                else:
+                    self._pulls += 1
+                    header.number, self._prefetched = self._pulls, push.version + 1
+            return frame(message, chunk)
+
+        await send_chunks(self.stream, chunks, framed)
+
+    async def pull_rows(
+        self, assignment: pb.Assignment, tables: Mapping[str, Table], keys: Mapping[str, Keys]
+    ) -> dict[str, Array]:
+        """Return the rows of keys that this server holds, by table, shape (n, dim); `tables` is in layout order.
+
+        Raises:
+            WorkGivenUp: if the step is obsolete.
+            ProtocolError: if the server breaks the protocol.
+        """
+        dtype = self._part.dtype
+        rows = {name: np.empty((keys[name].size, table.dim), dtype) for name, table in tables.items()}
+        asked: deque[tuple[int, Array]] = deque()
+        request = partial(pb.PullRows, shard=assignment.shard, term=assignment.term, step=assignment.step)
+        for position, (name, table) in enumerate(tables.items()):
+            for block in in_blocks(keys[name].size, self.welcome.chunk_bytes // max(8, table.dim * dtype.itemsize)):
+                if len(asked) == MAX_ASKED:
+                    await self._receive_rows(assignment, *asked.popleft())
+                self._row_pulls += 1
+                message = pb.TrainRequest(pull_rows=request(table=position, number=self._row_pulls))
+                await self.stream.send(message, keys[name][block])
+                asked.append((self._row_pulls, rows[name][block]))
+        for number, out in asked:
+            await self._receive_rows(assignment, number, out)
+        return rows
+
+    async def _receive_rows(self, assignment: pb.Assignment, number: int, out: Array) -> None:
+        while True:
+            if (received := await self.stream.receive()) is None:
+                raise WorkGivenUp(asks_again=False)
+            message, payload = received
+            kind = message.WhichOneof("kind")
+            if kind == "rows" and message.rows.number >= number:
+                break
+            if kind in ("rows", "work"):
+                # A duplicate: the server sends no new work before this work is done.
+                continue
+            await self._on_message(message, payload)
+            if kind in ("job", "ended"):
+                raise WorkGivenUp(asks_again=False)
+            refusal = message.refusal
+            if kind == "refusal" and (refusal.shard, refusal.step) == (assignment.shard, assignment.step):
+                # The server refuses the other pulls of this step too, before it sends new work.
+                raise WorkGivenUp(asks_again=True)
+        if message.rows.number > number or payload.nbytes != out.nbytes:
+            raise ProtocolError(
+                f"received {payload.nbytes} bytes of rows for pull {message.rows.number};"
+                f" expected {out.nbytes} bytes for pull {number}"
+            )
+        out[:] = np.frombuffer(payload, out.dtype).reshape(out.shape)
+
+    async def push_rows(self, assignment: pb.Assignment, keys: Mapping[str, Keys], sums: Mapping[str, Array]) -> int:
+        """Send the gradients of rows for the next `push`, and return their number; `keys` is in layout order."""
+        header = partial(pb.PushRows, shard=assignment.shard, term=assignment.term, step=assignment.step)
+        for position, name in enumerate(keys):
+            row_bytes = 8 + sums[name].shape[1] * sums[name].itemsize
+            for block in in_blocks(keys[name].size, self.welcome.chunk_bytes // row_bytes):
+                message = header(table=position, count=block.stop - block.start, offset=block.start)
+                payload = keys[name][block].view(np.uint8), sums[name][block].reshape(-1).view(np.uint8)
+                await self.stream.send(pb.TrainRequest(push_rows=message), np.concatenate(payload))
+        return sum(each.size for each in keys.values())
+
+    async def _take_unrequested(self, message: pb.TrainResponse, _payload: memoryview) -> None:
+        match message.WhichOneof("kind"):
+            case "layout":
+                self.take_layout(message.layout)
+            case "refusal":
+                address, refusal = self.stream.address, message.refusal
+                log.warning("%s refused shard %d, step %d: %s", address, refusal.shard, refusal.step, refusal.reason)
+            case "rows" | "ended":
+                # These messages belong to abandoned work.
+                pass
+            case other:
+                raise ProtocolError(f"{self.stream.address} sent {other or 'an empty message'} without a request")

@@ -1,0 +1,129 @@
+"""The servers that a worker is connected to: joining them, choosing the transport, and noticing that one is gone."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Iterator, Sequence
+from typing import TypeVar
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import PeerGone, ProtocolError
+from paramserver.wire.tensors.layout import Array
+from paramserver.worker.exchange.server import OnMessage, Server
+from paramserver.worker.exchange.stream import Stream, prove
+
+T = TypeVar("T")
+
+
+class Servers:
+    """One `Server` for each stream, in the order of their ranges of θ. The first one also hands out the work.
+
+    Args:
+        on_message: acts on the messages of the first server.
+    """
+
+    def __init__(self, streams: Sequence[Stream], on_message: OnMessage) -> None:
+        self.first = Server(streams[0], on_message)
+        self.others = [Server(stream) for stream in streams[1:]]
+        self._all = [self.first, *self.others]
+        #: Done when the stream to another server has ended; None if there is no other.
+        self._lost: asyncio.Future[None] | None = None
+
+    def __len__(self) -> int:
+        return len(self._all)
+
+    def __iter__(self) -> Iterator[Server]:
+        return iter(self._all)
+
+    async def send(self, message: pb.TrainRequest, payload: Array | None = None) -> None:
+        """Send a message about the work to the server that hands it out."""
+        await self.first.stream.send(message, payload)
+
+    async def receive(self) -> tuple[pb.TrainResponse, memoryview] | None:
+        """Wait for the first server's next message; None when it has ended the stream.
+
+        Raises:
+            grpc.RpcError: if its stream breaks.
+            PeerGone: if another stream has ended. A gradient may be lost with it, which the first server cannot know.
+        """
+        if self._lost is not None and not await self.first.stream.arrives(self._lost, spins=True):
+            gone = next(other for other in self.others if other.stream.ended.done())
+            raise PeerGone(f"the stream to {gone.stream.address} has ended")
+        return await self.first.stream.receive()
+
+    async def join(self, join: pb.Join) -> None:
+        """Join the first server last, so that every server knows each worker that gets work. `connect` follows.
+
+        Raises:
+            grpc.RpcError: if a server refuses the worker; if several do, the error of the earliest in the list.
+            ProtocolError: if a server answers anything else.
+        """
+
+        async def join_one(partition: int, server: Server) -> None:
+            request = pb.TrainRequest(join=join)
+            if self.others:
+                request.join.partition, request.join.partitions = partition, len(self)
+            await server.stream.send(request)
+            if partition:
+                received = await server.stream.receive()
+                if received is None or not received[0].HasField("welcome"):
+                    raise ProtocolError(f"{server.stream.address} did not welcome the worker")
+                server.welcome = received[0].welcome
+                server.stream.ended.add_done_callback(self._lose)
+
+        self._lost = asyncio.get_running_loop().create_future() if self.others else None
+        await gather_all([join_one(*each) for each in enumerate(self.others, start=1)])
+        await join_one(0, self.first)
+
+    def _lose(self, _ended: asyncio.Future[None]) -> None:
+        if self._lost is not None and not self._lost.done():
+            self._lost.set_result(None)
+
+    def take_welcome(self, welcome: pb.Welcome) -> None:
+        """Take the first server's welcome, which completes `join`.
+
+        Raises:
+            PeerGone: if the first server is not connected to one of the others, or has just connected again.
+        """
+        self.first.welcome, address = welcome, self.first.stream.address
+        for other in self.others:
+            if other.welcome.cluster != welcome.cluster:
+                raise PeerGone(f"{other.stream.address} is not connected to the coordinator at {address}")
+
+    async def connect(self, transport: str) -> None:
+        """Share memory and open a data channel with each server, where that is possible; see `WorkerSession`.
+
+        Raises:
+            ProtocolError: if the transport is `shm`, and memory cannot be shared.
+        """
+        if transport == "grpc":
+            return
+        for server in reversed(self._all) if transport != "stream" else ():
+            try:
+                proof = prove(server.welcome, server.stream.address)
+            except ProtocolError as reason:
+                if transport == "shm":
+                    raise ProtocolError(f"transport shm is impossible: {reason}; use auto") from None
+            else:
+                await server.stream.share(proof)
+        offering = [server for server in self if server.welcome.port]
+        await gather_all([each.stream.connect(each.welcome.port, each.welcome.token) for each in offering])
+
+    def start_job(self, job_id: str) -> None:
+        """Forget the previous job and free its θ. The id is empty if there is no job."""
+        for server in self:
+            server.start_job(job_id)
+
+
+async def gather_all(calls: Sequence[Awaitable[T]]) -> list[T]:
+    """Run calls at the same time, such as one for each server, and return the results. A single call needs no task.
+
+    The first error is raised only after all calls have stopped reading their streams.
+    """
+    if len(calls) <= 1:
+        return [await call for call in calls]
+    outcomes = await asyncio.gather(*calls, return_exceptions=True)
+    for outcome in outcomes:
+        if isinstance(outcome, BaseException):
+            raise outcome
+    return outcomes  # type: ignore[return-value]

@@ -1,0 +1,384 @@
+"""The worker's stream to one server: sends and receives messages, and does nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import logging
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any, Self
+
+import grpc
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import ParamserverError, ProtocolError
+from paramserver.wire.statistics.message_size import check_size
+from paramserver.wire.system.logs import warn_once
+from paramserver.wire.tensors.layout import Array
+from paramserver.wire.transport import shared_memory as sharing
+from paramserver.wire.transport.address import port_of
+from paramserver.wire.transport.connection import Connection
+from paramserver.wire.transport.data_channel import MAX_BYTES, DataChannel
+from paramserver.wire.transport.framing import (
+    Data,
+    InPlaceMessage,
+    Message,
+    SplitMessage,
+    decode_server_message,
+    find_payload,
+    frame,
+    whole,
+)
+from paramserver.wire.transport.grpc_channels import PINGS, open_async_channel
+from paramserver.wire.transport.progress import limit_unsent
+from paramserver.wire.transport.shared_memory import SharedVector, make_probe
+from paramserver.wire.transport.tcp import connect, explain_fallback, identity_of
+
+log = logging.getLogger(__name__)
+
+_SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"].full_name
+METHOD = f"/{_SERVICE}/Train"
+
+OPTIONS = (
+    *PINGS,
+    ("grpc.max_receive_message_length", MAX_BYTES),
+    # The worker process reconnects with a backoff of its own; gRPC's would be added to it.
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 1_000),
+)
+
+#: How long a worker polls for its next message before it sleeps. Waking up takes tens of microseconds.
+SPIN_S = 0.001
+#: If yielding the core takes longer than this, another process needs the core, and polling stops.
+YIELD_S = 2e-5
+#: How long a worker stops polling after an unsuccessful attempt.
+PAUSE_S = 0.1
+
+
+class Stream:
+    """An open stream to one server process; `async with` closes it.
+
+    Messages use gRPC until `connect` has moved them to a data channel. The gRPC stream then stays open to report how
+    the conversation ends.
+    """
+
+    def __init__(self, address: str) -> None:
+        self.address = address
+        #: The server's TCP ports that this stream is connected to.
+        self.ports = [] if address.startswith("unix:") else [port_of(address)]
+        #: `limit_unsent` was called. Only large messages need it, and the connection does not exist at first.
+        self._limits_unsent = False
+        self._grpc_channel = open_async_channel(address, OPTIONS)
+        self._call: Any = self._grpc_channel.stream_stream(METHOD)()
+        #: Done when the stream has ended or broken, even if nothing is waiting for a message.
+        self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._call.add_done_callback(self._note_end)
+        #: Held during a write: gRPC allows one at a time, and heartbeats use the stream too.
+        self._writing = asyncio.Lock()
+        #: When the last message was sent, on the monotonic clock.
+        self.last_sent = 0.0
+        self._data_channel: DataChannel | None = None
+        #: Maps the offset and byte size of incoming parameters to the memory that receives them, which saves a copy.
+        #: None while that memory is unknown or being read.
+        self.destination: Callable[[int, int], memoryview | None] | None = None
+        #: Messages that `receive` has yet to return. They arrived on the data channel, or just before the move to it.
+        self._arrived: deque[Data] = deque()
+        #: A read that `arrives` has begun.
+        self._reading: asyncio.Future[Any] | None = None
+        self._put_back: deque[tuple[pb.TrainResponse, memoryview] | None] = deque()
+        #: Done when the gRPC stream ends. Only set with a data channel.
+        self._ending: asyncio.Future[Any] | None = None
+        #: Why the data channel has failed.
+        self._fault: ParamserverError | None = None
+        #: Done when a message, the end or a fault arrives.
+        self._waiting: asyncio.Future[None] | None = None
+        #: Set when the data channel has sent everything.
+        self._drained = asyncio.Event()
+        #: When polling may resume, on the monotonic clock.
+        self._polls_from = 0.0
+        #: A copy of the server's probe, see `share`.
+        self._probe: SharedVector | None = None
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_exception: object) -> None:
+        if self._data_channel is not None:
+            self._data_channel.close()
+        for reading in (self._ending, self._reading):
+            if reading is not None:
+                reading.cancel()
+        self._call.cancel()
+        await self._grpc_channel.close()
+
+    @property
+    def uses_data_channel(self) -> bool:
+        """Whether messages have moved from gRPC to a data channel."""
+        return self._data_channel is not None
+
+    async def send(self, message: pb.TrainRequest, payload: Array | None = None) -> None:
+        """Send a message and its tensor bytes; wait if the server cannot keep up.
+
+        Raises:
+            RequestError: if the message is too large.
+            grpc.RpcError: if the stream has ended or broken.
+        """
+        framed = frame(message, payload)
+        check_size(message, len(framed))
+        await self.send_all([framed])
+
+    async def send_all(self, messages: Sequence[Message]) -> None:
+        """Send messages in order. Their tensors may change after this returns.
+
+        Raises:
+            grpc.RpcError: if the stream has ended or broken.
+        """
+        if self._data_channel is not None:
+            await self._send_on(self._data_channel, messages)
+        else:
+            async with self._writing:
+                try:
+                    for message in messages:
+                        if isinstance(message, SplitMessage) and not self._limits_unsent:
+                            self._limits_unsent = True
+                            limit_unsent(port_of(self.address))
+                        await self._call.write(whole(message))
+                except asyncio.InvalidStateError:
+                    # gRPC raises this if another task has already seen the stream break.
+                    raise await self._failure() from None
+        self.last_sent = time.monotonic()
+
+    def send_soon(self, message: pb.TrainRequest) -> None:
+        """Send a message on the data channel, without waiting until it is sent."""
+        assert self._data_channel is not None
+        self._data_channel.outbox.append([frame(message)])
+        self._data_channel.flush()
+        self.last_sent = time.monotonic()
+
+    async def receive(self) -> tuple[pb.TrainResponse, memoryview] | None:
+        """Wait for the next message; None when the server has ended the stream.
+
+        Raises:
+            grpc.RpcError: if the stream has broken.
+        """
+        if self._put_back:
+            return self._put_back.popleft()
+        if self._reading is not None:
+            reading, self._reading = self._reading, None
+            data = await reading
+        else:
+            data = self._arrived.popleft() if self._arrived else await self._next()
+        if data is grpc.aio.EOF:
+            if await self._call.code() is not grpc.StatusCode.OK:
+                raise await self._failure()
+            return None
+        return decode_server_message(data)
+
+    async def arrives(self, done: asyncio.Future[Any], spins: bool = False) -> bool:
+        """Wait for a message or for `done`; return whether `receive` has something to return.
+
+        With `spins`, busy-poll first. The process can do nothing else during that time.
+        """
+        if self._put_back:
+            return not done.done()
+        if self._data_channel is not None and self._reading is None:
+            if spins and not done.done():
+                await self._spin()
+            return await self._arrives_on_data_channel(done)
+        self._reading = self._reading or asyncio.ensure_future(self._next())
+        await asyncio.wait((self._reading, done), return_when=asyncio.FIRST_COMPLETED)
+        return self._reading.done()
+
+    async def _arrives_on_data_channel(self, done: asyncio.Future[Any]) -> bool:
+        assert self._ending is not None
+        done.add_done_callback(self._wake)
+        try:
+            while not (self._arrived or self._ending.done() or self._fault or done.done()):
+                await self._wait()
+        finally:
+            done.remove_done_callback(self._wake)
+        return bool(self._arrived or self._ending.done() or self._fault)
+
+    def put_back(self, received: tuple[pb.TrainResponse, memoryview] | None) -> None:
+        """Make `receive` return this next."""
+        self._put_back.append(received)
+
+    async def probe(self, size: int, timeout_s: float) -> None:
+        """Send `size` filler bytes over the gRPC connection, and return when the server has them.
+
+        Raises:
+            grpc.RpcError: if it does not answer in time.
+        """
+        # Random, because a tunnel may compress what it carries.
+        request = pb.ProbeRequest(payload=os.urandom(size)).SerializeToString()
+        method: Any = self._grpc_channel.unary_unary(f"/{_SERVICE}/Probe")
+        await method(request, timeout=timeout_s)
+
+    async def share(self, proof: bytes) -> None:
+        """Offer the server shared memory; `proof` is the content of its probe.
+
+        Raises:
+            grpc.RpcError: if the stream has ended or broken.
+        """
+        self._probe = make_probe(proof)
+        assert self._probe is not None
+        copy = pb.SharedMemory(pid=os.getpid(), descriptor=self._probe.descriptor)
+        await self.send(pb.TrainRequest(share=pb.Share(copy=copy)))
+
+    async def connect(self, port: int, token: bytes) -> None:
+        """Move messages to a data channel on this port of the server's host; if that is impossible, they stay on gRPC.
+
+        Raises:
+            grpc.RpcError: if the stream has ended or broken.
+        """
+        if self.address.startswith("unix:"):
+            return
+        try:
+            connection = await connect(self.address, port, token)
+        except OSError as error:
+            await self._fall_back(port, error)
+            return
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(connection)
+            moved = await self._move(identity_of(connection.socket, is_server=False))
+            if moved.done:
+                stack.pop_all()
+                connection = Connection(connection.socket) if moved.plain else connection
+                ending = self._ending = asyncio.ensure_future(self._call.read())
+                ending.add_done_callback(self._on_ending)
+                channel = DataChannel(connection, self._on_message, self._drained.set, self._on_failure)
+                channel.allocate = self._allocate
+                if moved.pings:
+                    channel.expect_answers()
+                self._data_channel = channel
+                self.ports.append(port)
+                log.info("messages for %s use port %d", self.address, port)
+            else:
+                await self._fall_back(port)
+
+    async def _fall_back(self, port: int, error: OSError | None = None) -> None:
+        """Say why messages stay on gRPC: in the log, and through the server to the user who runs the job."""
+        fallback = explain_fallback("a worker", self.address, port, error)
+        warn_once(log, fallback)
+        await self.send(pb.TrainRequest(heartbeat=pb.Heartbeat(fallback=fallback)))
+
+    async def _move(self, connection: str) -> pb.Moved:
+        """Ask the server to use the connection, and return its answer; keep messages that arrive before that."""
+        await self.send(pb.TrainRequest(move=pb.Move(connection=connection)))
+        while (data := await self._call.read()) is not grpc.aio.EOF:
+            message, _ = decode_server_message(data)
+            if message.HasField("moved"):
+                return message.moved
+            self._arrived.append(data)
+        raise await self._failure()
+
+    def _allocate(self, beginning: memoryview, size: int) -> InPlaceMessage | None:
+        """Return the memory for parameters in a large message, if `destination` knows it."""
+        if self.destination is None or (found := find_payload(beginning, size)) is None:
+            return None
+        start, stop = found
+        header = bytes(beginning[:start])
+        message, _ = decode_server_message(header)
+        payload = self.destination(message.work.offset, size - stop) if message.HasField("work") else None
+        return None if payload is None else InPlaceMessage(header, payload)
+
+    def _on_message(self, data: Data) -> None:
+        self._arrived.append(data)
+        self._wake()
+
+    def _wake(self, _cause: object = None) -> None:
+        if self._waiting is not None and not self._waiting.done():
+            self._waiting.set_result(None)
+
+    def _note_end(self, _call: Any = None) -> None:
+        if not self.ended.done():
+            self.ended.set_result(None)
+
+    def _on_failure(self, error: ParamserverError) -> None:
+        self._fault = error
+        self._note_end()
+        self._wake()
+        self._drained.set()
+
+    def _on_ending(self, ending: asyncio.Future[Any]) -> None:
+        if not ending.cancelled():
+            ending.exception()
+        self._wake()
+        self._drained.set()
+
+    async def _next(self) -> Any:
+        """Wait for the next message; EOF at the end of the stream."""
+        if self._data_channel is None or self._ending is None:
+            return await self._call.read()
+        await self._spin()
+        while not self._arrived:
+            if self._ending.done():
+                # The server's last messages may still be in the socket.
+                self._data_channel.read()
+                if not self._arrived:
+                    return self._ending.result()
+            elif self._fault is not None:
+                raise self._fault
+            else:
+                await self._wait()
+        return self._arrived.popleft()
+
+    async def _wait(self) -> None:
+        self._waiting = asyncio.get_running_loop().create_future()
+        await self._waiting
+
+    async def _spin(self) -> None:
+        """Poll briefly for a message, unless polling has failed recently."""
+        # Let other tasks run even if a message is always ready.
+        await asyncio.sleep(0)
+        began = now = time.monotonic()
+        while self._data_channel is not None and not self._arrived and now >= self._polls_from:
+            self._data_channel.read()
+            os.sched_yield()
+            before, now = now, time.monotonic()
+            if not self._arrived and (now - before > YIELD_S or now - began > SPIN_S):
+                self._polls_from = now + PAUSE_S
+
+    async def _send_on(self, channel: DataChannel, messages: Sequence[Message]) -> None:
+        assert self._ending is not None
+        channel.outbox.append(messages)
+        channel.flush()
+        while not channel.is_drained and not self._ending.done() and self._fault is None:
+            self._drained.clear()
+            await self._drained.wait()
+        if self._ending.done():
+            raise await self._failure()
+        if self._fault is not None:
+            raise self._fault
+
+    async def _failure(self) -> grpc.aio.AioRpcError:
+        code, details = await self._call.code(), await self._call.details()
+        if code is grpc.StatusCode.OK:
+            code, details = grpc.StatusCode.UNAVAILABLE, "the server ended the stream"
+        return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), details=details)
+
+
+def prove(welcome: pb.Welcome, address: str) -> bytes:
+    """Return the content of a server's probe, which proves that this process can read its memory.
+
+    Raises:
+        ProtocolError: if it cannot, with the reason.
+    """
+    if not sharing.AVAILABLE:
+        raise ProtocolError("this system has no anonymous shared memory (memfd_create)")
+    if not welcome.HasField("probe"):
+        raise ProtocolError(f"the server at {address} offers no shared memory")
+    probe = welcome.probe
+    try:
+        content = sharing.read_probe(probe.pid, probe.descriptor)
+        if hashlib.sha256(content).digest() != welcome.probe_sha256:
+            raise ProtocolError(f"process {probe.pid} on this machine is not that server")
+        return content
+    except ProtocolError as error:
+        raise ProtocolError(
+            f"the server at {address} runs on another machine, in another container or as another user ({error})"
+        ) from None

@@ -1,0 +1,72 @@
+"""The parameters that a job begins with. One worker computes them and sends them to the servers."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+
+from paramserver.models.batches import Batch
+from paramserver.models.embeddings import with_tables_apart
+from paramserver.models.model import (
+    Model,
+    Params,
+    check_predictions,
+)
+from paramserver.wire.errors import ModelError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.embeddings import Table
+from paramserver.worker.data.job_data import JobData
+
+
+def first_parameters(model: Model, tables: dict[str, Table], data: JobData, batch: Batch) -> Params:
+    """Return the first θ, computed from the seed and a shard's first batch, or taken from `task.start`.
+
+    An embedding table with initial rows is returned as two tensors; others start empty. See `tensor_names`.
+
+    Raises:
+        ModelError: if the model fails, or does not suit the data or the job.
+    """
+    job, earlier = data.job, data.earlier_model
+    rng = np.random.Generator(np.random.Philox(job.train.seed))
+    if job.privacy is not None:
+        # The initial parameters must not depend on the data.
+        batch = replace(batch, x=np.zeros_like(batch.x), y=np.zeros_like(batch.y), numbers=None, examples=None)
+    try:
+        initial = data.dataset.initial_parameters(rng, batch, data.stats)
+    except ModelError as error:
+        if earlier is None:
+            raise
+        raise ModelError(f"{error}{earlier.describe_new(data.stats)}") from None
+    _check_settings(job, model, tables, initial)
+    if not tables:
+        check_predictions(model, initial, batch)
+    if earlier is not None:
+        initial = earlier.parameters(job, model, batch, data.stats, data.moments, initial)
+    return with_tables_apart(tables, initial)
+
+
+def _check_settings(job: Job, model: Model, tables: dict[str, Table], initial: Params) -> None:
+    """Refuse settings of the job that do not suit the tensors of the model."""
+    server = job.server
+    if (server.table_max_rows or server.table_max_age) and (whole := sorted(initial.keys() & tables.keys())):
+        key = "table_max_rows" if server.table_max_rows else "table_max_age"
+        raise ModelError(
+            f"server.{key} cannot be combined with {whole[0]}, an embedding whose removed rows would begin again "
+            f"with 0: leave out {key}"
+        )
+    needed = getattr(model, "averaged", ())
+    averaged = job.optimizer.averaged(needed)
+    left = [name for name in needed if name not in averaged]
+    if left:
+        raise ModelError(
+            f"{', '.join(left[:3])} must be averaged, not optimised: set "
+            f'groups=[{{"tensors": {left}, "average": True}}] (in a job file: optimizer.groups = '
+            f"[{{ tensors = {left}, average = true }}])"
+        )
+    known = [*dict.fromkeys([*initial, *tables])]
+    for group in job.optimizer.groups:
+        if not any(map(group.matches, known)):
+            raise ModelError(
+                f"optimizer.groups: no tensor is named like {', '.join(group.tensors)}; found: {', '.join(known)}"
+            )

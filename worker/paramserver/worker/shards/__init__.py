@@ -1,1 +1,0 @@
-"""A shard of the data: read, scaled and cut into batches."""

@@ -1,0 +1,121 @@
+"""A computing process: `python -m paramserver.worker.processes.child DESCRIPTOR` answers the calls of its worker."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from multiprocessing.connection import Connection
+from typing import Any
+
+from paramserver.models.loading.error_text import explain, withheld
+from paramserver.models.loading.user_code import only_the_main_thread_starts
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire import errors
+from paramserver.wire.errors import ParamserverError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.system.logs import log_to_stderr
+from paramserver.wire.system.signals import exit_now
+from paramserver.wire.tensors.layout import Array, pack
+from paramserver.wire.transport.malloc import keep_freed_memory, release_free_memory
+from paramserver.worker import user_warnings
+from paramserver.worker.blas_threads import single_threaded_blas
+from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient, without_exit
+from paramserver.worker.processes.calls import Call, Loader, Reply, Setup
+
+log = logging.getLogger(__name__)
+
+
+class Callee:
+    """The job in this process."""
+
+    def __init__(self) -> None:
+        self._loader = Loader()
+        self._setup: Setup | None = None
+        self._computation: GradientComputation | None = None
+        #: The computation has the statistics of `_setup`.
+        self._is_prepared = False
+
+    def answer(self, data: bytes) -> Reply:
+        """Carry out a call. An error is part of the reply: a replacement would only fail on the same job."""
+        with contextlib.ExitStack() as stack:
+            try:
+                call: Call | None = self._loader.loads(data)
+                if call is None:
+                    self._setup = self._computation = None
+                    release_free_memory()
+                    return Reply(None, None, [])
+                self._set_up(call.setup)
+                assert self._setup is not None
+                stack.enter_context(withheld(self._setup.access.is_restricted))
+                return Reply(self._run(call, self._setup), None, user_warnings.take())
+            except (Exception, SystemExit) as error:
+                return Reply(None, _for_the_worker(without_exit(error)), user_warnings.take())
+
+    def _set_up(self, setup: Setup | None) -> None:
+        if setup is not None:
+            if self._setup is None or setup.number != self._setup.number:
+                self._computation = None
+            self._setup, self._is_prepared = setup, False
+
+    def _run(self, call: Call, setup: Setup) -> Any:
+        if self._computation is None:
+            self._computation = GradientComputation(Job.from_json(setup.job_json), setup.access)
+        computation = self._computation
+        computation.sampling_key = call.sampling_key
+        for shard in call.forgotten:
+            computation.forget(shard)
+        if setup.statistics is not None and not self._is_prepared:
+            user_warnings.collect(is_shown=True)
+            stats, moments = setup.statistics
+            computation.prepare(pb.DatasetStats.FromString(stats), moments)
+            self._is_prepared = True
+        if call.method == "gradient":
+            return _packed_gradient(computation, *call.arguments)
+        if call.method == "shard_stats":
+            message, moments = computation.shard_stats(*call.arguments)
+            return message.SerializeToString(), moments
+        found = getattr(computation, call.method)
+        return found(*call.arguments) if callable(found) else found
+
+
+def _packed_gradient(
+    computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, out: dict[str, Array]
+) -> Gradient:
+    """Write a gradient to the worker's memory. The result holds only the gradients of table rows."""
+    gradient = shard_gradient(computation, theta, shard, step, out)
+    pack(gradient.arrays, out, gradient.scale)
+    return replace(gradient, arrays={name: gradient.arrays[name] for name in computation.tables}, is_packed=True)
+
+
+def _for_the_worker(error: Exception) -> Exception:
+    """Return an error that the worker can load without the user's code."""
+    if isinstance(error, ParamserverError):
+        ours: type[Exception] = next(each for each in type(error).__mro__ if each.__module__ == errors.__name__)
+        return ours(str(error))
+    log.error("the model has failed", exc_info=error)
+    return ParamserverError(explain(error))
+
+
+def _serve(connection: Connection) -> None:
+    sys.path[:] = connection.recv()
+    callee = Callee()
+    with contextlib.suppress(EOFError, ConnectionError):
+        while True:
+            connection.send(callee.answer(connection.recv_bytes()))
+
+
+def main() -> int:
+    """Answer calls until the worker ends."""
+    log_to_stderr()
+    keep_freed_memory()
+    # As in a worker with one process, the user's code runs in a second thread.
+    with only_the_main_thread_starts(), single_threaded_blas():
+        ThreadPoolExecutor(1, "compute").submit(_serve, Connection(int(sys.argv[1]))).result()
+    return 0
+
+
+if __name__ == "__main__":
+    exit_now(main())

@@ -1,0 +1,230 @@
+"""The worker's side of its computing processes: which one has which shard, and restarting one that has died."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import logging
+import os
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
+from multiprocessing.connection import Connection
+from typing import Any
+
+from paramserver.models.loading.access import Access
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import ModelError, RequestError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.statistics.moments import Moments
+from paramserver.wire.system import parent_death
+from paramserver.wire.tensors.embeddings import Keys, Table
+from paramserver.wire.tensors.layout import Array
+from paramserver.wire.transport import shared_memory
+from paramserver.wire.transport.malloc import WITHOUT_GAPS
+from paramserver.worker import user_warnings
+from paramserver.worker.compute import Gradient, GradientComputation
+from paramserver.worker.processes.calls import Call, Reply, Setup, dumps
+from paramserver.worker.runner import Runner
+
+log = logging.getLogger(__name__)
+
+#: The worker gives up on a job if this many processes in a row die at one call, as the server does with workers.
+MAX_DEATHS = 10
+
+_setups = itertools.count()
+
+
+class ComputingProcess:
+    """One child process, which ends with the thread that has started it. `LOCAL_RANK` tells it its number."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        #: The shards whose data it has, and those that it has yet to forget.
+        self.shards: set[int] = set()
+        self.forgotten: set[int] = set()
+        #: Held during a call.
+        self._lock = threading.Lock()
+        self._start()
+
+    def _start(self) -> None:
+        own, other = socket.socketpair()
+        with other:
+            module = "paramserver.worker.processes.child", str(other.fileno())
+            self.process = subprocess.Popen(
+                [sys.executable, "-P", str(parent_death.__file__), str(os.getpid()), *module],
+                stdin=subprocess.DEVNULL,
+                pass_fds=[other.fileno()],
+                # The process ends by SIGKILL, which would lose what the model has printed into a buffer.
+                env=WITHOUT_GAPS | os.environ | {"LOCAL_RANK": str(self.number), "PYTHONUNBUFFERED": "1"},
+                # Ctrl-C is for the worker.
+                start_new_session=True,
+            )
+        self._connection = Connection(own.detach())
+        self._setup: Setup | None = None
+        with contextlib.suppress(ConnectionError):
+            self._connection.send(sys.path)
+
+    def call(self, setup: Setup, sampling_key: bytes, what: str, method: str, *arguments: Any) -> Any:
+        """Call a method in the process and wait for it. If the process dies, a new one repeats the call.
+
+        Raises:
+            ParamserverError: if the call fails, or if it kills `MAX_DEATHS` processes; `what` names the call.
+        """
+        with self._lock:
+            forgotten, self.forgotten = tuple(self.forgotten), set()
+            for _ in range(MAX_DEATHS):
+                call = Call(method, arguments, sampling_key, forgotten, None if setup is self._setup else setup)
+                if (reply := self._ask(call)) is not None:
+                    # After an error, the process may not have read the call.
+                    self._setup = setup if reply.error is None else None
+                    user_warnings.add(reply.warnings)
+                    if reply.error is not None:
+                        raise reply.error
+                    return reply.value
+                how = self._restart()
+            raise ModelError(
+                f"{MAX_DEATHS} computing processes in a row died at {what}, the last {how}. The model or the data "
+                "probably kills the process, for example because memory runs out or a C library crashes"
+            )
+
+    def end_job(self, number: int) -> None:
+        """Free the memory of the job whose setup has this number, unless the next job has begun."""
+        with self._lock:
+            if self._setup is None or self._setup.number == number:
+                self._setup = None
+                self._ask(None)
+
+    def _ask(self, call: Call | None) -> Reply | None:
+        """Return the reply; None if the process has died."""
+        try:
+            self._connection.send_bytes(dumps(call))
+            # A process that the model has forked can keep the socket open after this one has died.
+            while not self._connection.poll(1.0):
+                if self.process.poll() is not None:
+                    return None
+            reply: Reply = self._connection.recv()
+        except (EOFError, OSError):
+            return None
+        return reply
+
+    def _restart(self) -> str:
+        """Replace a process that has died, and return how it ended."""
+        self.stop()
+        code = self.process.returncode
+        how = f"was killed by signal {-code}" if code < 0 else f"ended with exit status {code}"
+        log.warning("computing process %d %s; starting it again", self.number, how)
+        self._start()
+        return how
+
+    def stop(self) -> None:
+        """Kill the process."""
+        self.process.kill()
+        self.process.wait()
+        self._connection.close()
+
+
+class ProcessRunner(Runner):
+    """Runs the user's code in `processes` child processes. A thread waits for each.
+
+    Raises:
+        RequestError: if this system cannot share memory between processes.
+    """
+
+    has_children = True
+
+    def __init__(self, processes: int) -> None:
+        if not shared_memory.AVAILABLE:
+            raise RequestError(f"--processes {processes} needs shared memory (memfd_create); start separate workers")
+        super().__init__(ThreadPoolExecutor(processes, "compute"))
+        self.processes = processes
+        self.children = [ComputingProcess(number) for number in range(processes)]
+        #: The process that was last chosen for each shard.
+        self.placed: dict[int, ComputingProcess] = {}
+        self._number = -1
+
+    def begin_job(self, job: Job, access: Access) -> GradientComputation:
+        """See `Runner.begin_job`."""
+        self.end_job()
+        self._number = next(_setups)
+        return _RemoteComputation(self, job, Setup(self._number, job.to_json(), access, None))
+
+    def end_job(self) -> None:
+        """See `Runner.end_job`."""
+        for child in self.children:
+            if child.shards or child is self.children[0]:
+                self._executor.submit(child.end_job, self._number)
+            child.shards, child.forgotten = set(), set()
+        self.placed.clear()
+        super().end_job()
+
+    def place(self, shards: Sequence[int]) -> None:
+        """Choose a different process for each shard, if possible one that has its data."""
+        free, new = list(self.children), []
+        for shard in shards:
+            if (child := next((each for each in free if shard in each.shards), None)) is None:
+                new.append(shard)
+            else:
+                free.remove(child)
+                self.placed[shard] = child
+        for shard, child in zip(new, sorted(free, key=lambda each: len(each.shards)), strict=False):
+            self.placed[shard] = child
+            child.shards.add(shard)
+            child.forgotten.discard(shard)
+
+    async def gradient(
+        self, computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, out: dict[str, Array]
+    ) -> Gradient:
+        """Compute a gradient in the shard's process, which writes it to `out`. Both θ and `out` are shared memory."""
+        assert isinstance(computation, _RemoteComputation)
+        what = f"step {step} of shard {shard}"
+        gradient: Gradient = await self.in_thread(computation.call, shard, what, "gradient", theta, shard, step, out)
+        return gradient
+
+
+class _RemoteComputation(GradientComputation):
+    """Forwards each call to the process of its shard. The worker itself loads neither the model nor the data."""
+
+    def __init__(self, runner: ProcessRunner, job: Job, setup: Setup) -> None:
+        super().__init__(job, setup.access)
+        self._runner, self._setup = runner, setup
+
+    def call(self, shard: int, what: str, method: str, *arguments: Any) -> Any:
+        child = self._runner.placed.get(shard, self._runner.children[0])
+        return child.call(self._setup, self.sampling_key, what, method, *arguments)
+
+    def prepare(self, stats: pb.DatasetStats, moments: Moments | None) -> None:
+        # Each process prepares its shards at its next call.
+        self._setup = self._setup._replace(statistics=(stats.SerializeToString(), moments))
+
+    @cached_property
+    def tables(self) -> dict[str, Table]:
+        return dict(self.call(0, "loading the model", "tables"))
+
+    def shard_stats(self, shard: int) -> tuple[pb.ShardStats, Moments | None]:
+        stats, moments = self.call(shard, f"reading shard {shard}", "shard_stats", shard)
+        return pb.ShardStats.FromString(stats), moments
+
+    def initial(self, shard: int) -> dict[str, Array]:
+        return dict(self.call(shard, "the first θ", "initial", shard))
+
+    def keys(self, shard: int, step: int) -> dict[str, Keys]:
+        return dict(self.call(shard, f"step {step} of shard {shard}", "keys", shard, step))
+
+    def validation_keys(self) -> dict[str, Keys]:
+        return dict(self.call(0, "the validation", "validation_keys"))
+
+    def scores(self, theta: dict[str, Array]) -> tuple[float, dict[str, float]]:
+        loss, metrics = self.call(0, "the validation", "scores", theta)
+        return loss, metrics
+
+    def forget(self, shard: int) -> None:
+        self._runner.placed.pop(shard, None)
+        for child in self._runner.children:
+            if shard in child.shards:
+                child.shards.remove(shard)
+                child.forgotten.add(shard)

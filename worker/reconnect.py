@@ -1,0 +1,159 @@
+"""The worker process: connects to its server, works, and connects again when the connection breaks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import random
+import time
+from collections.abc import Callable, Sequence
+
+import grpc
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import Busy, PeerGone, ProtocolError, Unreachable, from_rpc_error
+from paramserver.wire.system.logs import duration
+from paramserver.wire.system.signals import on_end
+from paramserver.wire.transport.address import likely_cause
+from paramserver.wire.transport.handshake import check_key
+from paramserver.worker.blas_threads import single_threaded_blas
+from paramserver.worker.exchange.stream import Stream
+from paramserver.worker.session import WorkerSession
+
+log = logging.getLogger(__name__)
+
+#: Short, since a worker that starts together with its server is often ready a moment earlier.
+FIRST_BACKOFF_S = 0.02
+#: Short, since nothing is computed until the worker has found a restarted server.
+LONGEST_BACKOFF_S = 1.0
+#: The backoff grows by this factor after each attempt.
+BACKOFF_FACTOR = 1.3
+
+#: Time between reminders that the worker is still waiting for its server.
+REMIND_S = 1800.0
+#: How long a worker with no time limit waits for its name to be free. The server notices a dead holder much sooner.
+NAME_S = 60.0
+
+#: How long a leaving worker waits for the server to end the stream.
+LEAVE_S = 1.0
+
+#: Returns the server's current address; if several servers share θ, all of them, the coordinator first. Called before
+#: each attempt to connect. Raises `Unreachable` if the address is not known yet.
+Locate = Callable[[], Sequence[str]]
+
+
+async def work_until_signalled(locate: Locate, worker_session: WorkerSession, patience_s: float) -> None:
+    """Run `work` until a signal ends the process, see `signals`."""
+    working = asyncio.current_task()
+    assert working is not None
+    on_end(working.cancel)
+    with single_threaded_blas():
+        await work(locate, worker_session, patience_s)
+
+
+async def work(locate: Locate, worker_session: WorkerSession, patience_s: float) -> None:
+    """Work until the task is cancelled; then return the leases.
+
+    Raises:
+        Unreachable: if no server answers for `patience_s` seconds, which may be infinite.
+        Busy: if another worker holds this worker's name for `patience_s` seconds; if that is infinite, for `NAME_S`.
+        RequestError: if the server has a different key.
+        ProtocolError: if the server speaks another protocol.
+    """
+    with contextlib.suppress(asyncio.CancelledError):
+        await _work_and_reconnect(locate, worker_session, patience_s)
+
+
+async def _work_and_reconnect(locate: Locate, worker_session: WorkerSession, patience_s: float) -> None:
+    backoff_s, alone_since = FIRST_BACKOFF_S, time.monotonic()
+    # `untaken_at` is the last attempt at which the worker's name was not refused.
+    reminded_at = untaken_at = alone_since
+    limit = "without a time limit" if math.isinf(patience_s) else f"for up to {duration(patience_s)}"
+    addresses: Sequence[str] = ()
+    #: Why no server answers. None: not looked up yet. Empty: none was found, or the worker has joined since.
+    cause: str | None = None
+    #: Reasons that were logged since the worker last joined. Each is logged once.
+    said: set[str] = set()
+    while True:
+        before, joined, taken = addresses, False, None
+        try:
+            addresses = locate()
+        except Unreachable as error:
+            addresses, reason = (), str(error)
+        else:
+            reason, taken = await _follow(addresses, worker_session)
+            joined = worker_session.joined
+        now, where = time.monotonic(), f" at {','.join(addresses)}" if addresses else ""
+        if addresses != before:
+            cause = None
+        if joined:
+            backoff_s, alone_since, reminded_at, cause = FIRST_BACKOFF_S, now, now, ""
+            said.clear()
+        elif taken is None:
+            # Check on every attempt, because the server may have been restarted with another key.
+            for each in addresses:
+                await asyncio.to_thread(check_key, each)
+            if cause is None:
+                cause = await _likely_cause(addresses)
+                if cause:
+                    log.warning("no server answers%s: %s", where, cause)
+        if taken is None:
+            untaken_at = now
+        elif math.isinf(patience_s) and now - untaken_at > NAME_S:
+            raise taken
+        if now - alone_since > patience_s:
+            if taken is not None:
+                raise taken
+            # If no cause is known yet, look for one before giving up.
+            cause = cause or await _likely_cause(addresses)
+            raise Unreachable(f"no server answers{where} for {patience_s:g} s: {cause or reason}")
+        # Jitter spreads the load when many workers reconnect.
+        delay = backoff_s * random.uniform(0.5, 1.0)
+        # Do not warn about a missing address at once: the server may still be starting.
+        if reason not in said and (addresses or backoff_s == LONGEST_BACKOFF_S):
+            said.add(reason)
+            log.warning("%s; trying again %s", reason, limit)
+        elif now - reminded_at >= REMIND_S:
+            reminded_at = now
+            log.warning("still waiting for a server%s after %s", where, duration(now - alone_since))
+        await asyncio.sleep(delay)
+        backoff_s = min(BACKOFF_FACTOR * backoff_s, LONGEST_BACKOFF_S)
+
+
+async def _follow(addresses: Sequence[str], worker_session: WorkerSession) -> tuple[str, Busy | None]:
+    """Work until the stream ends. Return why it ended, and the error if another process has the worker's name.
+
+    That process may be this worker's predecessor, which the server still thinks is alive, so a retry may succeed.
+    """
+    async with contextlib.AsyncExitStack() as stack:
+        streams = [await stack.enter_async_context(Stream(address)) for address in addresses]
+        try:
+            await worker_session.link.attach(streams)
+            await worker_session.follow(*streams)
+        except grpc.RpcError as error:
+            failure = from_rpc_error(error, ",".join(addresses))
+            if isinstance(failure, ProtocolError):
+                raise failure from None
+            return str(failure), failure if isinstance(failure, Busy) else None
+        except (PeerGone, Unreachable) as error:
+            return str(error), None
+        except asyncio.CancelledError:
+            await _leave(streams[0])
+            raise
+    return "the server ended the stream", None
+
+
+async def _likely_cause(addresses: Sequence[str]) -> str:
+    """Return why no server answers and what to do; empty if unknown."""
+    return "; ".join([found for each in addresses if (found := await asyncio.to_thread(likely_cause, each))])
+
+
+async def _leave(stream: Stream) -> None:
+    """Return the leases, so that other workers get the shards at once."""
+    with contextlib.suppress(grpc.RpcError, asyncio.TimeoutError, ProtocolError):
+        async with asyncio.timeout(LEAVE_S):
+            await stream.send(pb.TrainRequest(leave=pb.Leave(reason="it was stopped")))
+            while await stream.receive() is not None:
+                pass

@@ -1,0 +1,364 @@
+"""A worker's conversation with its servers, which docs/wire-format.md specifies."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Iterator
+
+import grpc
+import numpy as np
+
+from paramserver.models.loading.access import NO_CODE, Access
+from paramserver.models.loading.error_text import explain, withheld
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import ModelError, ParamserverError, PeerGone, ProtocolError, Unreachable, failure_kind
+from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import to_enum, to_word
+from paramserver.wire.statistics.message_size import MAX_REASON, check_statistics
+from paramserver.wire.statistics.moments import Moments
+from paramserver.wire.transport.malloc import release_free_memory
+from paramserver.worker import user_warnings
+from paramserver.worker.compute import GradientComputation, without_exit
+from paramserver.worker.exchange.exchange import Exchange
+from paramserver.worker.exchange.initial import send_initial
+from paramserver.worker.exchange.link import Link
+from paramserver.worker.exchange.sent import SentPushes
+from paramserver.worker.exchange.server import WorkGivenUp
+from paramserver.worker.exchange.servers import Servers
+from paramserver.worker.exchange.stream import Stream
+from paramserver.worker.identity import Identity
+from paramserver.worker.runner import Compute, Heartbeats, Runner
+from paramserver.worker.turn import Turn, send_warnings
+
+log = logging.getLogger(__name__)
+
+#: How tensors can be sent, see `WorkerSession`.
+TRANSPORTS = ("auto", "shm", "stream", "grpc")
+
+
+class WorkerSession:
+    """Does what the servers assign, over any number of connections and jobs.
+
+    Each server holds a range of θ, and the first one also hands out the work. The session joins two halves that do not
+    know each other: an `Exchange` moves θ and gradients, and a `GradientComputation` has the model and the data.
+
+    One gradient takes this path:
+
+    1. `take_message` receives work: a version of θ, and assignments such as "shard 2, step 7".
+    2. `_take_work` lets the exchange pull that version from every server.
+    3. A `Turn` runs the model, and writes each gradient to a buffer. In plain `sync` it adds the gradients up.
+    4. It pushes each server its range of the sum. The last push also asks for the next work.
+
+    Invariants:
+
+    - The worker decides nothing, and keeps nothing that training needs except the residuals of a compressor. After a
+      broken stream it joins again and computes what it is then assigned, so it may be killed at any time.
+    - θ is complete before any assignment begins, and does not change until the last one is done.
+    - An assignment that arrives twice is computed once, unless the server has refused the first gradient.
+    - A faulty job never ends the process: the server is told, and the worker waits for the next job.
+
+    Args:
+        identity: the worker's name and abilities.
+        access: the code and the data that the job may use.
+        compute: replaces the model's own gradient.
+        on_end: called once for every job that has ended, or that this worker cannot do.
+        transport: `auto` shares memory with servers on this machine, and else sends tensors in messages; `stream`
+            always sends messages; `shm` raises an error if memory cannot be shared. Messages use a data channel if
+            possible, except with `grpc`.
+        runner: runs the user's code; by default in one thread.
+    """
+
+    #: False if failures and warnings reach the user by another route than the log.
+    logs_failures = True
+
+    #: Set by `follow`.
+    servers: Servers
+
+    def __init__(
+        self,
+        identity: Identity,
+        access: Access = NO_CODE,
+        compute: Compute | None = None,
+        on_end: Callable[[pb.JobEnded], None] = lambda _ended: None,
+        transport: str = "auto",
+        runner: Runner | None = None,
+    ) -> None:
+        self._identity, self._access, self._on_end, self._transport = identity, access, on_end, transport
+        self.runner = runner or Runner()
+        self._compute = compute or self.runner.gradient
+
+        #: True once the first server has welcomed the worker on the current stream.
+        self.joined = False
+        self.link = Link()
+        self.sent = SentPushes()
+        #: None until the first server describes θ on the current stream.
+        self._exchange: Exchange | None = None
+
+        #: The current job; empty when the worker knows that it has ended.
+        self._job_id = ""
+        #: None without a job, or if the job has a fault.
+        self._computation: GradientComputation | None = None
+        #: Why this worker cannot do the job. The server is told when it assigns work.
+        self._fault: Exception | None = None
+        #: The last job for which `on_end` was called, unless it has started again.
+        self._reported_end = ""
+        #: The last assigned step of each shard in memory.
+        self._last_steps: dict[int, int] = {}
+        #: The current work.
+        self.work = pb.Work()
+        #: The version of θ that the server named in it. `work.version` is the one that has arrived, which may be later.
+        self.assigned_version = 0
+
+    async def follow(self, *streams: Stream) -> None:
+        """Join the servers, one for each stream, and work until the first one ends its stream.
+
+        Raises:
+            grpc.RpcError: if a stream breaks.
+            PeerGone: if another server has ended its stream.
+            ProtocolError: if a server breaks the protocol.
+        """
+        self.joined, self.sent, self._exchange = False, SentPushes(), None
+        self.servers = Servers(streams, self.take_message)
+        await self.servers.join(self._join_message())
+        self.runner.heartbeats = Heartbeats(streams[0], self.link.meter)
+        heartbeats = asyncio.create_task(self.runner.heartbeats.run())
+        # If the stream breaks, the loop below reports it.
+        heartbeats.add_done_callback(lambda task: task.cancelled() or task.exception())
+        try:
+            with withheld(self._access.is_restricted):
+                while (received := await self.servers.receive()) is not None:
+                    await self.take_message(*received)
+        finally:
+            heartbeats.cancel()
+            self.sent.abandon()
+
+    def _join_message(self) -> pb.Join:
+        return self._identity.join(self._job_id, self.runner.processes, self.link.bytes_per_s)
+
+    async def take_message(self, message: pb.TrainResponse, payload: memoryview) -> None:
+        """Act on a message of the first server."""
+        match message.WhichOneof("kind"):
+            case "work":
+                await self._take_work(message.work, payload)
+            case "welcome":
+                self.servers.take_welcome(message.welcome)
+                self.joined = True
+                await self.servers.connect(self._transport)
+                log.info("joined %s as %s", self.servers.first.stream.address, self._identity.name)
+            case "job":
+                await self._take_job(message.job)
+            case "stats":
+                with self._keeping_fault():
+                    await self._take_stats(message.stats, payload)
+            case "layout":
+                await self._take_layout(message.layout)
+            case "acknowledged":
+                self.sent.resolve(message.acknowledged.shard, message.acknowledged.step, True)
+            case "refusal":
+                await self._take_refusal(message.refusal)
+            case "ended":
+                self._take_end(message.ended)
+            case "rows":
+                # These rows belong to abandoned work.
+                pass
+            case other:
+                raise ProtocolError(f"the server sent {other or 'an empty message'}, which this worker does not know")
+
+    async def _take_work(self, work: pb.Work, payload: memoryview) -> None:
+        if self._fault is not None:
+            if work.last:
+                await self._fail(self._fault)
+            return
+        if (exchange := self._exchange) is not None:
+            self.servers.first.take(work, payload)
+        elif payload.nbytes:
+            raise ProtocolError("the server sent parameters without a layout")
+        if not work.last:
+            return
+        if work.HasField("heartbeat_s"):
+            self.runner.heartbeats.set_interval(work.heartbeat_s)
+        self.assigned_version = work.version
+        try:
+            if exchange is not None:
+                work.version = await exchange.pull(work)
+        except WorkGivenUp:
+            return
+        if self.sent.remove_repeated(work):
+            return
+        try:
+            await self._do_assignments(work, exchange)
+        except WorkGivenUp as given_up:
+            if given_up.asks_again:
+                await self.servers.send(pb.TrainRequest(pull=pb.PullWork(held=work.version)))
+        except (grpc.RpcError, Unreachable, PeerGone):
+            raise
+        except (Exception, SystemExit) as error:
+            # The process must survive: a replacement would only fail on the same job.
+            await self._fail(without_exit(error))
+
+    async def _do_assignments(self, work: pb.Work, exchange: Exchange | None) -> None:
+        """Compute and send what the server has assigned, and ask for more."""
+        self.work, turn = work, Turn(self.runner, self._compute, self._current, work)
+        self._forget_shards(work)
+        gradients = [each for each in work.assignments if each.kind == pb.Assignment.KIND_GRADIENT]
+        if exchange is not None:
+            exchange.check_theta()
+            if exchange.receives_much:
+                await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(begins=True)))
+        if len(gradients) < len(work.assignments):
+            await self._do_others(turn, exchange)
+        if not gradients:
+            await self.servers.send(pb.TrainRequest(pull=pb.PullWork(computing_s=turn.computing_s)))
+        elif exchange is None:
+            raise ProtocolError("the server assigned a gradient without parameters")
+        else:
+            await turn.push_gradients(exchange, gradients, self.sent)
+
+    async def _do_others(self, turn: Turn, exchange: Exchange | None) -> None:
+        """Do the assignments that are not gradients."""
+        computation, runner = self._current, self.runner
+        others = [each for each in self.work.assignments if each.kind != pb.Assignment.KIND_GRADIENT]
+        runner.place([each.shard for each in others])
+        unread = [each for each in others if each.kind == pb.Assignment.KIND_STATISTICS]
+        read = await turn.timed([runner.in_thread(computation.shard_stats, each.shard) for each in unread])
+        for assignment, (message, moments) in zip(unread, read, strict=True):
+            await self._send_shard_stats(assignment, message, moments)
+        for assignment in others:
+            match assignment.kind:
+                case pb.Assignment.KIND_VALIDATION if exchange is not None:
+                    await self._send_scores(turn, exchange, assignment)
+                case pb.Assignment.KIND_VALIDATION:
+                    raise ProtocolError("the server assigned a validation without parameters")
+                case pb.Assignment.KIND_INITIAL:
+                    arrays = await runner.in_thread(computation.initial, assignment.shard)
+                    await send_initial(self.servers, assignment, computation.job, computation.tables, arrays)
+                    del arrays
+                    release_free_memory()
+                case other if other != pb.Assignment.KIND_STATISTICS:
+                    raise ProtocolError(f"the server assigned work of an unknown kind {other}")
+
+    async def _send_scores(self, turn: Turn, exchange: Exchange, assignment: pb.Assignment) -> None:
+        computation, theta = self._current, exchange.theta
+        if exchange.tables:
+            theta, _ = await exchange.with_rows(assignment, await self.runner.in_thread(computation.validation_keys))
+        [(loss, metrics)] = await turn.timed([self.runner.in_thread(computation.scores, theta)])
+        await send_warnings(self.servers)
+        scores = pb.Scores(shard=assignment.shard, term=assignment.term, step=assignment.step, loss=loss)
+        scores.version = self.work.version
+        scores.metrics.extend(pb.Metric(name=name, value=value) for name, value in metrics.items())
+        await self.servers.send(pb.TrainRequest(scores=scores))
+
+    async def _send_shard_stats(self, assignment: pb.Assignment, stats: pb.ShardStats, moments: Moments | None) -> None:
+        stats.term = assignment.term
+        flat = None if moments is None else moments.to_flat()
+        check_statistics(stats, 0 if flat is None else flat.nbytes)
+        await self.servers.send(pb.TrainRequest(shard_stats=stats), flat)
+
+    def _forget_shards(self, work: pb.Work) -> None:
+        """Free the memory of shards that now belong to other workers.
+
+        The server always assigns a worker's slowest shards, so a shard that seems further behind has been reassigned.
+        """
+        self._last_steps |= {assignment.shard: assignment.step for assignment in work.assignments}
+        slowest = min((assignment.step for assignment in work.assignments), default=0)
+        for shard in [shard for shard, step in self._last_steps.items() if step + 1 < slowest]:
+            del self._last_steps[shard]
+            self._current.forget(shard)
+
+    async def _take_job(self, started: pb.JobStarted) -> None:
+        last_id, kept = self._job_id, self._computation
+        self._job_id, self._reported_end = started.job_id, ""
+        self._computation = self._exchange = self._fault = None
+        self.servers.start_job(started.job_id)
+        self.runner.heartbeats.set_interval(started.heartbeat_s)
+        with self._keeping_fault():
+            job = Job.from_json(started.job_json)
+            self._identity.check(job)
+            # If the same job continues on a new stream, keep its shards in memory. A restarted server may reuse an id,
+            # so the job itself is compared too.
+            if kept is None or (started.job_id, job) != (last_id, kept.job):
+                kept, self._last_steps = self.runner.begin_job(job, self._access), {}
+            kept.sampling_key = started.sampling_key
+            self._computation = kept
+            log.info("job %s: %s on %s", started.job_id, job.task.use, job.data.source)
+        await self.servers.send(pb.TrainRequest(pull=pb.PullWork(job_id=self._job_id)))
+
+    async def _take_stats(self, stats: pb.DatasetStats, payload: memoryview) -> None:
+        moments = Moments.from_flat(stats.rows, np.frombuffer(payload, dtype="<f8")) if payload.nbytes else None
+        # Start collecting only now, because the server stores warnings with the dataset statistics.
+        user_warnings.collect(is_shown=self.logs_failures)
+        if self._computation is not None:
+            await self.runner.in_thread(self._computation.prepare, stats, moments)
+
+    async def _take_layout(self, layout: pb.Layout) -> None:
+        if self._transport == "shm" and not layout.HasField("theta"):
+            raise ProtocolError(
+                f"transport shm is impossible: the server at {self.servers.first.stream.address} cannot read this "
+                "process's memory; use auto"
+            )
+        self._exchange = None
+        with self._keeping_fault():
+            computation = self._current
+            declared = await self.runner.in_thread(lambda: computation.tables)
+            exchange = Exchange(self.servers, layout, computation.job, computation.methods, self.runner.has_children)
+            if (tables := exchange.tables) != declared:
+                raise ModelError(f"the job has the tables {tables}, but the model on this worker declares {declared}")
+            self._exchange = exchange
+
+    async def _take_refusal(self, refusal: pb.Refusal) -> None:
+        is_expected = refusal.code in (pb.Refusal.CODE_SUPERSEDED, pb.Refusal.CODE_STALE)
+        level = logging.INFO if is_expected or not self.logs_failures else logging.WARNING
+        log.log(level, "shard %d, step %d was refused: %s", refusal.shard, refusal.step, refusal.reason)
+        if refusal.code == pb.Refusal.CODE_DUPLICATE:
+            return
+        was_last = self.sent.refuse(refusal.shard, refusal.step)
+        if refusal.code == pb.Refusal.CODE_INVALID and was_last and self._exchange is not None:
+            try:
+                self._exchange.check_last(refusal.shard, refusal.step)
+            except ModelError as error:
+                await self._fail(error)
+
+    def _take_end(self, ended: pb.JobEnded) -> None:
+        log.info("job %s is %s: %s", ended.job_id, to_word(pb.JobState, ended.status), ended.reason)
+        self._job_id, self._computation, self._exchange = "", None, None
+        self.servers.start_job("")
+        self.runner.heartbeats.set_interval(None)
+        self.sent.abandon()
+        self.runner.end_job()
+        self._report_end(ended)
+
+    @property
+    def _current(self) -> GradientComputation:
+        if self._computation is None:
+            raise ProtocolError("the server sent work without a job")
+        return self._computation
+
+    @contextlib.contextmanager
+    def _keeping_fault(self) -> Iterator[None]:
+        """Defer an error until the server assigns work: a faulty job must not end the process."""
+        try:
+            yield
+        except PeerGone:
+            raise
+        except (Exception, SystemExit) as error:
+            self._fault = self._fault or without_exit(error)
+            # The computation may be only half prepared.
+            self._computation = None
+
+    async def _fail(self, error: Exception) -> None:
+        """Tell the server that this worker cannot do the job."""
+        await send_warnings(self.servers)
+        is_own = isinstance(error, ParamserverError)
+        reason = (str(error) if is_own else explain(error))[:MAX_REASON]
+        if self.logs_failures or not is_own:
+            log.error("%s", reason, exc_info=None if is_own else error)
+        kind = to_enum(pb.FailureKind, failure_kind(error))
+        await self.servers.send(pb.TrainRequest(failure=pb.Failure(reason=reason, kind=kind)))
+        self._report_end(pb.JobEnded(job_id=self._job_id, status=pb.JOB_STATE_FAILED, reason=reason))
+
+    def _report_end(self, ended: pb.JobEnded) -> None:
+        if ended.job_id != self._reported_end:
+            self._reported_end = ended.job_id
+            self._on_end(ended)

@@ -1,0 +1,81 @@
+"""Several steps on a local copy of θ between two exchanges with the servers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+import numpy as np
+
+from paramserver.models.batches import Batch
+from paramserver.models.model import (
+    Model,
+    Params,
+    call,
+    checked_pair,
+)
+from paramserver.worker.data.job_data import JobData
+
+#: Returns the loss and the gradient for θ, a batch, its shard and its step.
+BatchGradient = Callable[[Params, Batch, int, int], tuple[float, Params]]
+
+
+def local_steps(
+    model: Model, data: JobData, gradient_of: BatchGradient, theta: Params, shard: int, step: int
+) -> tuple[float, Params, int]:
+    """Take the job's `local_steps` = H steps of gradient descent on a local copy of θ, and return what to push.
+
+    That is the mean loss, the arrays and the number of samples.
+
+    The steps use the batches H·step … H·step + H − 1 of the shard and `local_learning_rate`, or the optimizer's rate if
+    that is not set. `local_update` defines what is pushed:
+
+        gradient      the mean gradient over the samples of all batches, each at the local θ of its step
+        difference    θ before the steps minus the local θ after them, which the server's optimizer uses as a gradient
+
+    Sources: the accumulated gradient is that of Downpour SGD (Dean et al., "Large Scale Distributed Deep Networks",
+    2012; the sum there is H times this mean). The difference, applied with a learning rate of 1, is federated
+    averaging (McMahan et al., "Communication-Efficient Learning of Deep Networks from Decentralized Data", 2017,
+    algorithm 1). With Nesterov momentum on the server it is the outer step of DiLoCo (Douillard et al., "DiLoCo:
+    Distributed Low-Communication Training of Language Models", 2023, algorithm 1), whose inner optimizer is AdamW.
+
+    A model with the method `local_steps` takes these steps itself.
+
+    Warning: on shards with different distributions, each local θ drifts towards the optimum of its own shard, and more
+    so for a larger H. θ then does not reach the optimum of all data.
+    """
+    train, optimizer = data.job.train, data.job.optimizer
+    rate = optimizer.learning_rate if train.local_learning_rate is None else train.local_learning_rate
+    numbers = range(step * train.local_steps, (step + 1) * train.local_steps)
+    if train.local_update == "difference" and hasattr(model, "local_steps"):
+        sizes: list[int] = []
+
+        def batches() -> Iterator[Batch]:
+            for number in numbers:
+                batch = data.batch(shard, number)
+                sizes.append(batch.n)
+                yield batch
+
+        with data.in_step(shard, step):
+            result = call(model, "local_steps", theta, batches(), rate)
+            loss, new = checked_pair(theta, result, "local_steps", "parameters")
+        return (loss, {name: theta[name] - new[name] for name in theta}, sum(sizes))
+    averaged = optimizer.averaged(theta)
+    local = {name: values.copy() for name, values in theta.items()}
+    readonly = {name: values.view() for name, values in local.items()}
+    for values in readonly.values():
+        values.flags.writeable = False
+    gradients = {name: np.zeros_like(values) for name, values in theta.items()}
+    loss_sum, samples = 0.0, 0
+    for number in numbers:
+        batch = data.batch(shard, number)
+        loss, arrays = gradient_of(readonly, batch, shard, number)
+        loss_sum += batch.n * loss
+        samples += batch.n
+        for name, gradient in arrays.items():
+            gradients[name] += batch.n * gradient
+            local[name] -= gradient if name in averaged else rate * gradient
+    differs = theta.keys() if train.local_update == "difference" else averaged
+    pushed = {
+        name: theta[name] - local[name] if name in differs else total / samples for name, total in gradients.items()
+    }
+    return (loss_sum / samples, pushed, samples)

@@ -1,0 +1,143 @@
+"""Local steps of a model with embedding tables, which its method `learn` takes example by example."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.models.batches import Batch
+from paramserver.models.embeddings import keys_of
+from paramserver.models.model import (
+    Model,
+    Params,
+    call,
+    checked_loss,
+)
+from paramserver.wire.errors import ModelError
+from paramserver.wire.tensors import kernels
+from paramserver.wire.tensors.embeddings import Keys, Table
+from paramserver.worker.data.job_data import JobData
+
+#: 2⁶⁴ divided by the golden ratio. The highest bits of a product with it differ even for neighbouring keys.
+_GOLDEN = np.uint64(0x9E3779B97F4A7C15)
+
+
+class IndexedBatch(NamedTuple):
+    """Examples that a model learns from one by one between two exchanges, and the embedding rows that they need."""
+
+    batch: Batch
+    #: For each table, the keys of the rows that the examples need, sorted and without duplicates.
+    keys: dict[str, Keys]
+    #: For each table, the index in `keys` of each key that the model returned.
+    places: dict[str, NDArray[np.int32]]
+
+
+class OnlineLearning:
+    """Takes the steps of one job. For each step, the worker calls `keys`, pulls these rows, and calls `learn`."""
+
+    def __init__(self, model: Model, tables: dict[str, Table], data: JobData) -> None:
+        self._model, self._tables, self._data = model, tables, data
+        #: For each shard, the step and examples from the last call of `keys`.
+        self._indexed: dict[int, tuple[int, IndexedBatch]] = {}
+        #: For each shard, the next step and its prefetched examples.
+        self._ahead: dict[int, tuple[int, Future[IndexedBatch | None]]] = {}
+        self._reader = ThreadPoolExecutor(1, "read-ahead")
+
+    def batch(self, shard: int, step: int) -> Batch:
+        """Return the examples of all local steps of (shard, step)."""
+        opened = self._data.shard(shard)
+        return opened.batch_of(opened.order.rows_to_learn(step, self._data.job.train.local_steps), step)
+
+    def keys(self, shard: int, step: int) -> dict[str, Keys]:
+        """Return the distinct keys of the rows that (shard, step) needs, by table."""
+        ahead = self._ahead.pop(shard, None)
+        indexed = ahead[1].result() if ahead is not None and ahead[0] == step else None
+        indexed = indexed or self._indexed_batch(shard, step)
+        self._indexed[shard] = step, indexed
+        return indexed.keys
+
+    def learn(self, theta: Params, shard: int, step: int) -> tuple[float, Params, int]:
+        """Return the mean loss, the old θ minus the new θ, and the number of samples.
+
+        `theta` contains the rows of the keys that `keys` returned for this step.
+
+        Raises:
+            ModelError: with the shard and the step, if the model fails or returns something wrong.
+        """
+        if shard not in self._indexed:
+            # This computing process replaces one that has died after `keys`.
+            self.keys(shard, step)
+        rate, (known, indexed) = self._data.job.train.local_learning_rate, self._indexed.pop(shard)
+        assert rate is not None
+        assert known == step
+        new = {name: values.copy() for name, values in theta.items()}
+        with self._data.in_step(shard, step):
+            loss = checked_loss(call(self._model, "learn", new, indexed.places, indexed.batch, rate))
+        # Read the next examples while the server applies this step.
+        self._ahead[shard] = step + 1, self._reader.submit(self._read_ahead, shard, step + 1)
+        return loss, {name: theta[name] - new[name] for name in theta}, indexed.batch.n
+
+    def forget(self, shard: int) -> None:
+        """Free the examples of a shard."""
+        self._indexed.pop(shard, None)
+        self._ahead.pop(shard, None)
+
+    def _read_ahead(self, shard: int, step: int) -> IndexedBatch | None:
+        return self._indexed_batch(shard, step) if self._data.has_read(shard) else None
+
+    def _indexed_batch(self, shard: int, step: int) -> IndexedBatch:
+        batch = self.batch(shard, step)
+        keys = keys_of(self._model, self._tables, batch)
+        # Tables may share an array of keys.
+        found = {id(each): distinct(each) for each in keys.values()}
+        return IndexedBatch(
+            batch,
+            {name: found[id(each)][0] for name, each in keys.items()},
+            {name: found[id(each)][1] for name, each in keys.items()},
+        )
+
+
+def distinct(keys: Keys) -> tuple[Keys, NDArray[np.int32]]:
+    """Return the sorted unique keys, shape (n,), and the index of each key among them, in the shape of `keys`.
+
+    This is several times as fast as `np.unique`, which sorts all keys.
+    """
+    if not kernels.AVAILABLE:
+        raise ModelError("learning example by example needs numba, which is missing: pip install 'paramserver[sparse]'")
+    bits = max(10, (2 * keys.size).bit_length())
+    slots = np.full(1 << bits, -1, np.int32)
+    found, places = np.empty(keys.size, np.uint64), np.empty(keys.size, np.int32)
+    count = _loop()(keys.ravel().view(np.uint64), slots, np.uint64(64 - bits), found, places)
+    different = found[:count].view(np.int64)
+    order = np.argsort(different)
+    ranks = np.empty(count, np.int32)
+    ranks[order] = np.arange(count, dtype=np.int32)
+    return different[order], ranks[places].reshape(keys.shape)
+
+
+@lru_cache
+def _loop() -> Callable[..., Any]:
+    import numba  # an extra, and slow to import
+
+    keys, places = numba.types.Array(numba.uint64, 1, "C", readonly=True), numba.int32[::1]
+    return kernels.compiled(_distinct, keys, places, numba.uint64, numba.uint64[::1], places)
+
+
+def _distinct(keys: Any, slots: Any, shift: Any, found: Any, places: Any) -> int:
+    """Number the unique keys in the order of their first occurrence, and return how many there are."""
+    count, mask = 0, slots.size - 1
+    for i in range(keys.size):
+        slot = np.int64((keys[i] * _GOLDEN) >> shift)
+        while slots[slot] >= 0 and found[slots[slot]] != keys[i]:
+            slot = (slot + 1) & mask
+        if slots[slot] < 0:
+            slots[slot] = count
+            found[count] = keys[i]
+            count += 1
+        places[i] = slots[slot]
+    return count
