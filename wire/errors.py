@@ -4,8 +4,9 @@ ParamserverError
 ├── RequestError            the request was wrong: exit status 2
 │   ├── JobError            a job file or job field
 │   ├── DataError           a data source, file or cell
-│   ├── ModelError           a model that cannot be loaded or returns something wrong
+│   ├── ModelError          a model that cannot be loaded or returns something wrong
 │   │   └── NotFinite       a loss or gradient that is NaN or infinite; the job then ends with JobFailed
+│   ├── NotAllowed          the caller's key does not allow it
 │   ├── RunInUse            another process trains the run in a directory
 │   └── StateError          a state directory that cannot be used
 ├── JobFailed               the job ran and failed: exit status 1
@@ -52,6 +53,10 @@ class ModelError(RequestError):
 
 class NotFinite(ModelError):
     """A loss or gradient is NaN or infinite."""
+
+
+class NotAllowed(RequestError):
+    """The caller's key does not allow the request."""
 
 
 class RunInUse(RequestError):
@@ -115,6 +120,7 @@ class Unreachable(ParamserverError):
 
 #: Errors and their gRPC status codes. The first match counts, in both directions.
 STATUS_CODES: tuple[tuple[type[ParamserverError], grpc.StatusCode], ...] = (
+    (NotAllowed, grpc.StatusCode.PERMISSION_DENIED),
     (RequestError, grpc.StatusCode.INVALID_ARGUMENT),
     (ProtocolError, grpc.StatusCode.FAILED_PRECONDITION),
     (Busy, grpc.StatusCode.ALREADY_EXISTS),

@@ -19,7 +19,7 @@ import numpy as np
 
 from paramserver.client.connection.pulled_embeddings import PulledTables
 from paramserver.client.connection.retry import ABSENT_S, RetryPolicy, meter_from, open_channel, replies
-from paramserver.client.connection.status import Status
+from paramserver.client.connection.status import JobSummary, Status
 from paramserver.client.defaults import complete
 from paramserver.client.evaluate import evaluate, in_data_units, open_test
 from paramserver.models.loading.access import Access
@@ -318,6 +318,12 @@ class Client(AbstractContextManager["Client"]):
         reply: pb.StatusResponse = retry.call(attempt)
         make_printable(reply)
         return Status(reply)
+
+    def jobs(self) -> list[JobSummary]:
+        """Return the finished jobs of the server, then its current job, then the waiting ones in their order."""
+        reply = self._retry().call(lambda left_s: self._control.ListJobs(pb.ListJobsRequest(), timeout=left_s))
+        make_printable(reply)
+        return [*map(JobSummary, reply.jobs)]
 
     def follow(self, job_id: str) -> None:
         """Make all further calls refer to a job that was submitted earlier, perhaps by another process."""

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     # For type checkers, the views are the messages with other types for some fields.
     _Job = pb.StatusResponse
     _Worker = pb.WorkerStatus
+    _Summary = pb.JobSummary
 else:
 
     class _View:
@@ -28,7 +29,7 @@ else:
         def __repr__(self) -> str:
             return repr(self.message)
 
-    _Job = _Worker = _View
+    _Job = _Worker = _Summary = _View
 
 
 class WorkerStatus(_Worker):
@@ -38,6 +39,15 @@ class WorkerStatus(_Worker):
     activity: WorkerActivity  # type: ignore[assignment]
 
     def __init__(self, message: pb.WorkerStatus) -> None:
+        self.message = message
+
+
+class JobSummary(_Summary):
+    """A job in the list of a server. The .proto explains the fields of `message`."""
+
+    state: JobState  # type: ignore[assignment]
+
+    def __init__(self, message: pb.JobSummary) -> None:
         self.message = message
 
 

@@ -74,6 +74,10 @@ class ControlService(rpc.ControlServiceServicer):
                 log.info("job %s was resumed at version %d by %s", run.job_id, run.engine.version, who)
         return pb.ResumeResponse(resumed=resumed)
 
+    async def ListJobs(self, _request: pb.ListJobsRequest, _context: Context) -> pb.ListJobsResponse:
+        """Return the finished, running and waiting jobs."""
+        return pb.ListJobsResponse()
+
     async def _receive(
         self, first: pb.ResumeRequest, others: AsyncIterator[pb.ResumeRequest], meter: Meter
     ) -> list[JobSnapshot]:

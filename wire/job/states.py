@@ -6,7 +6,9 @@ from typing import Any, Literal, NamedTuple
 
 from google.protobuf.descriptor import EnumDescriptor
 
-JobState = Literal["idle", "statistics", "initialise", "train", "done", "failed", "stopped", "refused", "following"]
+JobState = Literal[
+    "idle", "waiting", "statistics", "initialise", "train", "done", "failed", "stopped", "refused", "following"
+]
 #: Why a job is done or stopped; empty in its other states.
 Cause = Literal["", "steps", "converged", "stalled", "target", "validation", "time", "request", "interrupt"]
 #: Which error ended a job or a worker's part in it, see `errors.failure`.

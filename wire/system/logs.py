@@ -33,6 +33,11 @@ def log_to_stderr() -> None:
     quiet_grpc()
 
 
+def event(name: str, **fields: str | float) -> dict[str, object]:
+    """Return the `extra` of a log record that says who did what. The JSON format writes these fields as keys."""
+    return {"fields": {"event": name, **fields}}
+
+
 def quiet_grpc() -> None:
     """Suppress gRPC's own log lines, such as one for every refused handshake. Programs call this, libraries do not."""
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")

@@ -147,10 +147,11 @@ class TrainingService(object):
 
 
 class ControlServiceStub(object):
-    """For clients: submit, watch and stop a job, and read its parameters.
-    `job_id` in a request names the job; empty means the server's current job. Watch and Pull also answer for the last
-    finished jobs before it. OUT_OF_RANGE: the server does not have the named job, and Resume can bring it back.
-    ABORTED: the named job is over, and the message says how it ended.
+    """For clients: submit, watch and stop jobs, and read their parameters. The server runs one job at a time, and the others
+    wait in the order of their submission.
+    `job_id` in a request is the id or the name of a job; empty means the server's current job. OUT_OF_RANGE: the server
+    does not have the named job, and Resume can bring it back. ABORTED: the named job is over, and the message says how it
+    ended. PERMISSION_DENIED: the caller's key does not allow the call, or the job belongs to another key.
     """
 
     def __init__(self, channel):
@@ -168,6 +169,11 @@ class ControlServiceStub(object):
                 '/paramserver.v1.ControlService/Resume',
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.ResumeRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ResumeResponse.FromString,
+                _registered_method=True)
+        self.ListJobs = channel.unary_unary(
+                '/paramserver.v1.ControlService/ListJobs',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.ListJobsRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ListJobsResponse.FromString,
                 _registered_method=True)
         self.ReadSnapshot = channel.unary_stream(
                 '/paramserver.v1.ControlService/ReadSnapshot',
@@ -212,26 +218,35 @@ class ControlServiceStub(object):
 
 
 class ControlServiceServicer(object):
-    """For clients: submit, watch and stop a job, and read its parameters.
-    `job_id` in a request names the job; empty means the server's current job. Watch and Pull also answer for the last
-    finished jobs before it. OUT_OF_RANGE: the server does not have the named job, and Resume can bring it back.
-    ABORTED: the named job is over, and the message says how it ended.
+    """For clients: submit, watch and stop jobs, and read their parameters. The server runs one job at a time, and the others
+    wait in the order of their submission.
+    `job_id` in a request is the id or the name of a job; empty means the server's current job. OUT_OF_RANGE: the server
+    does not have the named job, and Resume can bring it back. ABORTED: the named job is over, and the message says how it
+    ended. PERMISSION_DENIED: the caller's key does not allow the call, or the job belongs to another key.
     """
 
     def Submit(self, request, context):
-        """Starts a job. Repeating a request with the same job_id and job returns the same response and changes nothing, even
+        """Starts a job, or lets it wait for its turn. Repeating a request with the same job_id and job changes nothing, even
         after the end of the job. ABORTED or OUT_OF_RANGE: the job has ended, and its parameters are gone.
-        INVALID_ARGUMENT: the job is invalid, and the message names the key. ALREADY_EXISTS: another job is running.
+        INVALID_ARGUMENT: the job is invalid, and the message names the key. ALREADY_EXISTS: too many jobs are waiting, or
+        the job is a user's loop, which cannot wait.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Resume(self, request_iterator, context):
-        """Continues a job that was stopped, has failed or has become longer, or that the server has lost. A job that is
-        running or done stays as it is, unless the request changes it. The first message names the job; a snapshot may
-        follow. The request can be repeated. INVALID_ARGUMENT: the job is invalid, shorter or another problem than the
-        saved one, or the snapshot is invalid. ALREADY_EXISTS: another job is running.
+        """Continues a job that was stopped, has failed or has become longer, or that the server has lost. It waits for its
+        turn like a new job. A job that is waiting, running or done stays as it is, unless the request changes it. The first
+        message names the job; a snapshot may follow. The request can be repeated. INVALID_ARGUMENT: the job is invalid,
+        shorter or another problem than the saved one, or the snapshot is invalid. ALREADY_EXISTS: as for Submit.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListJobs(self, request, context):
+        """Returns the finished, running and waiting jobs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -268,8 +283,8 @@ class ControlServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Stop(self, request, context):
-        """Ends the running job, and returns when its end is on disk. Its parameters stay readable. NOT_FOUND: no job is
-        running. DATA_LOSS: the job has ended, but the server could not write this to disk, so a restart would continue it.
+        """Ends a running or waiting job, and returns when its end is on disk. Its parameters stay readable. NOT_FOUND: no job
+        is running. DATA_LOSS: the job has ended, but the server could not write this to disk, so a restart would continue it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -312,6 +327,11 @@ def add_ControlServiceServicer_to_server(servicer, server):
                     servicer.Resume,
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ResumeRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_paramserver__pb2.ResumeResponse.SerializeToString,
+            ),
+            'ListJobs': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListJobs,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ListJobsRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.ListJobsResponse.SerializeToString,
             ),
             'ReadSnapshot': grpc.unary_stream_rpc_method_handler(
                     servicer.ReadSnapshot,
@@ -362,10 +382,11 @@ def add_ControlServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ControlService(object):
-    """For clients: submit, watch and stop a job, and read its parameters.
-    `job_id` in a request names the job; empty means the server's current job. Watch and Pull also answer for the last
-    finished jobs before it. OUT_OF_RANGE: the server does not have the named job, and Resume can bring it back.
-    ABORTED: the named job is over, and the message says how it ended.
+    """For clients: submit, watch and stop jobs, and read their parameters. The server runs one job at a time, and the others
+    wait in the order of their submission.
+    `job_id` in a request is the id or the name of a job; empty means the server's current job. OUT_OF_RANGE: the server
+    does not have the named job, and Resume can bring it back. ABORTED: the named job is over, and the message says how it
+    ended. PERMISSION_DENIED: the caller's key does not allow the call, or the job belongs to another key.
     """
 
     @staticmethod
@@ -412,6 +433,33 @@ class ControlService(object):
             '/paramserver.v1.ControlService/Resume',
             paramserver_dot_v1_dot_paramserver__pb2.ResumeRequest.SerializeToString,
             paramserver_dot_v1_dot_paramserver__pb2.ResumeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListJobs(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/paramserver.v1.ControlService/ListJobs',
+            paramserver_dot_v1_dot_paramserver__pb2.ListJobsRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.ListJobsResponse.FromString,
             options,
             channel_credentials,
             insecure,
