@@ -11,7 +11,7 @@ import pytest
 pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 
 import paramserver as ps
-from tests.processes.cluster import DEADLINE_S, Cluster
+from tests.processes.cluster import DEADLINE_S, Cluster, until
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
@@ -22,7 +22,8 @@ def test_a_gan_needs_nothing_but_its_first_parameters_and_a_loop(tmp_path: Path)
     try:
         control = cluster.server()
         loops = [cluster.popen(str(EXAMPLES / "gan.py"), control.address) for _ in range(2)]
-        # Three steps.
+        # A loop that joined after the three steps would wait for the next job.
+        until(lambda: len(control.status().workers) == 2, "both loops to join", 90)
         result = ps.train(job, server=control.address, base=EXAMPLES, epochs=0.2)
         assert [loop.wait(DEADLINE_S) for loop in loops] == [0, 0], cluster.logs()
     finally:
