@@ -59,6 +59,7 @@ class Checkpointer:
         self._last: tuple[Saved, float] | None = None
         #: The version that was on disk before this checkpointer took a snapshot.
         self._first = directory.newest_version
+        self._began_at = time.monotonic()
         #: Why the last snapshot failed; empty if it did not. `_failing_since` is when the failures began.
         self.error = ""
         self._failing_since = 0.0
@@ -142,6 +143,17 @@ class Checkpointer:
         self._thread.shutdown()
         if self._wal is not None:
             await self._wal.close()
+
+    @property
+    def saved_at(self) -> float:
+        """When the newest snapshot on disk was taken; before the first, when the job began. In monotonic seconds."""
+        return self._began_at if self._last is None else self._last[1]
+
+    @property
+    def disk_error(self) -> str:
+        """Why the log or the last snapshot could not be written; empty if both were."""
+        log_error = "" if self._wal is None or self._run.engine.ended else self._wal.error
+        return log_error or self.error
 
     def describe(self) -> str:
         """Describe what is durable."""

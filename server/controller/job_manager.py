@@ -393,6 +393,11 @@ class JobManager(WorkerHost):
             why = "as the job asks for" if asked else "its files were removed for the next job"
         return f"none: nothing of this job survives the server process; {why}"
 
+    @property
+    def saver(self) -> Checkpointer | LoopController | None:
+        """The object that saves the current job to disk; None if the job is not saved."""
+        return self.run if isinstance(self.run, LoopController) else self._checkpointer
+
     def waits(self) -> list[pb.Wait]:
         """Return what holds the job up: the disk if the write-ahead log waits for it, otherwise workers."""
         if self.run is None:

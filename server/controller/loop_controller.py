@@ -44,6 +44,10 @@ class LoopController(Controller):
     def __init__(self, *arguments: Any, saved: SavedState | None) -> None:
         super().__init__(*arguments)
         self.saved = saved
+        #: When the newest state was saved; before the first, when the job began.
+        self.saved_at = self.clock()
+        #: Why the last state could not be written; empty if it was.
+        self.disk_error = ""
         #: The admitted processes, the earliest first. Disjoint from `_waiting`.
         self._admitted: dict[str, Session] = {}
         self._waiting: dict[str, Session] = {}
@@ -100,7 +104,7 @@ class LoopController(Controller):
 
     def state_saved(self, saved: SavedState, took_s: float) -> None:
         """Note that a state is on disk, and admit the processes that wait for it."""
-        self.saved = saved
+        self.saved, self.saved_at, self.disk_error = saved, self.clock(), ""
         self.postpone_saving(took_s)
         self._admit_waiting()
 

@@ -69,7 +69,8 @@ class LoopService(rpc.LoopServiceServicer):
                 except OSError as error:
                     run.postpone_saving(time.monotonic() - began)
                     log.error("the state of job %s is not saved: %s", run.job_id, error)
-                    raise NotSaved(f"the server cannot write the state: {error.strerror or error}") from None
+                    run.disk_error = f"the server cannot write the state: {error.strerror or error}"
+                    raise NotSaved(run.disk_error) from None
                 run.state_saved(state, time.monotonic() - began)
 
     async def _let_main_go_first(self, offer: pb.SaveStateRequest, state: SavedState) -> None:

@@ -68,6 +68,8 @@ def describe(jobs: JobManager, run: Controller | None = None, with_data: bool = 
     if run is jobs.run:
         reply.waiting_for.extend(jobs.waits())
         reply.lacks_state, reply.durability = jobs.lacks_state, jobs.durability
+        if (saver := jobs.saver) is not None:
+            reply.snapshot_age_s, reply.disk_error = time.monotonic() - saver.saved_at, saver.disk_error
     if isinstance(run, LoopController):
         _describe_loop(reply, run)
     return reply

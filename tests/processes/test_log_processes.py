@@ -93,6 +93,8 @@ def test_a_full_disk_stops_training_and_free_space_lets_it_go_on(cluster: Cluste
     # No file of the server may grow any more: what a full disk looks like, without filling one.
     resource_limit(control.process.pid, 100)
     status = control.when(lambda s: "training waits" in s.durability)
+    assert status.disk_error
+    assert status.disk_error in status.durability
     assert "File too large" in status.durability
     with pytest.raises(grpc.RpcError, match="is not safe"):
         control.theta()

@@ -887,7 +887,7 @@ class StatusRequest(_message.Message):
     def __init__(self, job_id: _Optional[str] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("job_id", "job_json", "state", "reason", "cause", "refusals", "fallbacks", "version", "clock", "total_steps", "workers", "shards", "waiting_for", "staleness", "rejected", "bytes_received", "bytes_sent", "loss", "seconds", "samples", "stats", "moments", "durability", "left", "table_rows", "removed_rows", "partitions", "failure", "steps_per_epoch", "validation", "best", "submitted_by", "bytes_shared", "snapshot_bytes", "lacks_state", "bottleneck", "name", "key", "waiting_jobs")
+    __slots__ = ("job_id", "job_json", "state", "reason", "cause", "refusals", "fallbacks", "version", "clock", "total_steps", "workers", "shards", "waiting_for", "staleness", "rejected", "bytes_received", "bytes_sent", "loss", "seconds", "samples", "stats", "moments", "durability", "left", "table_rows", "removed_rows", "partitions", "failure", "steps_per_epoch", "validation", "best", "submitted_by", "bytes_shared", "snapshot_bytes", "lacks_state", "bottleneck", "name", "key", "waiting_jobs", "snapshot_age_s", "disk_error")
     class StalenessEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -948,6 +948,8 @@ class StatusResponse(_message.Message):
     NAME_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     WAITING_JOBS_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_AGE_S_FIELD_NUMBER: _ClassVar[int]
+    DISK_ERROR_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     job_json: str
     state: JobState
@@ -987,7 +989,9 @@ class StatusResponse(_message.Message):
     name: str
     key: str
     waiting_jobs: int
-    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., state: _Optional[_Union[JobState, str]] = ..., reason: _Optional[str] = ..., cause: _Optional[_Union[Cause, str]] = ..., refusals: _Optional[_Iterable[str]] = ..., fallbacks: _Optional[_Iterable[str]] = ..., version: _Optional[int] = ..., clock: _Optional[_Iterable[int]] = ..., total_steps: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[_Union[Wait, _Mapping]]] = ..., staleness: _Optional[_Mapping[int, int]] = ..., rejected: _Optional[_Mapping[str, int]] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ..., loss: _Optional[float] = ..., seconds: _Optional[float] = ..., samples: _Optional[int] = ..., stats: _Optional[_Union[DatasetStats, _Mapping]] = ..., moments: _Optional[bytes] = ..., durability: _Optional[str] = ..., left: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., table_rows: _Optional[_Mapping[str, int]] = ..., removed_rows: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., failure: _Optional[_Union[FailureKind, str]] = ..., steps_per_epoch: _Optional[float] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ..., best: _Optional[_Union[Validation, _Mapping]] = ..., submitted_by: _Optional[str] = ..., bytes_shared: _Optional[int] = ..., snapshot_bytes: _Optional[int] = ..., lacks_state: bool = ..., bottleneck: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., waiting_jobs: _Optional[int] = ...) -> None: ...
+    snapshot_age_s: float
+    disk_error: str
+    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., state: _Optional[_Union[JobState, str]] = ..., reason: _Optional[str] = ..., cause: _Optional[_Union[Cause, str]] = ..., refusals: _Optional[_Iterable[str]] = ..., fallbacks: _Optional[_Iterable[str]] = ..., version: _Optional[int] = ..., clock: _Optional[_Iterable[int]] = ..., total_steps: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[_Union[Wait, _Mapping]]] = ..., staleness: _Optional[_Mapping[int, int]] = ..., rejected: _Optional[_Mapping[str, int]] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ..., loss: _Optional[float] = ..., seconds: _Optional[float] = ..., samples: _Optional[int] = ..., stats: _Optional[_Union[DatasetStats, _Mapping]] = ..., moments: _Optional[bytes] = ..., durability: _Optional[str] = ..., left: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., table_rows: _Optional[_Mapping[str, int]] = ..., removed_rows: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., failure: _Optional[_Union[FailureKind, str]] = ..., steps_per_epoch: _Optional[float] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ..., best: _Optional[_Union[Validation, _Mapping]] = ..., submitted_by: _Optional[str] = ..., bytes_shared: _Optional[int] = ..., snapshot_bytes: _Optional[int] = ..., lacks_state: bool = ..., bottleneck: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., waiting_jobs: _Optional[int] = ..., snapshot_age_s: _Optional[float] = ..., disk_error: _Optional[str] = ...) -> None: ...
 
 class PartitionStatus(_message.Message):
     __slots__ = ("partition", "address", "state", "ready", "version", "start", "elements", "bytes_received", "bytes_sent")

@@ -58,8 +58,11 @@ def test_a_copy_that_fails_once_does_not_end_the_snapshots(tmp_path: Path, monke
         assert "the newest is of version" in said
         with pytest.raises(StateError, match="Unable to allocate"):
             await training.checkpointer.save()
-        has_memory = True
+        assert "Unable to allocate" in training.checkpointer.disk_error
+        saved_at, has_memory = training.checkpointer.saved_at, True
         await until(lambda: "failed" not in training.checkpointer.describe())
+        assert training.checkpointer.disk_error == ""
+        assert training.checkpointer.saved_at > saved_at
         training.run.feed(ev.StopRequested("that will do"))
         await running
 
