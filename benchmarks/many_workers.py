@@ -45,7 +45,7 @@ class Crowd:
 
     async def submit(self) -> None:
         """Start the job, which waits for workers."""
-        await self.jobs.submit("crowd", self._job)
+        await self.jobs.queue.submit("crowd", self._job)
 
     def join(self) -> None:
         """Let the next worker join and ask for work."""

@@ -245,7 +245,7 @@ def check_same_run(own: Job, running: Job, address: str) -> None:
     Raises:
         RequestError: naming what differs.
     """
-    advice = f"wait for its end, or stop it with `paramserver stop --server {address}`"
+    advice = f"wait for its end, or stop it with `paramserver stop JOB --server {address}`"
     if not running.is_loop:
         raise RequestError(f"the server at {address} trains {running.task.use}; {advice}")
     ours, theirs = ({**job.task.options, "number of shards": job.data.shards} for job in (own, running))

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Literal, Unpack
 
 from paramserver.client.connection.client import Client
+from paramserver.client.connection.status import Status
 from paramserver.client.local.cluster import LocalCluster, check_counts, check_transport
 from paramserver.client.local.process import MAX_RESTARTS
 from paramserver.client.local.ray_cluster import RayCluster
@@ -35,6 +36,7 @@ from paramserver.training.settings.arguments import Arguments
 from paramserver.training.settings.keywords import Settings
 from paramserver.wire.errors import DataError, RequestError
 from paramserver.wire.job.methods import resolve
+from paramserver.wire.job.names import check_job_name
 from paramserver.wire.job.schema import Job
 from paramserver.wire.system.cores import usable_cores
 from paramserver.wire.system.signals import exit_on_sigterm
@@ -64,7 +66,7 @@ def train(
     progress: ProgressArgument = None,
     restarts: int = MAX_RESTARTS,
     transport: str = "auto",
-    wait: bool = False,
+    job_name: str = "",
     on_start: Callable[[LocalCluster], object] | None = None,
     **settings: Unpack[Settings],
 ) -> Result:
@@ -93,7 +95,7 @@ def train(
             `print` and a debugger in its methods. By default, the model trains in this process, unless one worker for
             each core would save time. Ignored with `server`.
         servers: number of server processes that share the parameters; by default `server.partitions` of the job.
-        server: address of a running server, whose workers train the model; see `Client`.
+        server: address of a running server, whose workers train the model after the jobs that it already has.
         run: directory for the snapshots and the results of the run. The same call with the same directory continues an
             interrupted run, and returns the result of a finished one. With more `epochs` or `steps`, it trains further.
             By default, or with False, the run leaves no files.
@@ -102,7 +104,7 @@ def train(
             them, gets every update. If one returns True, the run stops, and `train` returns the result so far.
         restarts: how many times each local process is restarted if it dies. A server continues from its last snapshot.
         transport: how local workers exchange tensors with the server, see `LocalCluster`. Ignored with `server`.
-        wait: if the running server has another job, wait for that job to end.
+        job_name: with `server`, the name under which it lists the job; by default that of the model.
         on_start: called with the local processes once they run, for example to get their address or process ids.
         settings: see the list below. The optimizer is given by its name, as in `optimizer="adam"`. Without settings,
             linear models and `mlp` get standardised features, and an optimizer and learning rate that suit them.
@@ -111,7 +113,6 @@ def train(
         RequestError: if the model, the data or a setting is invalid, or if `run` belongs to another job.
         JobFailed: if training failed, for example because the loss was no longer finite. The run directory has the
             history and the last parameters.
-        Busy: if the running server has another job, without `wait`.
         Unreachable: if the running server does not answer.
     """
     check_may_start("train()")
@@ -119,7 +120,7 @@ def train(
         from paramserver.training.pytorch.on_server import train_module
 
         processes: dict[str, Any] = {"workers": workers, "servers": servers, "server": server, "restarts": restarts}
-        processes |= {"transport": transport, "wait": wait, "on_start": on_start}
+        processes |= {"transport": transport, "job_name": job_name, "on_start": on_start}
         start = partial(train, options=options, base=base, progress=progress, **processes)
         data = data if labels is None else (data, labels)
         return train_module(start, model, data, validation=validation, test=test, run=run, **settings)
@@ -138,7 +139,8 @@ def train(
         if (result := finished_result(directory, arguments)) is not None:
             return result
         if server is not None:
-            return _train_on_server(arguments, directory, server, show, wait)
+            with _server_run(arguments, directory, server, job_name) as on_server, Client(server) as client:
+                return on_server.train(client, show)
         job = arguments.in_this_process()
         check_model(job, access)
         if workers is None and needs_workers(job, access.base):
@@ -194,17 +196,27 @@ def _in_files(arguments: Arguments, directory: RunDirectory | Unrecorded, worker
         raise
 
 
-def _train_on_server(
-    arguments: Arguments, directory: RunDirectory | Unrecorded, server: Server, progress: Progress | None, wait: bool
-) -> Result:
+def submit(job: Job, server: Server, run: Path, job_name: str = "", servers: int | None = None) -> Status | Result:
+    """Submit a job as `train` does, and return its status at once; the result if the run is finished already."""
+    check_counts(1, 1 if servers is None else servers)
+    settings: Settings = {} if servers is None else {"partitions": servers}
+    arguments = Arguments(job, dict.fromkeys(("source", "test", "validation")), None, settings, None, None)
+    with open_run(run, arguments) as directory:
+        if (result := finished_result(directory, arguments)) is not None:
+            return result
+        with _server_run(arguments, directory, server, job_name) as on_server, Client(server) as client:
+            return on_server.detach(client)
+
+
+def _server_run(arguments: Arguments, directory: RunDirectory | Unrecorded, server: Server, name: str) -> ServerRun:
+    check_job_name(name)
     job = arguments.for_others()
     if isinstance(server, RayCluster) and server.servers > 1:
         check_divisible(job, "server_per_machine")
         job = with_partitions(job, server.servers).in_folder(job.folder)
     if job.data.test:
         check_model(job, arguments.access)
-    with ServerRun(job, directory, arguments.access, wait) as training, Client(server) as client:
-        return training.train(client, progress)
+    return ServerRun(job, directory, arguments.access, name)
 
 
 def warn_of_idle_workers(job: Job, workers: int) -> None:

@@ -15,7 +15,7 @@ ParamserverError
 ├── ProtocolError           a peer sent a message that breaks the protocol
 │   ├── TensorError         a tensor with a wrong shape, dtype, length or value
 │   └── PeerGone            a process that shared memory, or another server, is gone
-├── Busy                    the server already runs another job
+├── Busy                    the server cannot take the request now
 ├── NotReady                the requested data does not exist yet
 ├── NotSaved                a change is in force, but the server could not write it to disk
 └── Unreachable             no server answers: exit status 3
@@ -103,7 +103,7 @@ class PeerGone(ProtocolError):
 
 
 class Busy(ParamserverError):
-    """The server already runs another job."""
+    """The server cannot take the request now, for example because too many jobs are waiting."""
 
 
 class NotReady(ParamserverError):

@@ -17,7 +17,7 @@ from paramserver.client.cli.launch_command import launch
 from paramserver.client.cli.local_commands import demo, run, serve, train, work
 from paramserver.client.cli.model_commands import evaluate, predict
 from paramserver.client.cli.plan_command import plan
-from paramserver.client.cli.server_commands import checkpoint, export, set_policy, status, stop, watch
+from paramserver.client.cli.server_commands import checkpoint, export, jobs, resume, set_policy, status, stop, watch
 from paramserver.models.loading.user_code import check_may_start, only_the_main_thread_starts
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.security.keys import use_no_key
@@ -72,6 +72,8 @@ _FORWARD_ARGUMENTS = {"allow_extra_args": True, "ignore_unknown_options": True, 
 
 for _command in (demo, train, run, serve, work, predict, evaluate, key, status, watch, export, checkpoint, stop):
     app.command(context_settings=_FORWARD_ARGUMENTS if _command in (serve, work) else None)(_command)
+app.command()(resume)
+app.command()(jobs)
 app.command(context_settings={"allow_interspersed_args": False})(launch)
 app.command("set")(set_policy)
 app.command()(plan)

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from paramserver.client.cli.output import print_json, print_result
+from paramserver.client.cli.output import print_json, print_result, print_submitted
 from paramserver.client.cli.server_commands import AsJson
 from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.training.results.result import Result
@@ -87,8 +87,14 @@ def train(
         Path | None,
         typer.Option(metavar="RUN_DIR", help="Continue a run without its job file, with the job that it has saved."),
     ] = None,
-    wait: Annotated[
-        bool, typer.Option("--wait", help="With --server: if another job is running, wait for it to end.")
+    name: Annotated[
+        str, typer.Option(metavar="TEXT", help="With --server: the name of the job.", show_default="that of its model")
+    ] = "",
+    detach: Annotated[
+        bool,
+        typer.Option(
+            "--detach", help="With --server: submit the job and return. The same command without it fetches the result."
+        ),
     ] = False,
     transport: Transport = "auto",
     as_json: AsJson = False,
@@ -97,6 +103,7 @@ def train(
     from paramserver.training.directory.files import RESULT, new_run
     from paramserver.training.runs.resume import resume as resume_run
     from paramserver.training.runs.same_job import unfinished_run
+    from paramserver.training.train_call import submit
     from paramserver.training.train_call import train as train_job
 
     if (job_file is None) == (resume is None) or (resume and (server or run)):
@@ -106,13 +113,21 @@ def train(
             "--transport is for workers on this machine; for a running server, start its workers with: "
             f"paramserver work --server {server} --transport {transport}"
         )
-    if wait and not server:
-        raise RequestError("--wait needs --server: without --server, every run starts its own server")
+    if (detach or name) and not server:
+        option = "--detach" if detach else "--name"
+        raise RequestError(f"{option} needs --server: without it, the run has a server of its own, which ends with it")
     job, chosen = None if job_file is None else Job.from_toml(job_file), resume or run
     if job is not None and chosen is None:
         chosen = unfinished_run(job)
     with nullcontext(chosen) if chosen or job is None else new_run(job) as directory:
         assert directory is not None
+        if detach and job is not None and server:
+            submitted = submit(job, server, directory, name, servers)
+            if isinstance(submitted, Result):
+                _print(submitted, as_json)
+            else:
+                print_submitted(submitted, server, directory, as_json)
+            return
         try:
             # A live view would overwrite the prompt of a debugger.
             with progress_on_stderr(server, is_live=workers != 0) as progress:
@@ -127,7 +142,7 @@ def train(
                         run=directory,
                         progress=progress,
                         transport=transport,
-                        wait=wait,
+                        job_name=name,
                     )
         except JobFailed:
             # The file is missing if the disk is full.

@@ -10,16 +10,28 @@ from typing import Annotated
 import typer
 
 from paramserver.client.cli.output import print_json, print_metrics
-from paramserver.client.cli.server_commands import TIMEOUT_S, AsJson, Server, Timeout
-from paramserver.client.connection.client import Client
+from paramserver.client.cli.server_commands import TIMEOUT_S, AsJson, Timeout, client_of
 from paramserver.wire.errors import RequestError
 from paramserver.wire.system.new_files import atomically
 from paramserver.wire.transport.address import DEFAULT_SERVER
 
+Base = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="DIR",
+        help="For a job of a server: directory that its relative paths start from. Required if it uses your own model.",
+        show_default="the working directory",
+    ),
+]
+
 
 def predict(
     run: Annotated[
-        Path, typer.Argument(metavar="RUN_DIR", help="The run directory, or the directory of a saved model.")
+        str,
+        typer.Argument(
+            metavar="RUN_DIR|JOB",
+            help="The run directory, or the directory of a saved model. With --server: the name or id of a job.",
+        ),
     ],
     data: Annotated[str, typer.Argument(metavar="DATA", help="The new rows, such as new.csv.")],
     out: Annotated[
@@ -33,11 +45,15 @@ def predict(
     probabilities: Annotated[
         bool, typer.Option("--probabilities", help="Give the probability of each class, below a row with the classes.")
     ] = False,
+    server: Annotated[
+        str | None, typer.Option(metavar="ADDR", help="Get the model from this server.", show_default=False)
+    ] = None,
+    base: Base = None,
 ) -> None:
     """Predict the label of new rows with a trained model."""
     from paramserver.training.results.trained_model import load
 
-    model = load(run)
+    model = load(run, server=server, base=base)
     predicted = model.predict_proba(data) if probabilities else model.predict(data)
     header = model.classes.tolist() if probabilities else [model.label or "prediction"]
     # If a prediction has several values, each gets its own cell.
@@ -56,41 +72,39 @@ def predict(
 
 def evaluate(
     run: Annotated[
-        Path | None,
+        str | None,
         typer.Argument(
-            metavar="RUN_DIR", help="The run directory, or the directory of a saved model.", show_default=False
+            metavar="[RUN_DIR|JOB]",
+            help="The run directory, or the directory of a saved model. With --server: the name or id of a job.",
+            show_default=False,
         ),
     ] = None,
     data: Annotated[
-        str | None, typer.Argument(metavar="DATA", help="Rows with labels, such as test.csv.", show_default=False)
+        str | None, typer.Argument(metavar="[DATA]", help="Rows with labels, such as test.csv.", show_default=False)
     ] = None,
-    server: Server = DEFAULT_SERVER,
-    base: Annotated[
-        Path | None,
+    server: Annotated[
+        str | None,
         typer.Option(
-            metavar="DIR",
-            help="Without RUN_DIR: directory that relative paths in the job start from. Required if the job uses your "
-            "own model.",
-            show_default="the working directory",
+            metavar="ADDR", help="Get the model from this server.", show_default=f"without arguments: {DEFAULT_SERVER}"
         ),
     ] = None,
+    base: Base = None,
     timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
 ) -> None:
     """Score a trained model on data with labels.
 
-    Without RUN_DIR, score the current parameters of a server on the test data of its job.
+    Without DATA, score a job of a server on its test data; by default the current job.
     """
     from paramserver.training.results.trained_model import load
 
-    if run is None:
-        with Client(server, timeout) as client:
-            client.absent_s = timeout
+    if data is not None and run is not None:
+        metrics = load(run, server=server, base=base).evaluate(data)
+    elif run is None or server:
+        with client_of(run or "", server or DEFAULT_SERVER, timeout) as client:
             metrics = client.evaluate(base)
-    elif data is None:
-        raise RequestError(f"give the data to score the model on, as in: paramserver evaluate {run} test.csv")
     else:
-        metrics = load(run).evaluate(data)
+        raise RequestError(f"give the data to score the model on, as in: paramserver evaluate {run} test.csv")
     if as_json:
         print_json({"metrics": metrics})
     else:

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from typing import Any
+import shlex
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
-from paramserver.client.connection.status import Status
+from paramserver.client.connection.status import JobSummary, Status
 from paramserver.training.results.result import Result
+
+if TYPE_CHECKING:
+    from rich.console import Console
 
 
 def print_json(found: Mapping[str, Any]) -> None:
@@ -35,14 +41,59 @@ def print_metrics(metrics: Mapping[str, float]) -> None:
         print(f"{name} {value:.6g}")
 
 
+def print_submitted(status: Status, server: str, run: Path, as_json: bool) -> None:
+    """Print where a job is in the queue, and how to get back to it."""
+    if as_json:
+        print_json({"job": status.job_id, "name": status.name, "state": status.state, "run": str(run)})
+        return
+    print(f"job {status.name} {describe_state(status)}")
+    print(f"follow it with: paramserver watch {shlex.quote(status.name)} --server {shlex.quote(server)}")
+    print(f"for the result in {run}, run the same command without --detach")
+
+
+def describe_state(status: Status) -> str:
+    """Return the state of a job as the end of a sentence, such as "is running"."""
+    if status.state in ("statistics", "initialise", "train"):
+        return "is running"
+    return f"{'has' if status.state == 'failed' else 'is'} {status.state}: {status.reason}"
+
+
+def print_jobs(jobs: Sequence[JobSummary]) -> None:
+    """Print a table of jobs."""
+    from rich.table import Table
+    from rich.text import Text
+
+    table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
+    for heading in ("job", "owner", "key", "submitted", "state", "steps", "loss"):
+        table.add_column(heading, no_wrap=True, justify="right" if heading in ("steps", "loss") else "left")
+    for job in jobs:
+        submitted = time.strftime("%b %d %H:%M", time.localtime(job.submitted_at)) if job.submitted_at else "–"
+        state = "running" if job.state in ("statistics", "initialise", "train") else job.state
+        steps = f"{job.steps}/{job.total_steps}" if job.total_steps else str(job.steps or "–")
+        loss = f"{job.loss:.4g}" if job.HasField("loss") else "–"
+        table.add_row(*map(Text, (job.name, job.submitted_by or "–", job.key, submitted, state, steps, loss)))
+    console = _console()
+    # A name that is cut off could not be used in a command.
+    console.width = 10_000
+    console.print(table)
+    for job in jobs:
+        if job.reason and job.state != "done":
+            print(f"{job.name}: {job.reason}")
+
+
 def print_status(status: Status, server: str = "") -> None:
     """Print the status of a server as text."""
-    from rich.console import Console
-
     from paramserver.client.progress.live import fitted
+
+    console = _console()
+    console.print(fitted(console, status, server=server))
+
+
+def _console() -> Console:
+    from rich.console import Console
 
     console = Console(highlight=False)
     if not console.is_terminal:
         # A file or a pipe has no width, and Rich would cut the table to 80 columns.
         console.width = 10_000
-    console.print(fitted(console, status, server=server))
+    return console

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from paramserver.client.cli.output import print_json, print_status
-from paramserver.client.connection.client import Client, Update
+from paramserver.client.cli.output import describe_state, print_jobs, print_json, print_status
+from paramserver.client.connection.client import ENDED, Client, Update
 from paramserver.client.connection.status import Status
-from paramserver.client.progress.status import is_loop, summary
+from paramserver.client.progress.status import is_loop, job_summary, summary
 from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.wire.errors import JobFailed, JobLost, NotReady
 from paramserver.wire.transport.address import DEFAULT_SERVER
@@ -21,13 +23,57 @@ Server = Annotated[str, typer.Option(metavar="ADDR", help="Address of the server
 Timeout = Annotated[float, typer.Option(metavar="S", help="Seconds to wait if the server does not answer.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")]
 
+JobName = Annotated[
+    str, typer.Argument(metavar="[JOB]", help="The name or id of a job.", show_default="the current job")
+]
+OwnJob = Annotated[
+    str, typer.Argument(metavar="[JOB]", help="The name or id of a job.", show_default="the current job, if it is yours")
+]
+
 TIMEOUT_S = 10.0
 
+#: Number of finished jobs that `jobs` lists without --all.
+RECENT_JOBS = 20
 
-def status(server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
-    """Show the job and the workers of a server."""
+
+@contextmanager
+def client_of(job: str, server: str, timeout_s: float) -> Iterator[Client]:
+    """Yield a client whose calls refer to a job, and wait no longer than `timeout_s` for the server."""
+    with Client(server, timeout_s) as client:
+        client.absent_s = timeout_s
+        if job:
+            client.follow(job)
+        yield client
+
+
+def jobs(
+    server: Server = DEFAULT_SERVER,
+    show_all: Annotated[
+        bool, typer.Option("--all", help=f"List all finished jobs, not only the last {RECENT_JOBS}.")
+    ] = False,
+    timeout: Timeout = TIMEOUT_S,
+    as_json: AsJson = False,
+) -> None:
+    """List the finished, running and waiting jobs of a server, in the order in which they run."""
     with Client(server, timeout) as client:
-        reply = client.status()
+        found = client.jobs()
+    hidden = 0 if show_all or as_json else max(0, sum(job.state in ENDED for job in found) - RECENT_JOBS)
+    if as_json:
+        print_json({"jobs": [*map(job_summary, found)]})
+    elif not found:
+        print("no job was submitted")
+    else:
+        if hidden:
+            print(f"{hidden} earlier jobs are not shown; --all lists them")
+        print_jobs(found[hidden:])
+
+
+def status(
+    job: JobName = "", server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False
+) -> None:
+    """Show a job and the workers of a server."""
+    with Client(server, timeout) as client:
+        reply = client.status(job)
     if as_json:
         print_json(summary(reply))
     else:
@@ -35,6 +81,7 @@ def status(server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as_jso
 
 
 def watch(
+    job: JobName = "",
     server: Server = DEFAULT_SERVER,
     timeout: Annotated[
         float | None,
@@ -46,7 +93,7 @@ def watch(
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show the progress of the job until it ends.
+    """Show the progress of a job until it ends.
 
     The exit status is 1 if the job failed or was stopped.
     """
@@ -55,11 +102,15 @@ def watch(
         if timeout is not None:
             client.absent_s = timeout
         try:
+            if job:
+                # `follow` would wait long for a server that may not exist.
+                client.follow(client.status(job).job_id)
             for update in _updates(client):
                 progress(update)
                 last = update.status
         except KeyboardInterrupt as error:
-            error.add_note(f"the job continues; follow it again with: paramserver watch --server {server}")
+            again = shlex.join(["paramserver", "watch", *([job] if job else []), "--server", server])
+            error.add_note(f"the job continues; follow it again with: {again}")
             raise
     if as_json:
         print_json(summary(last))
@@ -83,17 +134,19 @@ def _updates(client: Client) -> Iterator[Update]:
             if not is_loop(last) or time.monotonic() > deadline:
                 raise
             time.sleep(0.2)
+            client.follow("")
 
 
 def export(
     out: Annotated[
         Path, typer.Option(metavar="PATH", help="The output file, with the extension .npz or .safetensors.")
     ],
+    job: OwnJob = "",
     server: Server = DEFAULT_SERVER,
     timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
 ) -> None:
-    """Write the parameters to a file: the current ones or, with data.validation, those with the best validation score.
+    """Write a job's parameters to a file: the latest or, with data.validation, those with the best validation score.
 
     The parameters of a built-in linear model apply to the data as it is. If another model was trained on standardised
     data, the means and deviations are written to NAME.scaling.npz.
@@ -104,14 +157,16 @@ def export(
 
     check_format(out)
     with Client(server, timeout) as client:
-        theta, version = client.pull(best=True)
-        status = client.status()
-        epoch = status.best.epoch if status.HasField("best") and status.best.version == version else None
+        status, theta, version = client.result(job)
+    epoch = status.best.epoch if status.HasField("best") and status.best.version == version else None
     write_theta(out, theta)
     scaling = out.with_name(f"{out.stem}.scaling.npz")
     if needed := scaling_for_export(status):
         write_theta(scaling, needed)
     found = {
+        "job": status.job_id,
+        "name": status.name,
+        "state": status.state,
         "out": str(out),
         "version": version,
         "epoch": epoch,
@@ -123,6 +178,7 @@ def export(
         print_json(found)
     else:
         whence = "" if epoch is None else f" (after epoch {epoch:.4g}, with the best validation score)"
+        print(f"job {status.name} {describe_state(status)}")
         print(f"{out}: version {version}{whence}, {found['parameters']} parameters in {len(theta)} tensors")
         print(f"θ sha256 {found['theta_sha256']}")
         if needed:
@@ -130,6 +186,7 @@ def export(
 
 
 def set_policy(
+    job: OwnJob = "",
     server: Server = DEFAULT_SERVER,
     mode: Annotated[str | None, typer.Option(metavar="MODE", help="sync, async or ssp.")] = None,
     backup_workers: Annotated[
@@ -145,7 +202,7 @@ def set_policy(
     as_json: AsJson = False,
 ) -> None:
     """Change the mode or the limits of the running job. Options that you leave out keep their values."""
-    with Client(server, timeout) as client:
+    with client_of(job, server, timeout) as client:
         train = client.set_policy(mode, backup_workers=backup_workers, staleness=staleness, max_delay=max_delay).train
     policy = train.model_dump(include={"mode", "backup_workers", "staleness", "max_delay"})
     if as_json:
@@ -165,11 +222,30 @@ def checkpoint(server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as
         print(f"θ sha256 {found.theta_sha256 or '–'}")
 
 
-def stop(server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
-    """Stop the running job. Its parameters can still be exported."""
-    with Client(server, timeout) as client:
+def stop(
+    job: OwnJob = "", server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False
+) -> None:
+    """Stop a running or waiting job. Its parameters can still be exported, and `resume` continues it."""
+    with client_of(job, server, timeout) as client:
         version = client.stop()
     if as_json:
         print_json({"version": version})
     else:
-        print(f"stopped; the parameters have version {version}")
+        print(f"stopped; the parameters have version {version}" if version else "stopped")
+
+
+def resume(
+    job: Annotated[str, typer.Argument(metavar="JOB", help="The name or id of a job.")],
+    server: Server = DEFAULT_SERVER,
+    timeout: Timeout = TIMEOUT_S,
+    as_json: AsJson = False,
+) -> None:
+    """Continue a stopped or failed job from the server's snapshot, after the jobs that are waiting."""
+    with client_of(job, server, timeout) as client:
+        if not client.resume(None, job):
+            raise NotReady(f"the server has no snapshot of job {job}: run its `paramserver train` command again")
+        reply = client.status(job)
+    if as_json:
+        print_json(summary(reply))
+    else:
+        print(f"job {reply.name} {describe_state(reply)}")

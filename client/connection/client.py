@@ -1,4 +1,4 @@
-"""The client of a running server: submits, follows and controls its job."""
+"""The client of a running server: submits, lists, follows and controls jobs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from paramserver.client.connection.pulled_embeddings import PulledTables
 from paramserver.client.connection.retry import ABSENT_S, RetryPolicy, meter_from, open_channel, replies
 from paramserver.client.connection.status import JobSummary, Status
 from paramserver.client.defaults import complete
-from paramserver.client.evaluate import evaluate, in_data_units, open_test
+from paramserver.client.evaluate import evaluate, in_data_units, open_test, returns_best
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.server.controller.timeline import Span
@@ -31,6 +31,7 @@ from paramserver.server.storage.snapshot_transfer import chunks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub
 from paramserver.wire.errors import Busy, JobLost, NotReady, ProtocolError, RequestError, Unreachable
+from paramserver.wire.job.names import is_same_user
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import own_certificate
 from paramserver.wire.security.printable import make_printable
@@ -109,7 +110,7 @@ class Update:
 
     @property
     def state(self) -> str:
-        """`statistics` and `initialise` before training, `train`, then `done`, `stopped` or `failed`."""
+        """`waiting`, `statistics` and `initialise` before training, `train`, then `done`, `stopped` or `failed`."""
         return self.status.state
 
     @property
@@ -167,8 +168,9 @@ class Client(AbstractContextManager["Client"]):
     Once the server has answered, or after `follow`, the calls `watch`, `pull` and `timeline` wait up to `absent_s`
     seconds, so that the server's machine can reboot. They log why they are waiting.
 
-    Calls refer to the job that this client submitted, even if the server has another one by now. If this client has not
-    submitted a job, they refer to the server's current job. `status` always describes the current job.
+    The server runs one job at a time, and the others wait in order. Calls refer to the job that this client has
+    submitted or that you name with `follow`, and otherwise to the server's current job. `status` describes the current
+    job unless you name another.
 
     Raises:
         RequestError: if the address is malformed.
@@ -225,18 +227,22 @@ class Client(AbstractContextManager["Client"]):
         self._connect()
         old.close()
 
-    def submit(self, job: Job, job_id: str | None = None) -> str:
-        """Start a job and return its id. Submitting the same id again does not start a second job.
+    def submit(self, job: Job, job_id: str | None = None, *, name: str = "") -> str:
+        """Submit a job and return its id. It starts when the jobs before it have ended, even if this client is gone.
 
         Keys that you have not set get the same defaults as in `train`.
 
+        Args:
+            job_id: by default a random one. Submitting the same id again does not start a second job.
+            name: by default that of the model. If another job has this name, the server adds a number.
+
         Raises:
             RequestError: if the server rejects the job.
-            Busy: if the server runs another job.
+            Busy: if too many jobs are waiting.
         """
         job_id = job_id or new_job_id()
         job = complete(job, Access.unrestricted(job.folder))
-        request = pb.SubmitRequest(job_id=job_id, job_json=job.to_json(), user=user_and_host())
+        request = pb.SubmitRequest(job_id=job_id, job_json=job.to_json(), name=name, user=user_and_host())
         # Set before the call: after an interrupted call, `stop` must not end another client's job.
         before, self._job_id = self._job_id, request.job_id
         self._sent = {job_id: job}
@@ -247,30 +253,34 @@ class Client(AbstractContextManager["Client"]):
             raise
         return self._job_id
 
-    def resume(self, job: Job, job_id: str, state: Path | None = None) -> bool:
+    def resume(self, job: Job | None, job_id: str, state: Path | None = None, *, name: str = "") -> bool:
         """Make the server continue a job that was submitted earlier. All further calls refer to that job.
 
-        A job that is running or done stays as it is, unless `job` is longer. A stopped or failed job trains again.
-        If the server has lost the job or has only an earlier state of it, the client uploads the newest snapshot in
-        `state`. You can repeat the call safely.
+        A job that is waiting, running or done stays as it is, unless `job` is longer. A stopped or failed job trains
+        again, after the jobs that are waiting. If the server has lost the job or has only an earlier state of it, the
+        client uploads the newest snapshot in `state`. You can repeat the call safely.
 
         Args:
             job: the job as it was submitted. It may be longer, have another `server.partitions`, and its files may
-                have other names and versions.
+                have other names and versions. None: the job as the server has saved it.
+            job_id: its id or its name.
             state: the folder `state` of a run directory, with the snapshots of a local run or a `SnapshotCopier`.
+            name: as in `submit`, if the server has lost the job.
 
         Returns:
             False if neither the server nor `state` has the job. In that case, submit it.
 
         Raises:
             RequestError: if the job is shorter or otherwise different, or the server rejects it or the snapshot.
-            Busy: if the server runs another job.
+            Busy: if too many jobs are waiting.
         """
-        job = complete(job, Access.unrestricted(job.folder))
-        snapshots = [] if state is None else newest_snapshots(state)
-        snapshots = repartition(snapshots, job.server.partitions) if snapshots else []
+        snapshots, text = [], ""
+        if job is not None:
+            job = complete(job, Access.unrestricted(job.folder))
+            snapshots, text = [] if state is None else newest_snapshots(state), job.to_json()
+            snapshots = repartition(snapshots, job.server.partitions) if snapshots else []
         first = pb.ResumeRequest(
-            job=pb.SubmitRequest(job_id=job_id, job_json=job.to_json(), user=user_and_host()),
+            job=pb.SubmitRequest(job_id=job_id, job_json=text, name=name, user=user_and_host()),
             finished_steps=snapshots[0].finished_steps if snapshots else None,
         )
 
@@ -287,7 +297,7 @@ class Client(AbstractContextManager["Client"]):
 
         # As in `submit`.
         before, self._job_id = self._job_id, job_id
-        self._sent = {job_id: job}
+        self._sent = {} if job is None else {job_id: job}
         try:
             return self._retry(self.absent_s).call(attempt)
         except (RequestError, Busy):
@@ -298,9 +308,13 @@ class Client(AbstractContextManager["Client"]):
         """Return a gRPC call that streams a snapshot of a job, for `SnapshotCopier`. It is not retried."""
         return self._control.ReadSnapshot(pb.ReadSnapshotRequest(job_id=job_id))
 
-    def status(self) -> Status:
-        """Return the state of the server and its job. Before the first job, `job_id` is empty."""
-        return self._status("", self._retry())
+    def status(self, job: str = "") -> Status:
+        """Return the state of the server and of a job, by default the current one. Without any job, `job_id` is empty.
+
+        Raises:
+            JobFailed: if the server does not know the job with this name or id, or no longer has its parameters.
+        """
+        return self._status(job, self._retry())
 
     def _status(self, job_id: str, retry: RetryPolicy) -> Status:
         request = pb.StatusRequest(job_id=job_id)
@@ -321,17 +335,44 @@ class Client(AbstractContextManager["Client"]):
 
     def jobs(self) -> list[JobSummary]:
         """Return the finished jobs of the server, then its current job, then the waiting ones in their order."""
-        reply = self._retry().call(lambda left_s: self._control.ListJobs(pb.ListJobsRequest(), timeout=left_s))
-        make_printable(reply)
-        return [*map(JobSummary, reply.jobs)]
+        return [*map(JobSummary, self._list_jobs().jobs)]
 
-    def follow(self, job_id: str) -> None:
-        """Make all further calls refer to a job that was submitted earlier, perhaps by another process."""
-        self._job_id = job_id
+    def keeps_results(self) -> bool:
+        """Return whether the server keeps results after the next job has started, which needs `serve --state`."""
+        return self._list_jobs().keeps_results
+
+    def _list_jobs(self) -> pb.ListJobsResponse:
+        request = pb.ListJobsRequest()
+        reply: pb.ListJobsResponse = self._retry().call(lambda left_s: self._control.ListJobs(request, timeout=left_s))
+        make_printable(reply)
+        return reply
+
+    def follow(self, job: str) -> None:
+        """Make all further calls refer to a job that was submitted earlier, by its name or its id."""
+        self._job_id = job
         self._is_known = True
 
+    def result(self, job: str = "") -> tuple[Status, dict[str, Array], int]:
+        """Return the status of a job, the parameters that `train` would return for it now, and their version.
+
+        Without a name or id, this is the job of this client, or else the current job.
+
+        Raises:
+            RequestError: if that current job is somebody else's. Name it to get its parameters.
+            NotReady, JobLost: as `pull`.
+        """
+        status = self.status(job := job or self._job_id)
+        if not job and not is_same_user(status.submitted_by, user_and_host()):
+            raise RequestError(
+                f"the current job of the server belongs to {status.submitted_by}. If you mean this job, name it: "
+                f"{status.name}. `paramserver jobs` lists all jobs"
+            )
+        best = bool(status.job_json) and returns_best(Job.from_json(status.job_json))
+        theta, version, status = self._pull(status.job_id, best)
+        return status, in_data_units(status, theta), version
+
     def watch(self, check: Callable[[], None] | None = None) -> Iterator[Update]:
-        """Yield the progress of the job until its end. The last update has the final state.
+        """Yield the progress of the job from its time in the queue to its end. The last update has the final state.
 
         Every point of the history is yielded once and in order, even if the server restarts.
 
@@ -413,7 +454,10 @@ class Client(AbstractContextManager["Client"]):
         theta, version, job_id = retry.call(lambda _: self._pull_once(request, retry))
         # A server without a state directory may already have forgotten the job for the next one.
         is_known = self._watched.job_id == job_id and self._watched.HasField("stats")
-        return theta, version, self._watched if is_known else self._status(job_id, retry)
+        status = self._watched if is_known else self._status(job_id, retry)
+        if status.state == "waiting":
+            raise NotReady(f"job {status.name} was resumed, and is waiting for its turn")
+        return theta, version, status
 
     def evaluate(self, base: str | Path | None = None) -> dict[str, float]:
         """Return the metrics of the parameters on the job's test data. Their names start with `test_`.
@@ -431,6 +475,8 @@ class Client(AbstractContextManager["Client"]):
         status = self._status(self._job_id, self._retry(self.absent_s))
         if not status.job_id:
             raise NotReady(f"the server at {self.address} has no job")
+        if status.state == "waiting":
+            raise NotReady(f"job {status.name} is waiting for its turn: {status.reason}")
         sent = self._sent.get(status.job_id)
         job = sent or Job.from_json(status.job_json)
         if not job.data.test:
@@ -493,12 +539,13 @@ class Client(AbstractContextManager["Client"]):
         ]
 
     def stop(self, reason: str = "", *, interrupt: bool = False) -> int:
-        """Stop the running job and return the version of its parameters. They can still be pulled.
+        """Stop the job, whether it is running or waiting, and return the version of its parameters.
 
-        Others see the reason in the status of the job. By default, it names the user who has stopped the job.
-        `interrupt` says that the user has pressed Ctrl-C, see `Result.cause`.
+        They can still be pulled, and `resume` continues the job. Others see the reason in its status. By default,
+        it names the user who has stopped the job. `interrupt` says that the user has pressed Ctrl-C.
 
         Raises:
+            RequestError: if the current job is somebody else's, and you have not named it with `follow`.
             NotReady: if no job is running.
             NotSaved: if the job is stopped, but the server could not write that to disk.
         """

@@ -89,6 +89,8 @@ def render(
 
     With `is_wide`, a column shows where each worker's time goes.
     """
+    if status.state == "waiting":
+        return Text(f"job {status.name} waits for its turn: {status.reason}")
     parts: list[RenderableType] = [_headline(status)]
     if status.reason and status.state in ENDED:
         # On a line of its own, so that a narrow terminal does not cut it off.
@@ -98,6 +100,8 @@ def render(
     # Only for a server that several people can share.
     if server and status.submitted_by:
         parts.append(Text(f"submitted by {status.submitted_by}"))
+    if status.waiting_jobs:
+        parts.append(Text(f"waiting jobs: {status.waiting_jobs}; `paramserver jobs` lists them"))
     if scores := validation(status):
         parts.append(Text(scores))
     if private := privacy(status):
@@ -132,7 +136,7 @@ def _headline(status: Status) -> Text:
     text = Text(no_wrap=True, overflow="ellipsis")
     if status.job_id:
         text.append(model(status), style="bold")
-        text.append(f" · {mode(status)} · {len(status.clock)} shards · job {status.job_id} · ")
+        text.append(f" · {mode(status)} · {len(status.clock)} shards · job {status.name or status.job_id} · ")
     text.append(status.state, style=_COLOURS.get(status.state, "cyan"))
     if status.reason and status.state not in ENDED:
         text.append(f": {status.reason}")

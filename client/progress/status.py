@@ -9,7 +9,7 @@ from dataclasses import asdict
 from typing import Any
 
 from paramserver.client.connection.client import as_validation
-from paramserver.client.connection.status import Status, WorkerStatus
+from paramserver.client.connection.status import JobSummary, Status, WorkerStatus
 from paramserver.client.privacy import Privacy, privacy_of
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import LOOP_TASK, Job, TrainSection
@@ -44,7 +44,10 @@ def summary(status: Status) -> dict[str, Any]:
     """
     return {
         "job": status.job_id or None,
+        "name": status.name or None,
+        "key": status.key or None,
         "submitted_by": status.submitted_by or None,
+        "waiting_jobs": status.waiting_jobs,
         "state": status.state,
         "cause": status.cause or None,
         "reason": status.reason,
@@ -77,6 +80,11 @@ def summary(status: Status) -> dict[str, Any]:
         "durability": status.durability or None,
         "partitions": [_fields(partition, "address") for partition in status.partitions],
     }
+
+
+def job_summary(job: JobSummary) -> dict[str, Any]:
+    """Return a job as `paramserver jobs --json` prints it. Times are seconds since 1970."""
+    return _fields(job, "submitted_at", "started_at", "ended_at", "reason", "submitted_by")
 
 
 def _fields(message: Any, *optional: str) -> dict[str, Any]:

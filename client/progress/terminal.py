@@ -118,6 +118,8 @@ class PlainLines:
 
 def line(status: Status, steps_per_s: float) -> str:
     """Return the status in one line."""
+    if status.state == "waiting":
+        return f"{status.state:<10} {status.reason}"
     parts = [f"{status.state:<10} step {steps_done(status)}"]
     if status.HasField("loss"):
         parts.append(f"loss {status.loss:.6g}")

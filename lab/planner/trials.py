@@ -147,7 +147,7 @@ def workers_of(server: str, shards: int) -> list[int]:
         status = client.status()
     if status.job_id and status.state not in ENDED:
         owner = f" of {status.submitted_by}" if status.submitted_by else ""
-        raise Busy(f"the server at {server} runs job {status.job_id}{owner}: repeat this when the job has ended")
+        raise Busy(f"the server at {server} runs job {status.name}{owner}: repeat this when the job has ended")
     workers = len(status.workers)
     if not workers:
         raise NotReady(f"the server at {server} has no workers: start some with `paramserver work --server {server}`")
@@ -163,7 +163,7 @@ def on_server(job: Job, workers: int, seconds: float, server: str) -> Trial:
     """Train on a running server for some seconds, with all of its `workers`.
 
     Raises:
-        Busy: if the server runs another job.
+        Busy: if another job has started in the meantime.
         ParamserverError: if the job fails.
     """
     # The limit ends the job if this process dies.
@@ -177,6 +177,8 @@ def on_server(job: Job, workers: int, seconds: float, server: str) -> Trial:
             # The server may have waited for the clients of its last job.
             began = time.monotonic()
             for update in client.watch():
+                if update.state == "waiting":
+                    raise Busy(f"the server at {server} is busy ({update.status.reason}): repeat this when it is free")
                 points += update.points
                 if len(points) >= FEW_STEPS and points[-1].seconds >= seconds:
                     break

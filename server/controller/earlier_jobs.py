@@ -1,4 +1,4 @@
-"""The earlier jobs of a server: how they ended, and their results for clients that come back later."""
+"""The results of a server's earlier jobs, for clients that come back later."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
-from typing import NamedTuple
 
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.followers import Followers
+from paramserver.server.controller.job_list import JobList
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.export import Captured, chained, in_chunks, merged, stream
 from paramserver.server.partition.store import Frozen
@@ -22,24 +22,8 @@ from paramserver.wire.job.methods import BUILT_IN, Methods, load_nothing
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import tables_to_proto
 
-#: Number of earlier jobs whose outcome the server remembers.
-MOST_ENDS = 1000
-
 #: Seconds for which a result stays in memory, because a client first watches the job and then pulls its parameters.
 KEPT_S = 60.0
-
-
-class End(NamedTuple):
-    """How a job has ended."""
-
-    #: `done`, `stopped` or `failed`.
-    status: str
-    reason: str
-    #: A `states.FailureKind`.
-    failure: str = ""
-
-    def __str__(self) -> str:
-        return f"is over ({self.status}: {self.reason})"
 
 
 class SavedResult(Controller):
@@ -85,31 +69,21 @@ class SavedResult(Controller):
 
 
 class EarlierJobs:
-    """Remembers earlier jobs; with a state directory, also those of earlier processes. Belongs to the event loop."""
+    """Reads the last snapshots of earlier jobs from the servers' disks. Belongs to the event loop."""
 
-    def __init__(self, directory: StateDirectory | None, followers: Followers) -> None:
+    def __init__(self, directory: StateDirectory | None, followers: Followers, job_list: JobList) -> None:
         self._directory = directory
         self._followers = followers
-        #: By job id, in order.
-        self.ends: dict[str, End] = {}
+        self._list = job_list
         self._results: dict[str, asyncio.Task[Controller]] = {}
-        for _, found in () if directory is None else directory.finished():
-            if engine := found["engine"]:
-                # No snapshot is taken when a job fails, so its last snapshot is still in phase train.
-                is_failed = engine["phase"] == "train"
-                end = End("failed", "the reason was not saved") if is_failed else End(engine["phase"], engine["reason"])
-                self.ends[found["job_id"]] = end
-
-    def add(self, run: Controller) -> None:
-        """Remember how a job has ended."""
-        engine = run.engine
-        self.ends[run.job_id] = End(engine.phase, engine.reason, engine.failure)
-        if len(self.ends) > MOST_ENDS:
-            del self.ends[next(iter(self.ends))]
 
     def forget(self, job_id: str) -> None:
         """Forget a job that is starting again."""
-        self.ends.pop(job_id, None)
+        self._list.forget_end(job_id)
+        self._results.pop(job_id, None)
+
+    def reload(self, job_id: str) -> None:
+        """Drop the result in memory, because the job has ended in another way now."""
         self._results.pop(job_id, None)
 
     async def snapshots(self, job_id: str) -> list[Snapshot]:
@@ -118,7 +92,7 @@ class EarlierJobs:
         Raises:
             Unreachable: while a follower is missing.
         """
-        if self._directory is None or job_id not in self.ends:
+        if self._directory is None or self._list.end_of(job_id) is None:
             return []
         own = await asyncio.get_running_loop().run_in_executor(None, self._directory.read_finished, job_id)
         self._followers.check()
@@ -152,12 +126,19 @@ class EarlierJobs:
         asyncio.get_running_loop().call_later(delay_s, self._results.pop, job_id, None)
 
     async def _load(self, job_id: str) -> Controller:
-        end = self.ends[job_id]
+        record = self._list.get(job_id)
+        if record is None or (end := record.end) is None:
+            raise JobLost(f"job {job_id} is starting again")
         # A client that waits for a job must not continue it if it has failed or somebody has stopped it.
         gone = JobLost if end.status == "done" else JobFailed
         snapshots = await self.snapshots(job_id)
         if not snapshots:
-            raise gone(f"job {job_id} {end}, and the server no longer has its parameters")
+            lost = ", and the server no longer has its parameters" if record.steps or end.status == "done" else ""
+            raise gone(f"job {record.name} {end}{lost}")
+        if (state := snapshots[0].engine) is not None and state.phase == "done" != end.status:
+            # It was to train further, and has ended while it waited for its turn.
+            state = state.model_copy(update={"phase": "stopped", "cause": "request", "reason": end.reason})
+            snapshots[0] = replace(snapshots[0], engine=state)
         run = SavedResult(snapshots)
         if not run.engine.ended:
             reason = end.reason

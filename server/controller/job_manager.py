@@ -1,4 +1,4 @@
-"""The host of jobs: takes submissions and workers, and restores, saves and replaces the current job."""
+"""The host of the current job: takes its workers, and restores, saves and replaces it."""
 
 from __future__ import annotations
 
@@ -11,10 +11,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from paramserver.server.controller.checkpointer import Checkpointer
-from paramserver.server.controller.continuation import check_same_problem, continued
+from paramserver.server.controller.continuation import continued
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.earlier_jobs import EarlierJobs, End
+from paramserver.server.controller.earlier_jobs import EarlierJobs
 from paramserver.server.controller.followers import Followers, begin_on_remotes
+from paramserver.server.controller.job_list import Caller, JobList
+from paramserver.server.controller.job_queue import JobQueue
 from paramserver.server.controller.loop_controller import LoopController
 from paramserver.server.controller.readers import Readers
 from paramserver.server.controller.recovery import newest_common, read_version, replayed
@@ -23,6 +25,7 @@ from paramserver.server.engine import events as ev
 from paramserver.server.partition.delivery import send_end
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
+from paramserver.server.storage.job_records import End, JobRecord
 from paramserver.server.storage.loop_states import LoopStates
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import Reach, Saved, StateDirectory
@@ -39,8 +42,9 @@ from paramserver.wire.errors import (
     RequestError,
     StateError,
     Unreachable,
+    nearest,
 )
-from paramserver.wire.job.methods import Loader, load_nothing
+from paramserver.wire.job.methods import Loader, load_nothing, resolve
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.malloc import release_free_memory
@@ -54,15 +58,14 @@ CATCH_UP_S = 0.1
 
 
 class JobManager(WorkerHost):
-    """The server that clients talk to, and that holds partition 0. It runs one job at a time.
+    """The server that clients talk to, and that holds partition 0. It runs the job that its `queue` starts.
 
     A job's `Controller` knows neither time nor disk. This class gives it a timer and a `Checkpointer`, and makes a new
     one whenever the job begins from a snapshot: after a submission, a restart, a request to resume, or the loss of a
-    follower. All of these take the same two steps, `_controller` and `_begin`.
+    follower. All of these take the same two steps, `controller` and `_begin`.
 
     Invariants:
-        - A submission is answered only when the job is on disk. The previous job is replaced only when its end is on
-          disk and its clients have their results.
+        - A job begins only when it is on disk, and the previous job is replaced only when its end is on disk.
         - Workers and jobs are accepted only while all followers are connected and at one version. `lead` must run to
           connect them. Without followers, a job in the state directory continues at once.
         - Lease terms never repeat, across jobs and restarts.
@@ -83,9 +86,10 @@ class JobManager(WorkerHost):
         self._load = load
         self.readers = Readers()
         self.loop_states = LoopStates(None if directory is None else directory.path)
-        self.earlier = EarlierJobs(directory, self.followers)
-        #: Held from the check of the previous job until the next job has started.
-        self._submitting = asyncio.Lock()
+        snapshot = None if directory is None else directory.take_newest()
+        self.job_list = JobList(directory, snapshot)
+        self.earlier = EarlierJobs(directory, self.followers, self.job_list)
+        self.queue = JobQueue(self)
         #: None if the job is not saved to disk.
         self._checkpointer: Checkpointer | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -100,98 +104,21 @@ class JobManager(WorkerHost):
         self.lacks_state = False
         #: Set and replaced when the job starts, ends or changes its policy, to wake watchers.
         self.changed = asyncio.Event()
-        if directory is None or (snapshot := directory.take_newest()) is None:
+        if directory is None or snapshot is None:
+            self.queue.advance()
             return
         if self.followers.is_open:
-            self._begin(run := self._controller(replayed(directory, snapshot, load)))
+            self._begin(run := self.controller(replayed(directory, snapshot, load)))
             log.info("job %s is in its %s phase at version %d", run.job_id, run.engine.phase, run.engine.version)
         else:
             # For the status only. The job continues once all servers connect, perhaps from an earlier version.
-            self.run = self._controller(snapshot)
+            self.run = self.controller(snapshot)
             self.run.abandon(Unreachable(self.followers.why_not_open))
 
-    async def submit(self, job_id: str, job: Job, user: str = "") -> None:
-        """Start a job and, if it is durable, wait until it is on disk. A repeated submission changes nothing.
-
-        Clients of the previous job first get its outcome and parameters. `user` says who submits the job.
-
-        Raises:
-            Busy: if another job is running, or clients still read the parameters of the previous one.
-            JobError: if the server cannot load a method that the job names.
-            JobFailed: if the job has already ended and its parameters are gone. Training it again needs a new id.
-            StateError: if the job cannot be written to disk.
-            Unreachable: while a follower is missing.
-        """
-        self.followers.check()
-        self._check_partitions(job)
-        async with self._submitting:
-            if self.run is not None and self.run.job_id == job_id and self.run.submitted == job:
-                return
-            if job_id in self.earlier.ends and (await self.earlier.result(job_id)).submitted == job:
-                return
-            await self._until_free()
-            await self._replace(Snapshot.first(job_id, job, user))
-
-    async def resume(
-        self, job_id: str, job: Job, user: str = "", steps: int = -1, sent: Sequence[Snapshot] = ()
-    ) -> bool:
-        """Continue a job from its most advanced state, see `continued`. A repeated call changes nothing.
-
-        Args:
-            steps: `Snapshot.finished_steps` of the client's snapshot; -1 if it has none.
-            sent: that snapshot, one for each server; empty if the client has not sent it yet.
-
-        Returns:
-            False if the client must send its snapshot or, if it has none, submit the job.
-
-        Raises:
-            RequestError: if the job is shorter than the saved one or a different problem, or the snapshot does not fit.
-            Busy, JobError, StateError, Unreachable: as `submit`.
-        """
-        if self.lacks_state and self.run is not None and self.run.job_id == job_id and steps >= 0:
-            # A server has lost its part, so only the client's snapshot can help.
-            check_same_problem(self.run.submitted, job)
-            if not sent:
-                return False
-            _checked(sent[0], job)
-            # Without a job, the next attempt to lead the followers succeeds.
-            self.run, self.lacks_state = None, False
-            await self.followers.wait_briefly()
-        self.followers.check()
-        self._check_partitions(job)
-        async with self._submitting:
-            run = self.run if self.run is not None and self.run.job_id == job_id else None
-            if run is not None:
-                check_same_problem(run.submitted, job)
-                is_running = not run.engine.ended and min(run.engine.clocks) - (run.store is None) >= steps
-                if run.submitted == job and (is_running or (run.engine.phase == "done" and not run.is_given_up)):
-                    return True
-            kept = await self.earlier.snapshots(job_id) if run is None else []
-            own = next(iter(kept), None) if run is None else await self._last_snapshot(run)
-            if own is None and steps < 0:
-                # The client submits the job next.
-                self.earlier.forget(job_id)
-                return False
-            first = None if own is None else _checked(own, job)
-            if run is None and _is_done(own) and _is_done(first):
-                # Clients can read its result among the earlier jobs.
-                return True
-            if run is None:
-                await self._until_free()
-            if first is None or first.finished_steps < steps:
-                if not sent:
-                    return False
-                first = replace(_checked(sent[0], job), job_id=job_id)
-            else:
-                sent = kept
-            await self._continue(run, replace(first, submitted_by=user), sent)
-            return True
-
-    async def _continue(self, run: Controller | None, first: Snapshot, sent: Sequence[Snapshot]) -> None:
-        """Begin a job at `first`; `run` is the current job if it has the same id."""
-        if run is None:
-            await self._replace(first, sent)
-            return
+    async def restart(self, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord) -> None:
+        """Begin the current job again from another snapshot of it, see `start`."""
+        run = self.run
+        assert run is not None
         # Workers tell jobs apart by id, so they need a new stream. While they are disconnected, θ cannot change.
         self._is_replacing = True
         try:
@@ -201,12 +128,12 @@ class JobManager(WorkerHost):
                 del self.sessions[name]
                 run.feed(ev.Left(name, "the job is resumed", died=False))
             if was_running and not sent:
-                first = replace(continued(await self._last_snapshot(run), first.job), submitted_by=first.submitted_by)
-            await self._replace(first, sent)
+                first = replace(continued(await self.last_snapshot(run), first.job), submitted_by=first.submitted_by)
+            await self.start(self.controller(first), first, sent, record)
         finally:
             self._is_replacing = False
 
-    async def _last_snapshot(self, run: Controller) -> Snapshot:
+    async def last_snapshot(self, run: Controller) -> Snapshot:
         """Return the state from which the current job can continue, which may be its beginning."""
         if run.is_given_up:
             return Snapshot.first(run.job_id, run.submitted)
@@ -227,44 +154,47 @@ class JobManager(WorkerHost):
         until = None if run.wal is None else max(snapshot.version, run.wal.durable)
         return replayed(self._directory, snapshot, self._load, until) if snapshot.job_id == run.job_id else None
 
-    def _check_partitions(self, job: Job) -> None:
+    def check_job(self, job: Job) -> None:
+        """Check that this server can run a job.
+
+        Raises:
+            RequestError: if the job is for another number of servers, or names a method that cannot be loaded.
+        """
         if job.server.partitions != self.place.partitions:
             raise RequestError(
                 f"server.partitions = {job.server.partitions}, but this is {self.place}: "
                 f"allowed here is {self.place.partitions}"
             )
+        resolve(job, self._load)
 
-    async def _until_free(self) -> None:
-        """Wait until the end of the current job is on disk, and its clients have their results.
+    async def until_free(self) -> None:
+        """If the current job has ended, wait until its end is on disk and its clients have their results.
 
         Raises:
-            Busy: if the job is running, or clients are still reading its parameters.
+            Busy: if a client is still reading its parameters after some seconds.
+            Unreachable: if a follower is lost. The job may then continue from an earlier version.
         """
-        if self.run is not None and self.run.engine.ended:
+        if (run := self.run) is not None and run.engine.ended:
             await self.until_idle()
-            await self.readers.until_gone(self.run.job_id)
-        # If a follower was lost meanwhile, the last job continues.
-        if self.run is not None and not self.run.engine.ended:
-            engine = self.run.engine
-            owner = f" of {self.run.submitted_by}" if self.run.submitted_by else ""
-            step = f"{min(engine.clocks)} of {engine.total_steps or '?'}"
-            step = str(self.run.round) if isinstance(self.run, LoopController) else step
-            raise Busy(
-                f"job {self.run.job_id}{owner} ({self.run.job.task.use}) is running, at step {step}: "
-                "wait for it with `paramserver train --wait`, or end it with "
-                "`paramserver stop`. If it is yours, follow it with --run and its run directory"
-            )
+            await self.readers.until_gone(run.job_id)
 
-    async def _replace(self, first: Snapshot, sent: Sequence[Snapshot] = ()) -> None:
-        """Make the job of a snapshot the current one; for `sent` see `resume`."""
-        before, run = self.run, self._controller(first)
+    async def start(self, run: Controller, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord) -> None:
+        """Make the `controller` of the snapshot `first` the current job.
+
+        Args:
+            sent: the snapshots of all servers; empty if the job is new, or the followers have its state.
+
+        Raises:
+            StateError, Unreachable: if the job cannot be saved on every server. The previous job then stays.
+        """
+        before = self.run
         # The last snapshot of the previous job must not overwrite the first of this one.
         previous, self._checkpointer = self._checkpointer, None
         try:
             if previous is not None:
                 await previous.make_room()
             await self._move_followers(before, run, sent)
-            self._save_submission(first)
+            self._save_submission(first, record)
         except BaseException:
             # The previous job stays the current one, but the followers may have left it already.
             if previous is not None and before is not None and before.lost is None:
@@ -277,9 +207,11 @@ class JobManager(WorkerHost):
             await previous.drop()
         # The references are dropped for the collection below.
         replaces, before, previous = self.run is not None, None, None
-        if self.run is not None and self.run.job_id != run.job_id:
-            self.earlier.add(self.run)
+        self.job_list.note_start(record, self.run)
         self.earlier.forget(run.job_id)
+        if record.waiting and (self._directory is None or run.job.server.durability == "none"):
+            # The next job would destroy the result.
+            self.readers.expect()
         self._begin(run)
         # Starts the time limit of shards without a worker.
         run.feed(ev.Tick())
@@ -296,9 +228,9 @@ class JobManager(WorkerHost):
 
         Raises:
             JobFailed: if the server does not have that job, or no longer has its parameters.
-            NotReady: if no job was submitted.
+            NotReady: if no job was submitted, or the job is waiting.
         """
-        if job_id in self.earlier.ends and (self.run is None or self.run.job_id != job_id):
+        if self.job_list.end_of(job_id) and not self.job_list.is_waiting(job_id):
             return await self.earlier.result(job_id)
         if (run := self.current_job(job_id)) is None:
             raise NotReady("no job was submitted")
@@ -309,20 +241,34 @@ class JobManager(WorkerHost):
 
         Raises:
             JobFailed: if the server has another job now, or never had this one.
+            NotReady: if the job is waiting.
         """
-        run = self.run
+        run, record = self.run, self.job_list.get(job_id)
         if not job_id or (run is not None and run.job_id == job_id):
             return run
-        current = "no job" if run is None else f"job {run.job_id}"
-        if job_id in self.earlier.ends:
-            raise JobFailed(f"job {job_id} {self.earlier.ends[job_id]}: the server has {current} now")
+        if record is not None and record.waiting:
+            raise NotReady(f"job {record.name} is waiting for its turn: {self.queue.why_waiting(job_id)}")
+        if record is not None and record.end is not None:
+            raise JobFailed(f"job {record.name} {record.end}")
+        if hint := nearest(job_id, (each.name for each in self.job_list.records if each is not record)):
+            raise JobLost(f"the server does not know job {job_id}{hint} `paramserver jobs` lists all jobs")
         raise JobLost(
-            f"the server does not know job {job_id}, it has {current}: it may have been started without the state "
-            "directory (--state) of that job"
+            f"the server does not know job {job_id}: it may have been started without the state directory (--state) of "
+            "that job. `paramserver jobs` lists the jobs that it knows"
         )
 
+    def owner_of(self, job_id: str) -> str:
+        """Return the name of the key that owns a job; the admin's if the job is unknown."""
+        record = self.job_list.get(job_id)
+        return Caller().key if record is None else record.key
+
+    @property
+    def keeps_results(self) -> bool:
+        """Whether results outlast the start of the next job."""
+        return self._directory is not None
+
     async def _move_followers(self, before: Controller | None, run: Controller, sent: Sequence[Snapshot]) -> None:
-        """Let the followers leave the previous job and begin the next; for `sent` see `resume`."""
+        """Let the followers leave the previous job and begin the next; for `sent` see `start`."""
         if before is not None:
             # Otherwise a reader of the previous job would get the new job's θ from the followers.
             await before.release_remotes()
@@ -341,7 +287,7 @@ class JobManager(WorkerHost):
             raise
         self.followers.check()
 
-    def _save_submission(self, first: Snapshot) -> None:
+    def _save_submission(self, first: Snapshot, record: JobRecord) -> None:
         """Write a new job to the state directory. It replaces the previous job there.
 
         Raises:
@@ -351,6 +297,7 @@ class JobManager(WorkerHost):
             return
         # Blocking is harmless here: no job is running, so no worker has to wait.
         try:
+            self.job_list.prepare_start(record, self.run)
             if first.job.server.durability == "none":
                 self._directory.clear()
                 remove_segments(self._directory.path)
@@ -371,7 +318,7 @@ class JobManager(WorkerHost):
         run = self.run
         run.set_policy(changes)
         await run.until_handled()
-        self._publish_change()
+        self.publish_change()
         return run
 
     @property
@@ -450,12 +397,13 @@ class JobManager(WorkerHost):
 
     async def close(self) -> None:
         """Save any unsaved state before the process ends."""
+        await self.queue.close()
         checkpointer, self._checkpointer = self._checkpointer, None
         if checkpointer is not None:
             await checkpointer.close()
         self.loop_states.close()
 
-    def _controller(self, start: Snapshot) -> Controller:
+    def controller(self, start: Snapshot) -> Controller:
         """Return a controller that continues from a snapshot.
 
         Raises:
@@ -487,11 +435,11 @@ class JobManager(WorkerHost):
         run.after_event = self._after_event
         run.confirm_end()
         self.set_timer()
-        self._publish_change()
+        self.publish_change()
 
     async def lead(self) -> None:
         """Keep the followers connected until cancelled."""
-        await self.followers.lead(self, self._publish_change)
+        await self.followers.lead(self, self.publish_change)
 
     def suspend(self, error: ParamserverError) -> None:
         """Stop training, because a follower is lost."""
@@ -533,7 +481,7 @@ class JobManager(WorkerHost):
         )
         if directory is not None and version is not None:
             start = await loop.run_in_executor(None, read_version, directory, version, self._load)
-        run = self._controller(start)
+        run = self.controller(start)
         if directory is not None:
             # Later versions are removed, because their numbers will be used again.
             directory.continue_from(beginning, version)
@@ -572,24 +520,6 @@ class JobManager(WorkerHost):
             raise StateError(self.followers.describe_missing(run.job_id, reaches))
         log.warning("job %s starts again: no snapshot of it was on the disks of all servers yet", run.job_id)
         return True
-
-    async def stop(self, reason: str, user: str = "", interrupt: bool = False) -> int:
-        """End the running job and return the version of its parameters. The reason names the user who stops it.
-
-        Raises:
-            NotReady: if no job is running.
-        """
-        if self.run is None or self.run.engine.ended:
-            raise NotReady("no job is running")
-        run = self.run
-        if not reason:
-            reason = f"stopped by {user}" if user else "a client asked for it"
-        elif user and user != run.submitted_by:
-            reason = f"{reason} ({user})"
-        run.feed(ev.StopRequested(reason, "interrupt" if interrupt else "request"))
-        await run.until_handled()
-        self._publish_change()
-        return run.engine.version
 
     @property
     def waits_for(self) -> str:
@@ -634,7 +564,7 @@ class JobManager(WorkerHost):
         if before and (run is None or run.job_id != before):
             why = "was restarted without its state" if run is None else "has another job now"
             unknown = End("failed", f"it is unknown how job {before} ended: the server {why}")
-            end = self.earlier.ends.get(before, unknown)
+            end = self.job_list.end_of(before) or unknown
             send_end(session, before, end.status, end.reason)
         if run is None:
             return
@@ -656,7 +586,7 @@ class JobManager(WorkerHost):
         del self.sessions[session.name]
         if self.run is not None:
             self.run.feed(ev.Left(session.name, reason, died=not session.has_left))
-            self._publish_change()
+            self.publish_change()
 
     def _pass_to_run(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
         if self.run is not None:
@@ -679,7 +609,7 @@ class JobManager(WorkerHost):
             self.set_timer()
         if phase != self._phase:
             self._phase = phase
-            self._publish_change()
+            self.publish_change()
         elif self._checkpointer is not None:
             self._checkpointer.save_if_due()
 
@@ -709,16 +639,17 @@ class JobManager(WorkerHost):
         if self.run is not None:
             self.run.feed(ev.Tick())
 
-    def _publish_change(self) -> None:
+    def publish_change(self) -> None:
+        """Wake the watchers, and let the disk and the queue react to a change of the job or of the list of jobs."""
         run = self.run
         if run is not None and run.engine.ended and not self._is_end_logged:
             self._is_end_logged = True
-            level = logging.ERROR if run.engine.phase == "failed" else logging.INFO
-            log.log(level, "job %s is %s: %s", run.job_id, run.engine.phase, run.engine.reason)
+            self.job_list.note_end(run)
         if self._checkpointer is not None:
             self._checkpointer.save_if_due()
         self.changed.set()
         self.changed = asyncio.Event()
+        self.queue.advance()
 
 
 def _reaches(following: pb.Following, run: Controller) -> list[tuple[int, int]]:
@@ -729,12 +660,3 @@ def _reaches(following: pb.Following, run: Controller) -> list[tuple[int, int]]:
     # See `belongs_to`.
     extra = int(run.job.optimizer.searches)
     return [(first, last + extra) for first, last in zip(following.versions, following.reaches, strict=True)]
-
-
-def _checked(snapshot: Snapshot, job: Job) -> Snapshot:
-    check_same_problem(snapshot.job, job)
-    return continued(snapshot, job)
-
-
-def _is_done(snapshot: Snapshot | None) -> bool:
-    return snapshot is not None and snapshot.engine is not None and snapshot.engine.phase == "done"

@@ -12,7 +12,7 @@ from paramserver.wire.errors import Busy
 #: Seconds that a client has to request the parameters after the job ends, and the longest it may pause while reading.
 GRACE_S = 2.0
 
-#: The next job is refused if clients are still reading after this many seconds.
+#: After this many seconds, only clients that are reading the parameters hold the next job back.
 LONGEST_S = 5.0
 
 #: Maximum number of clients to wait for after their streams have ended.
@@ -28,6 +28,13 @@ class Readers:
         #: End times of streams whose clients may still request the parameters, oldest first.
         self._ended: deque[float] = deque(maxlen=MOST_ENDED)
         self._moved = asyncio.Event()
+        self._pulls = 0
+        #: When a job began whose client has not appeared yet; None once it has.
+        self._expected: float | None = None
+
+    def expect(self) -> None:
+        """Count the client of a job that begins now. A short job can end before its client starts to watch it."""
+        self._expected = _now()
 
     @contextmanager
     def watching(self) -> Iterator[Callable[[], None]]:
@@ -44,22 +51,28 @@ class Readers:
         if self._ended:
             self._ended.popleft()
         with self._reading() as sent:
+            self._pulls += 1
             try:
                 yield sent
             except BaseException:
                 self._ended.append(_now())
                 raise
+            finally:
+                self._pulls -= 1
 
     async def until_gone(self, job_id: str) -> None:
         """Wait until no client needs the job. Clients that have stopped reading do not count.
 
         Raises:
-            Busy: if a client still reads after `LONGEST_S`.
+            Busy: if a client still reads the parameters after `LONGEST_S`.
         """
         began = _now()
         while (until := self._needed_until(began)) > _now():
             if _now() >= began + LONGEST_S:
-                raise Busy(f"job {job_id} is over, but a client still reads its result; try again in a few seconds")
+                if not self._pulls:
+                    # Otherwise a viewer could hold up all jobs, by watching the same one again and again.
+                    return
+                raise Busy(f"job {job_id} is over, but a client still reads its result")
             self._moved.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(min(until, began + LONGEST_S)):
@@ -69,11 +82,12 @@ class Readers:
         """Return when the last client counts as gone if all stay idle; open streams get `GRACE_S` from `began`."""
         while self._ended and self._ended[0] + GRACE_S <= _now():
             self._ended.popleft()
-        return max([*self._ended, *(max(began, last) for last in self._open.values())], default=-GRACE_S) + GRACE_S
+        times = [*self._ended, *(max(began, last) for last in self._open.values())]
+        return max(times if self._expected is None else [*times, self._expected], default=-GRACE_S) + GRACE_S
 
     @contextmanager
     def _reading(self) -> Iterator[Callable[[], None]]:
-        stream = object()
+        stream, self._expected = object(), None
 
         def sent() -> None:
             self._open[stream] = _now()

@@ -19,12 +19,11 @@ Context = grpc.aio.ServicerContext[Any, Any]
 LONGEST_USER = 256
 
 
-def caller(context: Context, user: str = "") -> str:
-    """Return the address of the caller, and the user if the caller has stated one."""
+def caller(context: Context) -> str:
+    """Return the address of the caller."""
     # gRPC writes ipv4:127.0.0.1:50051 and ipv6:%5B::1%5D:50051.
     kind, _, address = unquote(context.peer()).partition(":")
-    where = address if kind in ("ipv4", "ipv6") else "a process on this machine"
-    return f"{user[:LONGEST_USER]}, {where}" if user else where
+    return address if kind in ("ipv4", "ipv6") else "a process on this machine"
 
 
 def meter_of(context: Context) -> Meter:

@@ -1,28 +1,34 @@
-"""The clients' service: submit, status, watch, pull, stop."""
+"""The clients' service: submit, list, watch, pull, stop."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
+import shlex
 from collections.abc import AsyncIterator, Awaitable
 from typing import Any
 
 import numpy as np
 
 from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.job_list import Caller, log_event
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.rpc.caller import LONGEST_USER, AbortOnError, Context, caller, meter_of
-from paramserver.server.rpc.status import SharedStatus, add_data, describe
+from paramserver.server.rpc.permissions import check_owner, identity_of
+from paramserver.server.rpc.status import SharedStatus, add_data, describe, describe_waiting, list_jobs
 from paramserver.server.storage.snapshot import Snapshot as JobSnapshot
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import Busy, RequestError
+from paramserver.wire.job.names import is_same_user
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.progress import Meter, silence_limit
 
 #: Seconds between two messages to a client that watches a job.
 WATCH_EVERY_S = 0.2
+
+#: The same for a job that is waiting.
+WAITING_EVERY_S = 1.0
 
 #: Maximum number of clients that read a snapshot at the same time.
 MOST_COPIES = 2
@@ -31,8 +37,6 @@ MOST_COPIES = 2
 UPLOAD_SILENCE_S = 60.0
 
 SERVICE = pb.DESCRIPTOR.services_by_name["ControlService"].full_name
-
-log = logging.getLogger(__name__)
 
 
 class ControlService(rpc.ControlServiceServicer):
@@ -45,14 +49,36 @@ class ControlService(rpc.ControlServiceServicer):
         self._uploading = asyncio.Lock()
         self._copying = asyncio.Semaphore(MOST_COPIES)
 
+    def _id_of(self, job: str) -> str:
+        return self._jobs.job_list.id_of(job)
+
+    def _owned(self, context: Context, job_id: str) -> str:
+        """Return the id of a job after checking that the caller may control it. An empty id means the current job."""
+        job_id = job_id or ("" if self._jobs.run is None else self._jobs.run.job_id)
+        if (record := self._jobs.job_list.get(job_id)) is not None:
+            check_owner(context, record.name, record.key)
+        return job_id
+
+    def _meant(self, context: Context, request: pb.StopRequest | pb.SetPolicyRequest, command: str) -> str:
+        """Return the id of the job to change. Somebody else's job must be named, since the user may mean their own."""
+        job_id, who = self._owned(context, self._id_of(request.job_id)), _caller(context, request.user)
+        record, run = self._jobs.job_list.get(job_id), self._jobs.run
+        if request.job_id or record is None or run is None or run.engine.ended:
+            return job_id
+        if record.key != who.key or not is_same_user(record.submitted_by, who.user):
+            owner = ", ".join(filter(None, (record.submitted_by, f"key {record.key}")))
+            raise RequestError(
+                f"the running job belongs to somebody else ({owner}). If you mean this job, name it: paramserver "
+                f"{command} {shlex.quote(record.name)}. `paramserver jobs` lists all jobs"
+            )
+        return job_id
+
     async def Submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
-        """Start a job."""
+        """Start a job, or let it wait."""
         async with AbortOnError(context):
-            before, job = self._jobs.run, _job_of(request)
-            await self._jobs.submit(request.job_id, job, request.user[:LONGEST_USER])
-            # Do not log a repeated request.
-            if self._jobs.run is not before:
-                log.info("job %s (%s) was submitted by %s", request.job_id, job.task.use, caller(context, request.user))
+            job, who = _job_of(request), _caller(context, request.user)
+            # A client that disconnects must not leave the job half replaced.
+            await asyncio.shield(self._jobs.queue.submit(self._owned(context, request.job_id), job, who, request.name))
         return pb.SubmitResponse(job_id=request.job_id)
 
     async def Resume(self, requests: AsyncIterator[pb.ResumeRequest], context: Context) -> pb.ResumeResponse:
@@ -60,23 +86,26 @@ class ControlService(rpc.ControlServiceServicer):
         async with AbortOnError(context):
             messages, meter = aiter(requests), meter_of(context)
             first = await _next(messages, meter) or pb.ResumeRequest()
-            request, before, job = first.job, self._jobs.run, _job_of(first.job)
+            request, who = first.job, _caller(context, first.job.user)
+            job_id = self._owned(context, self._id_of(request.job_id))
+            if request.job_json or not request.job_id:
+                job = _job_of(request)
+            elif self._jobs.job_list.is_waiting(job_id):
+                return pb.ResumeResponse(resumed=True)
+            else:
+                job = (await self._jobs.find(job_id)).submitted
             steps, sent = first.finished_steps if first.HasField("finished_steps") else -1, []
             if (second := await _next(messages, meter)) is not None:
                 async with self._uploading:
                     sent = await self._receive(second, messages, meter)
                     steps = sent[0].finished_steps
-            # A client that disconnects must not leave the job half replaced.
-            resuming = self._jobs.resume(request.job_id, job, request.user[:LONGEST_USER], steps, sent)
-            resumed = await asyncio.shield(resuming)
-            if (run := self._jobs.run) is not before and run is not None:
-                who = caller(context, request.user)
-                log.info("job %s was resumed at version %d by %s", run.job_id, run.engine.version, who)
+            # As in `Submit`.
+            resumed = await asyncio.shield(self._jobs.queue.resume(job_id, job, who, steps, sent, request.name))
         return pb.ResumeResponse(resumed=resumed)
 
     async def ListJobs(self, _request: pb.ListJobsRequest, _context: Context) -> pb.ListJobsResponse:
         """Return the finished, running and waiting jobs."""
-        return pb.ListJobsResponse()
+        return list_jobs(self._jobs)
 
     async def _receive(
         self, first: pb.ResumeRequest, others: AsyncIterator[pb.ResumeRequest], meter: Meter
@@ -92,7 +121,7 @@ class ControlService(rpc.ControlServiceServicer):
     ) -> AsyncIterator[pb.ReadSnapshotResponse]:
         """Stream a snapshot of a job that is not private."""
         async with AbortOnError(context):
-            run = await self._jobs.find(request.job_id)
+            run = await self._jobs.find(self._owned(context, self._id_of(request.job_id)))
             if run.job.privacy is not None:
                 raise RequestError(
                     "the server does not give out snapshots of a private job, because they hold the secret of its "
@@ -107,12 +136,19 @@ class ControlService(rpc.ControlServiceServicer):
     async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:
         """Return the status of the server and of a job."""
         async with AbortOnError(context):
-            return describe(self._jobs, await self._jobs.find(request.job_id) if request.job_id else None)
+            if self._jobs.job_list.is_waiting(job_id := self._id_of(request.job_id)):
+                return describe_waiting(self._jobs, job_id)
+            return describe(self._jobs, await self._jobs.find(job_id) if job_id else None)
 
     async def Watch(self, request: pb.WatchRequest, context: Context) -> AsyncIterator[pb.WatchResponse]:
         """Stream the status and the new points until the job has ended."""
         async with AbortOnError(context):
-            run = await self._jobs.find(request.job_id)
+            job_id = self._id_of(request.job_id)
+            while self._jobs.job_list.is_waiting(job_id):
+                changed = self._jobs.changed
+                yield pb.WatchResponse(status=describe_waiting(self._jobs, job_id))
+                await _ends_within(WAITING_EVERY_S, changed.wait())
+            run = await self._jobs.find(job_id)
             step, validated = request.after_step, request.after_validation
             #: What the client knows about the data.
             stats: pb.DatasetStats | None = None
@@ -157,7 +193,7 @@ class ControlService(rpc.ControlServiceServicer):
     async def Pull(self, request: pb.PullRequest, context: Context) -> AsyncIterator[pb.PullResponse]:
         """Stream θ of one version."""
         async with AbortOnError(context):
-            run = await self._jobs.find(request.job_id)
+            run = await self._jobs.find(self._owned(context, self._id_of(request.job_id)))
             if run.job.is_loop:
                 raise RequestError(
                     f"job {run.job_id} is a training loop of the user, so the server has no parameters: save the model "
@@ -187,36 +223,38 @@ class ControlService(rpc.ControlServiceServicer):
         """Change the policy of the running job."""
         changes = {field.name: value for field, value in request.ListFields() if field.name not in ("job_id", "user")}
         async with AbortOnError(context):
-            self._jobs.current_job(request.job_id)
+            self._jobs.current_job(self._meant(context, request, "set"))
             run = await self._jobs.set_policy(changes)
-            values = ", ".join(f"{name} = {value}" for name, value in changes.items())
-            log.info("job %s: %s was set by %s", run.job_id, values, caller(context, request.user))
+            if (record := self._jobs.job_list.get(run.job_id)) is not None:
+                values = ", ".join(f"{name} = {value}" for name, value in changes.items())
+                log_event("job_changed", record, f"was set to {values}", _caller(context, request.user))
             # The answer must stay true after a restart.
             await self._jobs.until_saved("the mode has changed")
         return pb.SetPolicyResponse(version=run.engine.version, job_json=run.job.to_json())
 
     async def Stop(self, request: pb.StopRequest, context: Context) -> pb.StopResponse:
-        """End the running job."""
+        """End a running or waiting job."""
         async with AbortOnError(context):
-            run = self._jobs.current_job(request.job_id)
-            version = await self._jobs.stop(request.reason, request.user[:LONGEST_USER], request.interrupt)
-            if run is not None:
-                log.info("job %s was stopped by %s", run.job_id, caller(context, request.user))
-            # The answer must stay true after a restart.
-            await self._jobs.until_saved(f"the job is stopped at version {version}")
+            job_id, who = self._meant(context, request, "stop"), _caller(context, request.user)
+            if not self._jobs.job_list.is_waiting(job_id):
+                self._jobs.current_job(job_id)
+            version = await asyncio.shield(self._jobs.queue.stop(request.reason, who, request.interrupt, job_id))
+            if self._jobs.run is not None and self._jobs.run.job_id == job_id:
+                # The answer must stay true after a restart.
+                await self._jobs.until_saved(f"the job is stopped at version {version}")
         return pb.StopResponse(version=version)
 
     async def Snapshot(self, request: pb.SnapshotRequest, context: Context) -> pb.SnapshotResponse:
         """Take a snapshot now."""
         async with AbortOnError(context):
-            self._jobs.current_job(request.job_id)
+            self._jobs.current_job(self._owned(context, self._id_of(request.job_id)))
             saved = await self._jobs.save()
         return pb.SnapshotResponse(version=saved.version, theta_sha256=saved.theta_sha256, file=str(saved.file))
 
     async def Timeline(self, request: pb.TimelineRequest, context: Context) -> pb.TimelineResponse:
         """Return which worker computed which step, and when."""
         async with AbortOnError(context):
-            run = await self._jobs.find(request.job_id)
+            run = await self._jobs.find(self._id_of(request.job_id))
         numbers: dict[str, int] = {}
         spans = []
         for span in run.timeline.since(run.engine.train_started):
@@ -224,6 +262,10 @@ class ControlService(rpc.ControlServiceServicer):
             spans.append(pb.Span(worker=number, shard=span.shard, step=span.step, start=span.start, end=span.end))
             spans[-1].lost = span.lost
         return pb.TimelineResponse(spans=spans, workers=numbers)
+
+
+def _caller(context: Context, user: str) -> Caller:
+    return Caller(user[:LONGEST_USER], identity_of(context).name, caller(context))
 
 
 def _job_of(request: pb.SubmitRequest) -> Job:

@@ -162,7 +162,7 @@ class FollowerControl(rpc.ControlServiceServicer):
         await self._refuse(request, context)
         yield
 
-    Submit = Resume = Stop = SetPolicy = Snapshot = Timeline = _refuse
+    Submit = Resume = ListJobs = Stop = SetPolicy = Snapshot = Timeline = _refuse
     Watch = Pull = ReadSnapshot = _refuse_stream
 
 

@@ -7,12 +7,14 @@ import re
 import time
 
 from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.job_list import with_progress
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.controller.loop_controller import LoopController
 from paramserver.server.engine.activities import Activity, activities, why_they_wait
 from paramserver.server.engine.leases import WorkerState
 from paramserver.server.engine.times import bottleneck
 from paramserver.server.partition.worker_session import Session
+from paramserver.server.storage.job_records import JobRecord
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.states import to_enum
 
@@ -59,9 +61,12 @@ def describe(jobs: JobManager, run: Controller | None = None, with_data: bool = 
             partitions=jobs.partitions(),
             refusals=jobs.refusals.values(),
             fallbacks=jobs.fallbacks(),
+            waiting_jobs=len(jobs.job_list.waiting),
         )
     reply = describe_job(run, with_data)
-    reply.reason = reply.reason or jobs.waits_for
+    reply.reason, reply.waiting_jobs = reply.reason or jobs.waits_for, len(jobs.job_list.waiting)
+    if (record := jobs.job_list.get(run.job_id)) is not None:
+        reply.name, reply.key = record.name, record.key
     reply.partitions.extend(jobs.partitions())
     reply.refusals.extend(jobs.refusals.values())
     reply.fallbacks.extend(jobs.fallbacks())
@@ -73,6 +78,39 @@ def describe(jobs: JobManager, run: Controller | None = None, with_data: bool = 
     if isinstance(run, LoopController):
         _describe_loop(reply, run)
     return reply
+
+
+def describe_waiting(jobs: JobManager, job_id: str) -> pb.StatusResponse:
+    """Return the status of a job that waits for its turn."""
+    record = jobs.job_list.get(job_id)
+    assert record is not None
+    return pb.StatusResponse(
+        job_id=job_id,
+        name=record.name,
+        key=record.key,
+        submitted_by=record.submitted_by,
+        state=pb.JOB_STATE_WAITING,
+        reason=jobs.queue.why_waiting(job_id),
+        waiting_jobs=len(jobs.job_list.waiting),
+    )
+
+
+def list_jobs(jobs: JobManager) -> pb.ListJobsResponse:
+    """Return the finished jobs, then the current one, then the waiting ones."""
+    run, finished, current = jobs.run, list[pb.JobSummary](), list[pb.JobSummary]()
+    for record in jobs.job_list.records:
+        if run is not None and record.job_id == run.job_id:
+            current.append(_summary(with_progress(record, run), run.phase, run.engine.reason or jobs.waits_for))
+        elif not record.waiting:
+            state, reason, *_ = record.end or ("failed", "the server has no snapshot of it")
+            finished.append(_summary(record, state, reason))
+    waiting = [_summary(record, "waiting", jobs.queue.obstacle) for record in jobs.job_list.waiting]
+    return pb.ListJobsResponse(jobs=[*finished, *current, *waiting], keeps_results=jobs.keeps_results)
+
+
+def _summary(record: JobRecord, state: str, reason: str) -> pb.JobSummary:
+    fields = {name: value for name, value in record if name not in ("waiting", "end")}
+    return pb.JobSummary(state=to_enum(pb.JobState, state), reason=reason, **fields)
 
 
 def _describe_loop(reply: pb.StatusResponse, run: LoopController) -> None:

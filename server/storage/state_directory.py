@@ -5,6 +5,7 @@
                                          content and checksum in place together
     snapshot.partial                     an unfinished snapshot, which is ignored
     finished/                            the last snapshot of earlier jobs
+    jobs.json, waiting-*.snapshot        the list of jobs, see `job_records`
     *.log                                gradients after the snapshots, see `wal_format`
 
 All files of a job share a tag, which is chosen when the job is submitted. It is read from the file names and never
@@ -46,8 +47,8 @@ KEPT = 2
 #: Number of lease terms reserved for each server start. Each range lies above all earlier ones.
 TERMS_PER_START = 1 << 32
 
-#: How many earlier jobs leave their last parameters in `finished/`.
-KEPT_JOBS = 5
+#: How many earlier jobs leave their last parameters in `finished/`, unless the operator chooses another number.
+KEPT_JOBS = 100
 
 FINISHED = "finished"
 _MARK = "server.json"
@@ -85,8 +86,9 @@ class StateDirectory:
         StateError: if the directory is in use, not a state directory, damaged, of a newer format, or not writable.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, kept_jobs: int = KEPT_JOBS) -> None:
         self.path = path
+        self._kept_jobs = kept_jobs
         with self._as_state_error():
             _make(path)
             self._lock = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
@@ -173,6 +175,23 @@ class StateDirectory:
             self._erase_secret(snapshot)
         return Saved(file, snapshot.version, theta)
 
+    def write_file(self, name: str, pieces: Iterable[memoryview]) -> None:
+        """Replace a file that is not a snapshot of the current job, atomically and durably.
+
+        Raises:
+            StateError: if it cannot be written.
+        """
+        partial = self.path / f"{name}.partial"
+        with self._as_state_error():
+            try:
+                self._write(partial, pieces)
+                partial.rename(self.path / name)
+            except OSError:
+                with suppress(OSError):
+                    partial.unlink()
+                raise
+            self.sync()
+
     def clear(self) -> None:
         """Remove the last job's snapshots, so that they are not attributed to a new job that saves none.
 
@@ -195,7 +214,7 @@ class StateDirectory:
                 # already exists if an earlier attempt to begin a job has failed.
                 with suppress(FileExistsError):
                     (folder / newest.name).hardlink_to(newest)
-                for old in sorted(folder.iterdir())[:-KEPT_JOBS]:
+                for old in sorted(folder.iterdir())[: -self._kept_jobs]:
                     old.unlink()
             except OSError as error:
                 log.warning("the last parameters of job %s are not kept: %s", self._job_id, error.strerror)
@@ -380,11 +399,7 @@ class StateDirectory:
         starts = _read_mark(mark) if found else 0
         self._serial = max((int(file.name[:10]) for file in _snapshots(self.path)), default=0)
         self._newest = self._load()
-        text = _mark_text(starts + 1)
-        partial = self.path / f"{_MARK}.partial"
-        self._write(partial, [memoryview(text.encode())])
-        partial.rename(mark)
-        os.fsync(self._lock)
+        self.write_file(_MARK, [memoryview(_mark_text(starts + 1).encode())])
         if self._newest is not None:
             # The last server may have died before it had done so.
             self._erase_secret(self._newest)

@@ -36,6 +36,7 @@ from paramserver.wire.errors import JobError as JobError
 from paramserver.wire.errors import JobFailed as JobFailed
 from paramserver.wire.errors import JobLost as JobLost
 from paramserver.wire.errors import ModelError as ModelError
+from paramserver.wire.errors import NotAllowed as NotAllowed
 from paramserver.wire.errors import NotFinite as NotFinite
 from paramserver.wire.errors import NotReady as NotReady
 from paramserver.wire.errors import NotSaved as NotSaved

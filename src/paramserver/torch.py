@@ -235,8 +235,8 @@ def load(
     """Return a trained module in evaluation mode, with all its layers.
 
     Args:
-        run: a result or a run directory.
-        server: instead of `run`, the address of a server whose job names a `Model`. The module gets the parameters
+        run: a result or a run directory. With `server`, the name or id of a job; by default the current job.
+        server: the address of a server whose job names a `Model`. The module gets the parameters
             with the best validation score so far, or the current ones if there was no validation yet.
         base: with `server`, the folder with the file that the job names. No code runs unless you pass it.
 
@@ -245,7 +245,7 @@ def load(
         NotReady: if the server has no parameters yet.
     """
     if server is not None:
-        return _on_server(server, Access.if_named(base))
+        return _on_server(server, str(run or ""), Access.if_named(base))
     if isinstance(run, str | Path) and any(Path(run, name).exists() for name in (RECIPE, MODEL)):
         run = Path(run, MODEL)
         if not run.exists():
@@ -260,16 +260,16 @@ def load(
     return module
 
 
-def _on_server(server: Server, access: Access) -> torch.nn.Module:
-    """Return the module of the job that a server has."""
+def _on_server(server: Server, name: str, access: Access) -> torch.nn.Module:
+    """Return the module of a job of a server."""
     with Client(server) as client:
-        status = client.status()
+        status = client.status(name)
         if status.job_json and Job.from_json(status.job_json).is_loop:
             raise RequestError(
                 f"the server at {client.address} has no module, because it runs a training loop: run the same script, "
                 "which gets the current state when it joins"
             )
-        theta, _ = client.pull(best=True)
+        status, theta, _ = client.result(name)
     job = Job.from_json(status.job_json)
     check_code(job, job.task.use, access)
     model = load_model(job.task.use, job.task.options, access)

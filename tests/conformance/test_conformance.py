@@ -254,7 +254,7 @@ def test_a_snapshot_continues_on_another_number_of_servers_with_the_same_bits(
         if (shard, step) == MOVED_AT:
             await loop.jobs.save()
             saved.extend(read_snapshots(server.state)[-1] for server in loop.servers)
-            await loop.jobs.stop("it is saved")
+            await loop.jobs.queue.stop("it is saved")
             await asyncio.Future()
 
     asyncio.run(OneLoop(tmp_path / "before", "stream", before, save).train(make_job(feature, before), workers))

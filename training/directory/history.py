@@ -29,9 +29,13 @@ class HistoryFile:
         """Empty the file."""
         with suppress(OSError):
             self._file.unlink(missing_ok=True)
-            # An empty file says that the server has the job, see `RunDirectory.was_submitted`.
-            self._file.touch()
+        self.create()
         self.unwritten = ""
+
+    def create(self) -> None:
+        """Make sure that the file exists. It says that a server has the job, see `RunDirectory.was_submitted`."""
+        with suppress(OSError):
+            self._file.touch()
 
     def append(self, points: Iterable[Point], validations: Iterable[Validation]) -> None:
         """Append these entries, and those that earlier calls could not write."""

@@ -217,6 +217,10 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
                     write_theta(self.path / SCALING, arrays)
             self._unwritten_data = None
 
+    def note_submission(self) -> None:
+        """Record that a server has accepted the job."""
+        self._history.create()
+
     def clear_history(self) -> None:
         """Start the history again. The server resends the part of the earlier history that is still valid."""
         self._history.clear()

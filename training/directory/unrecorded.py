@@ -46,6 +46,9 @@ class Unrecorded(AbstractContextManager["Unrecorded"]):
 
     def write_data(self, data: TrainingData) -> None: ...
 
+    def note_submission(self) -> None:
+        """Do nothing."""
+
     def clear_history(self) -> None: ...
 
     def append(self, points: Iterable[Point], validations: Iterable[Validation] = ()) -> None: ...

@@ -18,6 +18,7 @@ import numpy as np
 from google.protobuf.json_format import MessageToDict
 from numpy.typing import NDArray
 
+from paramserver.client.connection.client import Client
 from paramserver.client.evaluate import score
 from paramserver.client.privacy import Privacy, privacy_of
 from paramserver.models.batches import Batch
@@ -39,7 +40,7 @@ from paramserver.tabular.shards.label_statistics import label_scaling
 from paramserver.tabular.shards.scoring import features_of, read_test
 from paramserver.tabular.source import Source
 from paramserver.tabular.sparse import Features, hashed
-from paramserver.tabular.training_data import predicts_classes, scaling_tensors
+from paramserver.tabular.training_data import encoding_of, predicts_classes, scaling_tensors
 from paramserver.training.directory.files import job_text
 from paramserver.training.directory.run_origin import ORIGIN, RunOrigin, own_record, write_origin
 from paramserver.training.directory.saved_run import model_so_far
@@ -49,6 +50,7 @@ from paramserver.wire.security.keys import KEY_VARIABLE
 from paramserver.wire.statistics.labels import kind_of_labels, labels_of
 from paramserver.wire.system.new_files import write_text
 from paramserver.wire.tensors.layout import Array
+from paramserver.wire.transport.address import Server
 from paramserver.worker.data.examples import are_read_by_model, batch_of
 
 log = logging.getLogger(__name__)
@@ -389,20 +391,28 @@ def _first_missing(x: Features) -> tuple[int, int] | None:
     return int(np.searchsorted(x.indptr, entries[0], side="right")) - 1, int(x.indices[entries[0]])
 
 
-def load(folder: str | Path, model: Any = None) -> TrainedModel:
-    """Load a trained model from a directory that `Result.save` has written, or from a run directory.
+def load(
+    run: str | Path = "", model: Any = None, *, server: Server | None = None, base: str | Path | None = None
+) -> TrainedModel:
+    """Load a trained model from a directory that `Result.save` has written, from a run directory, or from a server.
 
-    If the run is not finished, the model comes from its newest snapshot, and a warning names the step.
+    If the run is not finished, the model has its newest parameters, and a warning names the step.
 
     Args:
-        folder: the directory.
+        run: the directory. With `server`, the name or id of a job; by default the current job, if it is yours.
         model: the class of your own model, or an instance. Required if another user saved the model, because code
             of other users is not loaded.
+        server: the address of a running server.
+        base: with `server`, the folder with the file of the job's model. No code runs unless you pass it or `model`.
 
     Raises:
         RequestError: if there is no trained model, or its code is not trusted.
+        NotReady: if the job has no parameters yet.
+        JobFailed: if the server does not know the job, or no longer has its parameters.
     """
-    folder = Path(folder)
+    if server is not None:
+        return _from_server(server, str(run), model, Access.if_named(base))
+    folder = Path(run)
     saved, steps = model_so_far(folder)
     task = saved.job.task
     if model is not None:
@@ -436,3 +446,18 @@ def load(folder: str | Path, model: Any = None) -> TrainedModel:
             made = load_model(task.use, {}, Access.unrestricted(folder))
     theta = made.whole_theta(saved.theta, steps) if steps is not None and reads_examples(made) else saved.theta
     return TrainedModel(made, saved.job, saved.encoding, theta)
+
+
+def _from_server(server: Server, name: str, model: Any, access: Access) -> TrainedModel:
+    with Client(server) as client:
+        status, theta, _ = client.result(name)
+    job, steps = Job.from_json(status.job_json), min(status.clock)
+    if status.state != "done":
+        log.warning("job %s is not done: these are its parameters at step %d of %d", status.name, steps, status.total_steps)
+    if model is None:
+        check_code(job, job.task.use, access)
+        model = load_model(job.task.use, job.task.options, access)
+    elif isinstance(model, type):
+        model = model(**job.task.options)
+    theta = model.whole_theta(theta, steps) if reads_examples(model) else theta
+    return TrainedModel(model, job, encoding_of(job, status), theta)

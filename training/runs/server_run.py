@@ -1,13 +1,15 @@
-"""Trains a job on a running server, which may be busy, restart, or lose its disk."""
+"""Trains a job on a running server, which may have other jobs, restart, or lose its disk."""
 
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Generator
 from contextlib import suppress
 
-from paramserver.client.connection.client import ENDED, Client, Update, user_and_host
+from paramserver.client.connection.client import Client, Update, user_and_host
 from paramserver.client.connection.snapshot_copy import SnapshotCopier
+from paramserver.client.connection.status import Status
 from paramserver.client.local.in_process import InProcessClient
 from paramserver.client.progress.status import idle_workers
 from paramserver.client.progress.terminal import Progress, WithNotes
@@ -35,7 +37,7 @@ log = logging.getLogger(__name__)
 class ServerRun(TrainingRun):
     """An attempt on a running server. Its run directory keeps a copy of a recent snapshot.
 
-    With `wait`, it waits until the server's current job has ended.
+    `name` is the name of the job on the server; empty for the default.
     """
 
     #: Ctrl-C stops the job and prints how to fetch the parameters, see `train`.
@@ -44,24 +46,39 @@ class ServerRun(TrainingRun):
     #: Set by `train`.
     _client: Client
 
-    def __init__(self, job: Job, directory: RunDirectory | Unrecorded, access: Access, wait: bool) -> None:
+    def __init__(self, job: Job, directory: RunDirectory | Unrecorded, access: Access, name: str) -> None:
         super().__init__(job, directory, access)
-        self._wait = wait
+        self._name = name
         #: The server has continued the job, and the next update says from which step.
         self._has_continued = False
         self._is_submitted = directory.was_submitted
         #: Whether to log that workers are idle. This happens once, and not if the progress view shows it.
         self._reports_idle = True
 
-    def train(self, client: Client, progress: Progress | None) -> Result:
-        """Train, and stop the job if this client fails or the user interrupts it with Ctrl-C."""
+    def detach(self, client: Client) -> Status:
+        """Submit the job and return its status. A later `train` with the same directory fetches its result."""
+        self._connect(client)
+        self.check_before_start()
+        self._submit(client)
+        if not client.keeps_results() or self._job.server.durability == "none":
+            log.warning(
+                "the result will be lost when the next job starts: to keep it, the server needs a state directory "
+                "(--state), and the job a server.durability other than 'none'"
+            )
+        return client.status(self.directory.job_id)
+
+    def _connect(self, client: Client) -> None:
         self._client = client
-        self._reports_idle = not isinstance(progress, WithNotes)
         if self.directory.is_on_server:
             client.follow(self.directory.job_id)
         elif not self._is_submitted:
             # The id must be on disk before a server has the job.
             self._begin(self._job, None)
+
+    def train(self, client: Client, progress: Progress | None) -> Result:
+        """Train, and stop the job if this client fails or the user interrupts it with Ctrl-C."""
+        self._connect(client)
+        self._reports_idle = not isinstance(progress, WithNotes)
         try:
             return self._run_until_done(progress)
         except Unreachable as error:
@@ -100,16 +117,10 @@ class ServerRun(TrainingRun):
 
     def _submit(self, _client: Client | InProcessClient) -> None:
         """Submit the job, or make the server continue it."""
-        while True:
-            try:
-                if not self._is_continued():
-                    self._client.submit(self._job, self.directory.job_id)
-                break
-            except Busy:
-                if not self._wait:
-                    raise
-                self._wait_for_other_job()
+        if not self._is_continued():
+            self._client.submit(self._job, self.directory.job_id, name=self._name)
         self._is_submitted = True
+        self.directory.note_submission()
         if not self._is_recorded:
             self._begin(self._job, None)
 
@@ -118,7 +129,7 @@ class ServerRun(TrainingRun):
         directory, client = self.directory, self._client
         if directory.path is None or (directory.is_new and not self._is_submitted):
             return False
-        if client.resume(self._job, directory.job_id, directory.state):
+        if client.resume(self._job, directory.job_id, directory.state, name=self._name):
             if self._job.privacy is not None:
                 # The server sends no newer copies. Continuing from this one later would repeat steps with new noise.
                 directory.delete_state()
@@ -128,16 +139,6 @@ class ServerRun(TrainingRun):
             f"the server at {client.address} does not have the job, and {directory.path} has no snapshot"
         )
         return False
-
-    def _wait_for_other_job(self) -> None:
-        self._client.follow("")
-        other = ""
-        for update in self._client.watch():
-            if update.status.job_id != other and update.state not in ENDED:
-                other = update.status.job_id
-                owner = f" of {update.status.submitted_by}" if update.status.submitted_by else ""
-                steps = f"step {update.step} of {update.total_steps or '?'}"
-                log.warning("waiting for job %s%s to end (it is at %s); your job can start then", other, owner, steps)
 
     def _updates(self, _client: Client | InProcessClient) -> Generator[Update]:
         if self.directory.path is None:
@@ -152,7 +153,14 @@ class ServerRun(TrainingRun):
                 yield update
 
     def _watch(self) -> Generator[Update]:
+        place = None
         for update in self._client.watch():
+            if update.state == "waiting":
+                # Without the step of the running job, which changes all the time.
+                before, place = place, re.sub(r"at step [\d of]+", "", update.status.reason)
+                if place != before:
+                    log.warning("job %s waits for its turn: %s", update.status.name, update.status.reason)
+                continue
             if self._reports_idle and (advice := idle_workers(update.status)):
                 self._reports_idle = False
                 log.warning("%s", advice)
@@ -160,17 +168,16 @@ class ServerRun(TrainingRun):
 
     def _withdraw(self, error: BaseException) -> str:
         """Stop the job if the server still runs it. Return what happened to it, for the user."""
-        if self._client.status().job_id != self.directory.job_id:
-            return "the job had ended" if self._is_submitted else "the job was not started"
+        self._client.follow(self.directory.job_id)
         try:
             self._client.stop(_why_stopped(error), interrupt=isinstance(error, KeyboardInterrupt))
-        except NotReady:
-            return "the job had ended"
+        except (NotReady, JobFailed):
+            return "the job had ended" if self._is_submitted else "the job was not started"
         except NotSaved as not_saved:
             return str(not_saved)
         if not self.begun:
             return "the job was stopped"
-        export = f"paramserver export --server {self._client.address} --out theta.npz"
+        export = f"paramserver export {self.directory.job_id} --server {self._client.address} --out theta.npz"
         return f"the job was stopped; fetch its last parameters with: {export}"
 
 

@@ -118,6 +118,12 @@ class TrainingRun:
         check_code(self._job, self._job.task.use, self._access)
         self._model = load_model(self._job.task.use, self._job.task.options, self._access)
 
+    def check_before_start(self) -> None:
+        """Check that this process has what it will need for the result."""
+        if self._job.privacy is not None:
+            check_accountant()
+        self.check_model()
+
     def earlier_result(self) -> Result:
         """Return the result of a run that finished in an earlier attempt."""
         assert self.directory.path is not None
@@ -204,9 +210,7 @@ class TrainingRun:
 
     def run(self, client: Client | InProcessClient, progress: Progress | None) -> Result:
         """Submit the job, follow it to its end, evaluate the parameters and write the results."""
-        if self._job.privacy is not None:
-            check_accountant()
-        self.check_model()
+        self.check_before_start()
         self._submit(client)
         ctrl_c = CtrlC(lambda: self.begun and self._returns_on_ctrl_c)
         with ctrl_c, closing(self._updates(client)) as updates:

@@ -58,7 +58,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 async def ended(jobs: JobManager, job_id: str, wanted: Job) -> Controller:
-    await jobs.submit(job_id, wanted)
+    await jobs.queue.submit(job_id, wanted)
     run = jobs.run
     assert run is not None
     await until(lambda: run.engine.ended)
@@ -67,7 +67,7 @@ async def ended(jobs: JobManager, job_id: str, wanted: Job) -> Controller:
 
 async def broken(jobs: JobManager, job_id: str) -> End:
     """Let a job fail that has a snapshot."""
-    await jobs.submit(job_id, job(steps=10**9))
+    await jobs.queue.submit(job_id, job(steps=10**9))
     run = jobs.run
     assert run is not None
     await until(lambda: run.engine.version > 3)
@@ -101,7 +101,7 @@ def test_each_job_keeps_its_end_and_its_parameters(tmp_path: Path) -> None:
             assert run is not None
             assert End(run.engine.phase, run.engine.reason, run.engine.failure) == failed
             # Submitted again, it would have a store of its own.
-            await jobs.submit("first", job())
+            await jobs.queue.submit("first", job())
             assert jobs.run is not None
             assert jobs.run.job_id == "last"
         (tmp_path / FINISHED / "notes.txt").write_text("not a snapshot")
@@ -122,7 +122,7 @@ def test_a_result_that_is_gone_is_an_error_and_no_reason_to_train_again(tmp_path
             await ended(jobs, "last", job())
             for file in tmp_path.glob(f"*/{FINISHED}/*"):
                 file.unlink()
-            for call in (jobs.find("first"), jobs.submit("first", job(durability=durability))):
+            for call in (jobs.find("first"), jobs.queue.submit("first", job(durability=durability))):
                 with pytest.raises(JobFailed, match=r"first is over \(done: .*\), and the server no longer has its"):
                     await call
             assert jobs.run is not None

@@ -127,8 +127,8 @@ def test_a_worker_that_comes_back_hears_how_its_job_ended() -> None:
         told = []
         for number, job_id in enumerate(["", "mine", "another"]):
             if number == 1:
-                await jobs.submit("mine", make_job())
-                await jobs.stop("enough")
+                await jobs.queue.submit("mine", make_job())
+                await jobs.queue.stop("enough")
             session = Session(pb.Join(protocol=PROTOCOL, worker=f"w{number}", job_id=job_id))
             jobs.join(session)
             told += [message.ended for message in answers(session)]

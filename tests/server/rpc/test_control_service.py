@@ -121,7 +121,7 @@ def endless(**changes: Any) -> Job:
 
 
 async def started(jobs: JobManager, submitted: Job, version: int = 5) -> None:
-    await jobs.submit("one", submitted)
+    await jobs.queue.submit("one", submitted)
     await until(lambda: jobs.run is not None and jobs.run.engine.version >= version)
     await jobs.until_idle()
 
@@ -174,7 +174,7 @@ def test_a_restarted_server_says_which_version_is_on_disk(tmp_path: Path) -> Non
     async def scenario() -> None:
         async with serving(tmp_path / "state") as jobs:
             await started(jobs, endless())
-            await jobs.stop("enough")
+            await jobs.queue.stop("enough")
             await jobs.until_idle()
             assert jobs.run is not None
             version = jobs.run.engine.version
@@ -189,7 +189,7 @@ def test_a_client_hears_from_the_server_while_the_last_snapshot_is_written(tmp_p
         async with serving(tmp_path / "state") as jobs:
             await started(jobs, endless())
             disk.may_write.clear()
-            await jobs.stop("enough")
+            await jobs.queue.stop("enough")
             heard = []
             async for reply in ControlService(jobs).Watch(pb.WatchRequest(), Context()):  # type: ignore[arg-type]
                 heard.append(to_word(pb.JobState, reply.status.state))
@@ -218,13 +218,13 @@ def test_a_job_that_was_refused_leaves_the_last_one_as_it_was(
             before = jobs.durability
             for _ in range(2):
                 with pytest.raises(StateError, match=r"the server takes no (new|other) job.*No space left on device"):
-                    await jobs.submit("two", endless())
+                    await jobs.queue.submit("two", endless())
             assert jobs.durability[:30] == before[:30]
             disk.is_full = False
             saved = await jobs.save()
             assert saved.version == steps * SHARDS
             assert jobs.durability.startswith(f"snapshot of version {saved.version}")
-            await jobs.submit("two", endless())
+            await jobs.queue.submit("two", endless())
             assert "are not kept" not in caplog.text
 
     run(scenario())
@@ -266,11 +266,11 @@ def test_no_job_takes_the_place_of_a_result_that_could_not_be_saved(tmp_path: Pa
             assert disk.sizes[-1] > disk.free
             await until(lambda: jobs.run is not None and jobs.run.engine.ended)
             with pytest.raises(StateError, match=r"job one .* takes no other job.*No space left on device"):
-                await jobs.submit("two", endless())
+                await jobs.queue.submit("two", endless())
             assert jobs.run is not None
             assert jobs.run.job_id == "one"
             disk.free = sys.maxsize
-            await jobs.submit("two", endless())
+            await jobs.queue.submit("two", endless())
             assert (await jobs.earlier.result("one")).engine.phase == "done"
 
     run(scenario())
@@ -295,7 +295,7 @@ def test_a_full_disk_fills_neither_the_folder_nor_the_log(
             attempts.clear()
             disk.is_full = True
             await until(lambda: len(attempts) > 10)
-            await jobs.stop("enough")
+            await jobs.queue.stop("enough")
             attempts.clear()
             await until(lambda: len(attempts) > 10)
             assert len(logs(tmp_path / "state")) <= files + 1

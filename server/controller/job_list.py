@@ -1,0 +1,219 @@
+"""The finished, running and waiting jobs of a server, with their names and owners."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.loop_controller import LoopController
+from paramserver.server.storage.job_records import End, JobRecord, JobRecords
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.wire.errors import RequestError, StateError
+from paramserver.wire.job.names import check_job_name, default_name, unique_name
+from paramserver.wire.job.schema import Job
+from paramserver.wire.system.logs import event
+
+log = logging.getLogger(__name__)
+
+#: Number of finished jobs that the server remembers.
+MOST_FINISHED = 1000
+
+
+class Caller(NamedTuple):
+    """Who makes a request."""
+
+    #: Login name and host, as the client states them; may be empty.
+    user: str = ""
+    #: The name of the key, which decides the rights.
+    key: str = "admin"
+    address: str = ""
+
+    def __str__(self) -> str:
+        return ", ".join(filter(None, (self.user, self.address, f"key {self.key}")))
+
+
+def log_event(name: str, record: JobRecord, what: str, caller: Caller | None = None, **fields: str) -> None:
+    """Write one line about a job, such as "job mlp (5965a5916f70) was stopped by alice@laptop"."""
+    fields |= {"job": record.name, "job_id": record.job_id, "owner": record.key}
+    fields |= {} if caller is None else caller._asdict()
+    level = logging.ERROR if fields.get("state") == "failed" else logging.INFO
+    by = "" if caller is None else f" by {caller}"
+    log.log(level, "job %s (%s) %s%s", record.name, record.job_id, what, by, extra=event(name, **fields))
+
+
+class JobList:
+    """A record for each job, kept in the state directory. Belongs to the event loop; make one change at a time.
+
+    Invariants:
+        - No two jobs have the same name, and no name is the id of another job. So either identifies a job.
+        - A job that waits is not the current job.
+        - A job with no `end` that neither waits nor is the current job was lost in a restart.
+
+    Args:
+        current: the job that the state directory holds.
+
+    Raises:
+        StateError: if the list is damaged.
+    """
+
+    def __init__(self, directory: StateDirectory | None = None, current: Snapshot | None = None) -> None:
+        self._files = JobRecords(directory)
+        #: By job id. Finished jobs are in the order in which they began, and waiting ones in which they will.
+        self._records = {record.job_id: record for record in self._files.read()}
+        # A directory has no list if it comes from a training in the user's process, or from a client's copy.
+        for _, about in () if directory is None else directory.finished():
+            if about["job_id"] not in self._records and (engine := about["engine"]):
+                # No snapshot is taken when a job fails, so its last snapshot is still in phase train.
+                is_failed = engine["phase"] == "train"
+                end = End("failed", "the reason was not saved") if is_failed else End(engine["phase"], engine["reason"])
+                name = unique_name("job", self._taken())
+                self._put(JobRecord(job_id=about["job_id"], name=name, key=Caller().key, end=end))
+        if current is not None:
+            record = self.get(current.job_id) or self.new_record(current.job_id, current.job, Caller(current.submitted_by))
+            self._put(_changed(record, waiting=(), end=None))
+
+    def get(self, job_id: str) -> JobRecord | None:
+        """Return the record of a job."""
+        return self._records.get(job_id)
+
+    def id_of(self, job: str) -> str:
+        """Return the id of the job with this name; anything else is returned as it is."""
+        return next((record.job_id for record in self._records.values() if record.name == job), job)
+
+    def end_of(self, job_id: str) -> End | None:
+        """Return how an earlier job has ended; None for any other job."""
+        record = self.get(job_id)
+        return None if record is None else record.end
+
+    @property
+    def records(self) -> list[JobRecord]:
+        """All records."""
+        return [*self._records.values()]
+
+    @property
+    def waiting(self) -> list[JobRecord]:
+        """The waiting jobs, the next one first."""
+        return [record for record in self._records.values() if record.waiting]
+
+    def is_waiting(self, job_id: str) -> bool:
+        """Return whether a job waits for its turn."""
+        return (record := self.get(job_id)) is not None and bool(record.waiting)
+
+    def new_record(self, job_id: str, job: Job, caller: Caller, name: str = "") -> JobRecord:
+        """Return the record for a submission, without adding it. A job that continues keeps its name and its owner.
+
+        Raises:
+            RequestError: if the name or the id cannot be used.
+        """
+        check_job_name(name)
+        if (record := self.get(job_id)) is None:
+            if job_id in (taken := self._taken()):
+                raise RequestError(f"the id {job_id!r} is the name of another job: choose another id")
+            name = unique_name(name or default_name(job), taken)
+            record = JobRecord(job_id=job_id, name=name, key=caller.key, submitted_by=caller.user)
+        return _changed(record, model=job.task.use, submitted_at=time.time())
+
+    def _taken(self) -> set[str]:
+        return {*self._records, *(record.name for record in self._records.values())}
+
+    async def add_waiting(self, record: JobRecord, snapshots: Sequence[Snapshot]) -> None:
+        """Let a job wait, durably. If it waits already, it keeps its place.
+
+        Raises:
+            StateError: if it cannot be written. Nothing changes then.
+        """
+        # In a thread, because another job is training.
+        loop = asyncio.get_running_loop()
+        checksums = await loop.run_in_executor(None, self._files.write_snapshots, snapshots)
+        await self._save_change(_changed(record, waiting=checksums, started_at=0.0), not self.is_waiting(record.job_id))
+
+    async def end_waiting(self, job_id: str, end: End) -> None:
+        """End a job before its turn, durably.
+
+        Raises:
+            StateError: if that cannot be written. Nothing changes then.
+        """
+        record = _changed(self._records[job_id], waiting=(), end=end, ended_at=time.time())
+        await self._save_change(record, is_last=False)
+        log_event("job_ended", record, f"is {end.status}: {end.reason}", state=end.status, reason=end.reason)
+
+    async def _save_change(self, record: JobRecord, is_last: bool) -> None:
+        records = [*_with(self._records, record, is_last).values()]
+        await asyncio.get_running_loop().run_in_executor(None, self._files.write, records)
+        self._put(record, is_last)
+
+    async def snapshots(self, job_id: str) -> list[Snapshot]:
+        """Return the snapshots from which a waiting job begins: the coordinator's, then any of the followers.
+
+        Raises:
+            StateError: if they cannot be read.
+        """
+        checksums = self._records[job_id].waiting
+        return await asyncio.get_running_loop().run_in_executor(None, self._files.read_snapshots, checksums)
+
+    def note_end(self, run: Controller) -> None:
+        """Log the end of the current job, and note its time."""
+        record, engine = _changed(self._records[run.job_id], ended_at=time.time()), run.engine
+        self._put(record)
+        log_event("job_ended", record, f"is {engine.phase}: {engine.reason}", state=engine.phase, reason=engine.reason)
+
+    def prepare_start(self, record: JobRecord, before: Controller | None) -> None:
+        """Write the owner of the next job and the end of the last one, before the next job's first snapshot.
+
+        Raises:
+            StateError: if they cannot be written.
+        """
+        self._files.write([*self._with_start(record, before).values()])
+
+    def note_start(self, record: JobRecord, before: Controller | None) -> None:
+        """Make a job the current one. Its first snapshot must be on disk."""
+        self._records = self._with_start(record, before)
+        self._put(_changed(self._records[record.job_id], waiting=(), end=None, ended_at=0.0))
+        for old in [each for each in self._records.values() if not each.waiting][: -MOST_FINISHED - 1]:
+            del self._records[old.job_id]
+        try:
+            self._files.write(self.records)
+        except StateError as error:
+            # A restart finds the job's snapshot, and so knows that it does not wait any more.
+            log.warning("the list of jobs is not saved: %s", error)
+
+    def _with_start(self, record: JobRecord, before: Controller | None) -> dict[str, JobRecord]:
+        records = self._records
+        if before is not None and before.job_id != record.job_id:
+            end = End(before.engine.phase, before.engine.reason, before.engine.failure)
+            records = _with(records, _changed(with_progress(records[before.job_id], before), end=end))
+        if record.waiting:
+            return _with(records, _changed(record, started_at=time.time()))
+        return _with(records, _changed(record, started_at=time.time()), is_last=True)
+
+    def forget_end(self, job_id: str) -> None:
+        """Forget how a job has ended, because it is about to start again from the beginning."""
+        if (record := self.get(job_id)) is not None:
+            self._put(_changed(record, end=None))
+
+    def _put(self, record: JobRecord, is_last: bool = False) -> None:
+        self._records = _with(self._records, record, is_last)
+
+
+def with_progress(record: JobRecord, run: Controller) -> JobRecord:
+    """Return a record with the steps and the loss of its job."""
+    engine, loss = run.engine, run.engine.loss if math.isfinite(run.engine.loss) else None
+    if isinstance(run, LoopController):
+        return _changed(record, steps=run.round, total_steps=0, loss=loss)
+    return _changed(record, steps=min(engine.clocks), total_steps=engine.total_steps, loss=loss)
+
+
+def _changed(record: JobRecord, **fields: Any) -> JobRecord:
+    return record.model_copy(update=fields)
+
+
+def _with(records: dict[str, JobRecord], record: JobRecord, is_last: bool = False) -> dict[str, JobRecord]:
+    """Return the records with a new or changed one, which keeps its place unless `is_last`."""
+    others = {job_id: each for job_id, each in records.items() if job_id != record.job_id} if is_last else records
+    return others | {record.job_id: record}

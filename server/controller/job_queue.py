@@ -1,0 +1,338 @@
+"""Decides when a job starts. Jobs run one at a time, in the order in which they were submitted or resumed."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Protocol
+
+from paramserver.server.controller.continuation import check_same_problem, continued
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.earlier_jobs import EarlierJobs
+from paramserver.server.controller.followers import Followers
+from paramserver.server.controller.job_list import Caller, JobList, log_event, with_progress
+from paramserver.server.engine import events as ev
+from paramserver.server.storage.job_records import End, JobRecord
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.wire.errors import Busy, NotReady, ParamserverError, RequestError, StateError
+from paramserver.wire.job.schema import Job
+
+log = logging.getLogger(__name__)
+
+#: Maximum number of waiting jobs.
+MOST_WAITING = 1000
+
+#: Seconds between attempts to start the next job, for example while the disk is full.
+RETRY_S = 2.0
+
+_ADMIN = Caller()
+
+
+class Host(Protocol):
+    """The job manager, as its queue needs it. `JobManager` explains each member."""
+
+    run: Controller | None
+    lacks_state: bool
+    followers: Followers
+    job_list: JobList
+    earlier: EarlierJobs
+
+    def check_job(self, job: Job) -> None: ...
+    def controller(self, start: Snapshot) -> Controller: ...
+    async def until_free(self) -> None: ...
+    async def last_snapshot(self, run: Controller) -> Snapshot: ...
+    async def start(self, run: Controller, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord) -> None: ...
+    async def restart(self, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord) -> None: ...
+    def publish_change(self) -> None: ...
+
+
+class JobQueue:
+    """Takes submissions, and starts each job when the one before it has ended. Belongs to the event loop.
+
+    A waiting job is kept as the snapshot from which it will begin. So a new job and one that continues wait in the
+    same way, and neither needs its client any more.
+
+    Invariants:
+        - A request is answered only when its effect is on disk, and repeating it changes nothing.
+        - A job starts only when the end of the previous one is on disk and its clients have their results.
+    """
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._list = host.job_list
+        #: Guards the job list, and is held from the check of the previous job until the next one has started.
+        self._lock = asyncio.Lock()
+        #: Starts waiting jobs. It ends when none waits or a job is running.
+        self._advancing: asyncio.Task[None] | None = None
+        self._is_closed = False
+        #: Why the next job could not start although none is running; usually empty.
+        self.obstacle = ""
+
+    async def submit(self, job_id: str, job: Job, caller: Caller = _ADMIN, name: str = "") -> None:
+        """Start a job, or let it wait.
+
+        Raises:
+            Busy: if too many jobs are waiting, or if a user's loop would have to wait.
+            JobFailed: if the job has already ended and its parameters are gone. Training it again needs a new id.
+            RequestError: if the job is invalid, or another one with its id is waiting or running.
+            StateError: if the job cannot be written to disk.
+            Unreachable: while a follower is missing.
+        """
+        host = self._host
+        host.followers.check()
+        async with self._lock:
+            if (run := self._current(job_id)) is not None and run.submitted == job:
+                return
+            if (is_waiting := self._list.is_waiting(job_id)) and (await self._list.snapshots(job_id))[0].job == job:
+                return
+            if is_waiting or (run is not None and not run.engine.ended):
+                raise RequestError(f"another job with the id {job_id} has not ended yet: choose a new id")
+            if self._list.end_of(job_id) and (await host.earlier.result(job_id)).submitted == job:
+                return
+            await self._let_others_go_first(job_id)
+            record = self._list.new_record(job_id, job, caller, name)
+            await self._admit(record, Snapshot.first(job_id, job, record.submitted_by), (), caller)
+
+    async def resume(
+        self,
+        job_id: str,
+        job: Job,
+        caller: Caller = _ADMIN,
+        steps: int = -1,
+        sent: Sequence[Snapshot] = (),
+        name: str = "",
+    ) -> bool:
+        """Continue a job from its most advanced state, see `continued`. If it has ended, it waits like a new one.
+
+        Args:
+            steps: `Snapshot.finished_steps` of the client's snapshot; -1 if it has none.
+            sent: that snapshot, one for each server; empty if the client has not sent it yet.
+            name: used if the server does not know the job.
+
+        Returns:
+            False if the client must send its snapshot or, if it has none, submit the job.
+
+        Raises:
+            RequestError: if the job is shorter than the saved one or a different problem, or the snapshot does not fit.
+            Busy, StateError, Unreachable: as `submit`.
+        """
+        host = self._host
+        if host.lacks_state and (run := self._current(job_id)) is not None and steps >= 0:
+            # A server has lost its part, so only the client's snapshot can help.
+            check_same_problem(run.submitted, job)
+            if not sent:
+                return False
+            _checked(sent[0], job)
+            # Without a job, the next attempt to lead the followers succeeds. No waiting job may take the place.
+            async with self._lock:
+                host.run, host.lacks_state = None, False
+                await host.followers.wait_briefly()
+                return await self._resume(job_id, job, caller, steps, sent, name)
+        async with self._lock:
+            return await self._resume(job_id, job, caller, steps, sent, name)
+
+    async def _resume(
+        self, job_id: str, job: Job, caller: Caller, steps: int, sent: Sequence[Snapshot], name: str
+    ) -> bool:
+        host = self._host
+        host.followers.check()
+        host.check_job(job)
+        if (run := self._current(job_id)) is not None:
+            check_same_problem(run.submitted, job)
+            is_running = not run.engine.ended and min(run.engine.clocks) - (run.store is None) >= steps
+            if run.submitted == job and (is_running or (run.engine.phase == "done" and not run.is_given_up)):
+                return True
+        await self._let_others_go_first(job_id)
+        run, is_waiting = self._current(job_id), self._list.is_waiting(job_id)
+        if run is None:
+            kept = await (self._list.snapshots(job_id) if is_waiting else host.earlier.snapshots(job_id))
+            own = next(iter(kept), None)
+        else:
+            kept, own = [], await host.last_snapshot(run)
+        if own is None and steps < 0:
+            # The client submits the job next.
+            host.earlier.forget(job_id)
+            return False
+        first = None if own is None else _checked(own, job)
+        if first is not None and first.finished_steps >= steps:
+            sent = kept
+        elif sent:
+            first = replace(_checked(sent[0], job), job_id=job_id)
+        else:
+            return False
+        if is_waiting and first is own:
+            return True
+        if run is None and _is_done(own) and _is_done(first) and self._is_known_as_done(job_id):
+            # Clients can read its result among the earlier jobs.
+            return True
+        record = self._list.new_record(job_id, job, caller, name)
+        first = replace(first, submitted_by=record.submitted_by)
+        if run is None:
+            await self._admit(record, first, sent, caller)
+        else:
+            await host.restart(first, sent, record)
+            _log_request(record, first, caller)
+            _log_start(record, first)
+        return True
+
+    def _is_known_as_done(self, job_id: str) -> bool:
+        end = self._list.end_of(job_id)
+        return end is not None and end.status == "done" and not self._list.is_waiting(job_id)
+
+    def _current(self, job_id: str) -> Controller | None:
+        run = self._host.run
+        return run if run is not None and run.job_id == job_id else None
+
+    @property
+    def _is_running(self) -> bool:
+        return self._host.run is not None and not self._host.run.engine.ended
+
+    async def _let_others_go_first(self, job_id: str) -> None:
+        """If a job has just ended and wants to run again, start the next one, so that it cannot jump the queue."""
+        while self._current(job_id) is not None and not self._is_running and self._list.waiting:
+            await self._host.until_free()
+            await self._start_next()
+
+    async def _admit(self, record: JobRecord, first: Snapshot, sent: Sequence[Snapshot], caller: Caller) -> None:
+        """Start a job if the server is free, and otherwise let it wait."""
+        host = self._host
+        host.check_job(first.current_job)
+        if not self._list.waiting:
+            # If a client takes long to fetch the last result, this job waits like any other.
+            with suppress(*(() if first.job.is_loop or self._current(record.job_id) else (Busy,))):
+                await host.until_free()
+                if not self._is_running:
+                    await host.start(host.controller(first), first, sent, record)
+                    _log_request(record, first, caller)
+                    _log_start(record, first)
+                    return
+        if first.job.is_loop or self._current(record.job_id):
+            raise Busy(f"{self._describe_next()}, and this job cannot wait for its turn: start it again later")
+        if len(self._list.waiting) >= MOST_WAITING and not record.waiting:
+            raise Busy(f"{MOST_WAITING} jobs are waiting, which is the limit: submit this one later")
+        try:
+            await self._list.add_waiting(record, [first, *sent[1:]])
+        except StateError as error:
+            raise StateError(f"the server takes no new job, because it cannot save one: {error}") from None
+        host.earlier.reload(record.job_id)
+        _log_request(record, first, caller)
+        host.publish_change()
+
+    def advance(self) -> None:
+        """Start the next job soon, if one is waiting and none is running."""
+        is_advancing = self._advancing is not None and not self._advancing.done()
+        if not is_advancing and not self._is_running and not self._is_closed and self._list.waiting:
+            self._advancing = asyncio.create_task(self._advance())
+
+    async def _advance(self) -> None:
+        while self._list.waiting and not self._is_running:
+            try:
+                self._host.followers.check()
+                await self._host.until_free()
+                before = self._host.run
+                async with self._lock:
+                    if self._host.run is before:
+                        await self._start_next()
+            except ParamserverError as error:
+                if self.obstacle != str(error):
+                    self.obstacle = str(error)
+                    log.warning("the next job cannot start yet: %s", error)
+                await asyncio.sleep(RETRY_S)
+        self.obstacle = ""
+
+    async def _start_next(self) -> None:
+        """Start the first waiting job, unless one is running. If the job itself is at fault, it fails instead."""
+        if not self._list.waiting:
+            return
+        host, record = self._host, self._list.waiting[0]
+        try:
+            snapshots = await self._list.snapshots(record.job_id)
+            # If a follower was lost meanwhile, the last job continues.
+            host.followers.check()
+            if self._is_running:
+                return
+            host.check_job(snapshots[0].current_job)
+            run = host.controller(snapshots[0])
+        except RequestError as error:
+            await self._list.end_waiting(record.job_id, End("failed", f"the job could not start: {error}", "job"))
+            host.publish_change()
+            return
+        await host.start(run, snapshots[0], snapshots, record)
+        self.obstacle = ""
+        _log_start(record, snapshots[0])
+
+    async def stop(self, reason: str, caller: Caller = _ADMIN, interrupt: bool = False, job_id: str = "") -> int:
+        """End a waiting job or the running one, and return the version of its parameters.
+
+        Raises:
+            NotReady: if the job is neither waiting nor running.
+            StateError: if the job is waiting, and its end cannot be written to disk. It then keeps waiting.
+        """
+        if self._list.is_waiting(job_id):
+            async with self._lock:
+                if (record := self._list.get(job_id)) is not None and record.waiting:
+                    await self._list.end_waiting(job_id, End("stopped", _why_stopped(reason, caller, record)))
+                    log_event("job_stopped", record, "was stopped", caller)
+                    self._host.publish_change()
+                    return 0
+        run = self._current(job_id) if job_id else self._host.run
+        if run is None or run.engine.ended or (record := self._list.get(run.job_id)) is None:
+            raise NotReady("no job is running")
+        log_event("job_stopped", record, "was stopped", caller)
+        run.feed(ev.StopRequested(_why_stopped(reason, caller, record), "interrupt" if interrupt else "request"))
+        await run.until_handled()
+        self._host.publish_change()
+        return run.engine.version
+
+    def why_waiting(self, job_id: str) -> str:
+        """Describe what a waiting job waits for."""
+        ahead = [record.job_id for record in self._list.waiting].index(job_id)
+        place = {0: "it is next", 1: "1 other job waits before it"}.get(ahead, f"{ahead} other jobs wait before it")
+        now = self._describe_next() if self._is_running else self.obstacle
+        return f"{now}; {place}" if now else place
+
+    def _describe_next(self) -> str:
+        """Describe the running job, or else the one that is about to start."""
+        run = self._host.run
+        if run is None or run.engine.ended or (record := self._list.get(run.job_id)) is None:
+            return "other jobs are waiting"
+        record = with_progress(record, run)
+        owner = f" of {record.submitted_by}" if record.submitted_by else ""
+        total = f" of {record.total_steps}" if record.total_steps else ""
+        return f"job {record.name}{owner} is running, at step {record.steps}{total}"
+
+    async def close(self) -> None:
+        """Start no further job. One that is just being started is not interrupted."""
+        self._is_closed = True
+        async with self._lock:
+            if self._advancing is not None:
+                self._advancing.cancel()
+                await asyncio.wait([self._advancing])
+
+
+def _why_stopped(reason: str, caller: Caller, record: JobRecord) -> str:
+    """Return the reason for a stop. It names the user, unless that is the owner and has given a reason."""
+    if not reason:
+        return f"stopped by {caller.user}" if caller.user else "a client asked for it"
+    return f"{reason} ({caller.user})" if caller.user and caller.user != record.submitted_by else reason
+
+
+def _log_request(record: JobRecord, first: Snapshot, caller: Caller) -> None:
+    what = "was submitted" if first.engine is None else f"was resumed at version {first.version}"
+    log_event("job_submitted" if first.engine is None else "job_resumed", record, what, caller, model=record.model)
+
+
+def _log_start(record: JobRecord, first: Snapshot) -> None:
+    log_event("job_started", record, "has started" + (f" at version {first.version}" if first.version else ""))
+
+
+def _checked(snapshot: Snapshot, job: Job) -> Snapshot:
+    check_same_problem(snapshot.job, job)
+    return continued(snapshot, job)
+
+
+def _is_done(snapshot: Snapshot | None) -> bool:
+    return snapshot is not None and snapshot.engine is not None and snapshot.engine.phase == "done"

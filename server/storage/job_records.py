@@ -1,0 +1,145 @@
+"""The list of a server's jobs on its disk, and the snapshots from which the waiting jobs will begin.
+
+    jobs.json                  a `JobRecord` for each job, in order
+    waiting-<sha256>.snapshot  a snapshot that a record names; it is written before that record
+
+Without a state directory, both are only in memory.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from pydantic import BaseModel, TypeAdapter, ValidationError
+
+from paramserver.server.storage.snapshot import Snapshot, parse
+from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.wire.errors import StateError
+
+RECORDS = "jobs.json"
+
+
+class End(NamedTuple):
+    """How a job has ended."""
+
+    #: `done`, `stopped` or `failed`.
+    status: str
+    reason: str
+    #: A `states.FailureKind`.
+    failure: str = ""
+
+    def __str__(self) -> str:
+        return f"is over ({self.status}: {self.reason})"
+
+
+class JobRecord(BaseModel, frozen=True):
+    """What a server remembers about a job. The fields have the same meaning as in `JobSummary`."""
+
+    job_id: str
+    name: str
+    key: str
+    submitted_by: str = ""
+    model: str = ""
+    submitted_at: float = 0.0
+    started_at: float = 0.0
+    ended_at: float = 0.0
+    #: The checksums of the snapshots that the job will begin from; empty unless it is waiting.
+    waiting: tuple[str, ...] = ()
+    #: This and the following fields are set when the next job begins. Until then, the job's controller has them.
+    end: End | None = None
+    steps: int = 0
+    total_steps: int = 0
+    loss: float | None = None
+
+
+_LIST = TypeAdapter(list[JobRecord])
+
+
+class JobRecords:
+    """Reads and writes the files. Only one thread may write at a time."""
+
+    def __init__(self, directory: StateDirectory | None) -> None:
+        self._directory = directory
+        #: The waiting snapshots of a server without a state directory, by checksum.
+        self._in_memory: dict[str, bytes] = {}
+        #: The content of the file; None if it is unknown.
+        self._written: bytes | None = None
+
+    def read(self) -> list[JobRecord]:
+        """Return the records.
+
+        Raises:
+            StateError: if the file is damaged.
+        """
+        if self._directory is None or not (file := self._directory.path / RECORDS).exists():
+            return []
+        try:
+            return _LIST.validate_json(file.read_bytes())
+        except (OSError, ValidationError) as error:
+            cause = error.strerror if isinstance(error, OSError) else "it is damaged"
+            raise StateError(
+                f"{file} cannot be read: {cause}. Restore it from a backup, or delete it: the server then forgets the "
+                "waiting jobs, and the names and owners of the others"
+            ) from None
+
+    def write(self, records: list[JobRecord]) -> None:
+        """Replace the records durably, and remove the snapshots that they do not name.
+
+        Raises:
+            StateError: if they cannot be written.
+        """
+        needed = {checksum for record in records for checksum in record.waiting}
+        self._in_memory = {checksum: data for checksum, data in self._in_memory.items() if checksum in needed}
+        if self._directory is None or (text := _LIST.dump_json(records, indent=1)) == self._written:
+            return
+        self._written = None
+        self._directory.write_file(RECORDS, [memoryview(text)])
+        self._written = text
+        # A leftover file does no harm, and the next call tries again.
+        with suppress(OSError):
+            for file in [*self._directory.path.glob("waiting-*")]:
+                if file.name not in map(_file_name, needed):
+                    file.unlink()
+
+    def write_snapshots(self, snapshots: Iterable[Snapshot]) -> tuple[str, ...]:
+        """Keep snapshots durably, and return their checksums for `JobRecord.waiting`.
+
+        Raises:
+            StateError: if they cannot be written.
+        """
+        checksums = []
+        for snapshot in snapshots:
+            data = b"".join(snapshot.pieces(""))
+            checksums.append(checksum := hashlib.sha256(data).hexdigest())
+            if self._directory is None:
+                self._in_memory[checksum] = data
+            else:
+                self._directory.write_file(_file_name(checksum), [memoryview(data)])
+        return tuple(checksums)
+
+    def read_snapshots(self, checksums: Sequence[str]) -> list[Snapshot]:
+        """Return the snapshots of `write_snapshots`.
+
+        Raises:
+            StateError: if one is missing or damaged.
+        """
+        return [parse(memoryview(self._bytes_of(checksum))) for checksum in checksums]
+
+    def _bytes_of(self, checksum: str) -> bytes:
+        if self._directory is None:
+            return self._in_memory[checksum]
+        file = self._directory.path / _file_name(checksum)
+        try:
+            data = file.read_bytes()
+        except OSError as error:
+            raise StateError(f"{file} cannot be read: {error.strerror}") from None
+        if hashlib.sha256(data).hexdigest() != checksum:
+            raise StateError(f"{file} is damaged")
+        return data
+
+
+def _file_name(checksum: str) -> str:
+    return f"waiting-{checksum}.snapshot"

@@ -1,0 +1,42 @@
+"""The names of jobs and of the users who submit them."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from itertools import count
+
+from paramserver.wire.errors import RequestError
+from paramserver.wire.job.schema import Job
+
+#: Maximum number of characters in the name that a user gives a job.
+LONGEST_NAME = 100
+
+
+def check_job_name(name: str) -> None:
+    """Check the name of a job; an empty one stands for the default.
+
+    Raises:
+        RequestError: if it could not be typed as an argument of a command.
+    """
+    if len(name) > LONGEST_NAME or not name.isprintable() or name != name.strip() or name.startswith("-"):
+        raise RequestError(
+            f"{name[: LONGEST_NAME + 1]!r} cannot be the name of a job: use up to {LONGEST_NAME} printable characters, "
+            "with no '-' at the beginning and no space at either end"
+        )
+
+
+def default_name(job: Job) -> str:
+    """Return the name of a job's model, or of its script if it is a user's loop."""
+    script = str(job.task.options.get("script", "")).partition(" (")[0] if job.is_loop else ""
+    name = "".join(filter(str.isprintable, script or job.task.use.rpartition(":")[2]))
+    return name[:LONGEST_NAME].strip(" -") or "job"
+
+
+def unique_name(name: str, taken: Container[str]) -> str:
+    """Return `name`, or the first of `name-2`, `name-3`, … that is not taken."""
+    return next(each for n in count(1) if (each := name if n == 1 else f"{name}-{n}") not in taken)
+
+
+def is_same_user(one: str, other: str) -> bool:
+    """Return whether two users such as "alice@laptop" have the same login name. An unknown user matches any other."""
+    return not one or not other or one.rsplit("@", 1)[0] == other.rsplit("@", 1)[0]
