@@ -12,6 +12,8 @@ from pathlib import Path
 from threadpoolctl import threadpool_limits
 
 from paramserver.server.app import serve
+from paramserver.server.controller.job_list import MOST_FINISHED
+from paramserver.server.storage.state_directory import KEPT_JOBS
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.job.methods import Loader, load_nothing
 from paramserver.wire.security.keys import ensure_key, use_no_key
@@ -50,6 +52,13 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
     )
     parser.add_argument(
         "--state", type=Path, metavar="DIR", help="save jobs in this directory, and continue them after a restart"
+    )
+    parser.add_argument(
+        "--keep-jobs",
+        type=_parse_count,
+        default=KEPT_JOBS,
+        metavar="N",
+        help="keep the results of this many earlier jobs in --state (default: %(default)s)",
     )
     parser.add_argument(
         "--partition",
@@ -118,12 +127,19 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
                     arguments.data_port,
                     arguments.advertise,
                     load,
+                    arguments.keep_jobs,
                 )
             )
     except ParamserverError as error:
         print(f"error: {error}", file=sys.stderr)
         return exit_status(error)
     return 0
+
+
+def _parse_count(text: str) -> int:
+    if not (text.isdecimal() and 1 <= int(text) <= MOST_FINISHED):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to {MOST_FINISHED}")
+    return int(text)
 
 
 def _parse_port(text: str) -> int:

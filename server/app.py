@@ -27,7 +27,7 @@ from paramserver.server.rpc.data_port import DataPort
 from paramserver.server.rpc.loop_service import LoopService
 from paramserver.server.rpc.partition_service import FollowerControl, PartitionService
 from paramserver.server.rpc.training_service import TrainingService
-from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.server.storage.state_directory import KEPT_JOBS, StateDirectory
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.methods import Loader, load_nothing
@@ -92,6 +92,7 @@ async def serve(
     data_port: int = 0,
     advertise: str = "",
     load: Loader = load_nothing,
+    kept_jobs: int = KEPT_JOBS,
 ) -> None:
     """Serve until a signal ends the process, see `signals`.
 
@@ -105,6 +106,7 @@ async def serve(
         data_port: port for faster connections of workers, or 0 for any free one. A Unix socket has none.
         advertise: host at which others reach the server, if it is not the one in `listen`.
         load: loads the user's methods that jobs name.
+        kept_jobs: number of finished jobs whose results stay in `state`.
 
     Raises:
         RequestError: if the address cannot be bound, or the state directory cannot be used.
@@ -129,7 +131,7 @@ async def serve(
         # A file left by a killed server would signal readiness too early. If removing it fails, so will writing it.
         with contextlib.suppress(OSError):
             address_file.unlink()
-    jobs = make_job_manager(place, peers, None if state is None else StateDirectory(state), load)
+    jobs = make_job_manager(place, peers, None if state is None else StateDirectory(state, kept_jobs), load)
     if state is not None:
         # The port file is optional, so ignore errors such as a full disk.
         with contextlib.suppress(OSError):

@@ -27,7 +27,8 @@ JobName = Annotated[
     str, typer.Argument(metavar="[JOB]", help="The name or id of a job.", show_default="the current job")
 ]
 OwnJob = Annotated[
-    str, typer.Argument(metavar="[JOB]", help="The name or id of a job.", show_default="the current job, if it is yours")
+    str,
+    typer.Argument(metavar="[JOB]", help="The name or id of a job.", show_default="the current job, if it is yours"),
 ]
 
 TIMEOUT_S = 10.0

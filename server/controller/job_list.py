@@ -75,7 +75,9 @@ class JobList:
                 name = unique_name("job", self._taken())
                 self._put(JobRecord(job_id=about["job_id"], name=name, key=Caller().key, end=end))
         if current is not None:
-            record = self.get(current.job_id) or self.new_record(current.job_id, current.job, Caller(current.submitted_by))
+            record = self.get(current.job_id) or self.new_record(
+                current.job_id, current.job, Caller(current.submitted_by)
+            )
             self._put(_changed(record, waiting=(), end=None))
 
     def get(self, job_id: str) -> JobRecord | None:

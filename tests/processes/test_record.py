@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from paramserver import Busy, Client, Job
+from paramserver import Client, Job
 from tests.processes.cluster import DEADLINE_S, Cluster, until
 from tests.processes.test_training_processes import data, job
 
@@ -24,8 +24,7 @@ def test_the_log_names_who_submitted_changed_and_stopped_a_job(
         job_id = alice.submit(endless)
         assert alice.submit(endless, job_id) == job_id
         monkeypatch.setenv("LOGNAME", "bob")
-        with pytest.raises(Busy, match=f"job {job_id} of alice@"):
-            bob.submit(endless)
+        bob.follow(job_id)
         bob.set_policy("async")
         bob.stop()
         status = alice.status()
@@ -34,12 +33,14 @@ def test_the_log_names_who_submitted_changed_and_stopped_a_job(
     worker.send_signal(signal.SIGTERM)
     worker.wait(DEADLINE_S)
     until(lambda: "worker w0 is gone: it left: it was stopped" in cluster.logs(), "the end of the worker")
+    named = rf"job linear_regression \({job_id}\)"
     for line in (
         r"worker w0 joined from 127\.0\.0\.1:\d+ \(host .+, process \d+\)",
-        rf"job {job_id} \(.+\) was submitted by alice@.+, 127\.0\.0\.1:\d+",
-        rf"job {job_id}: mode = async was set by bob@.+, 127\.0\.0\.1:\d+",
-        rf"job {job_id} was stopped by bob@.+, 127\.0\.0\.1:\d+",
-        rf"INFO paramserver\.server\.controller\.job_manager job {job_id} is stopped: stopped by bob@.+",
+        rf"{named} was submitted by alice@.+, 127\.0\.0\.1:\d+, key admin",
+        rf"{named} has started",
+        rf"{named} was set to mode = async by bob@.+, 127\.0\.0\.1:\d+, key admin",
+        rf"{named} was stopped by bob@.+, 127\.0\.0\.1:\d+, key admin",
+        rf"INFO \S+ {named} is stopped: stopped by bob@.+",
     ):
         assert len(re.findall(f"{line}\n", cluster.logs())) == 1, line
 
@@ -73,4 +74,4 @@ def test_a_job_that_fails_is_an_error_in_the_log(cluster: Cluster) -> None:
     cluster.workers(control, "w0")
     control.submit(job(data__source="missing.csv"))
     control.finish()
-    until(lambda: re.search(r"ERROR .* job \S+ is failed: .*missing\.csv", cluster.logs()), "the line")
+    until(lambda: re.search(r"ERROR .* job \S+ \S+ is failed: .*missing\.csv", cluster.logs()), "the line")

@@ -15,7 +15,7 @@ from paramserver.client.connection.snapshot_copy import SnapshotCopier
 from paramserver.models.loading.access import Access
 from paramserver.server.storage.state_directory import folders_of, newest_state
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Busy, JobLost, RequestError
+from paramserver.wire.errors import JobLost, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import theta_sha256
 from tests.in_process import Training, hash_parameters
@@ -171,10 +171,9 @@ def test_an_earlier_job_continues_when_the_server_is_free(cluster: Cluster) -> N
             other.submit(job_of(folder, 10**6))
             assert client.resume(job_of(folder, steps), "j")
             assert finish(client) == undisturbed(folder, steps)
-            with pytest.raises(Busy):
-                client.resume(job_of(folder, steps + 3), "j")
-            other.stop()
             assert client.resume(job_of(folder, steps + 3), "j")
+            assert client.status("j").state == "waiting"
+            other.stop()
         assert finish(client) == undisturbed(folder, 11)
         assert pushes(client) == 2 * 3
 

@@ -292,7 +292,7 @@ class Servers:
         """Train to the end; each deed is done once θ has reached its version."""
         while not self.coordinator.followers.is_open:
             await asyncio.sleep(0.001)
-        await self.coordinator.submit("job", job)
+        await self.coordinator.queue.submit("job", job)
         self.workers = {name: asyncio.create_task(self.work(name, c)) for name, c in computes.items()}
         due = sorted(deeds)
         while due or not self._ended():

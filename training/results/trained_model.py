@@ -453,7 +453,9 @@ def _from_server(server: Server, name: str, model: Any, access: Access) -> Train
         status, theta, _ = client.result(name)
     job, steps = Job.from_json(status.job_json), min(status.clock)
     if status.state != "done":
-        log.warning("job %s is not done: these are its parameters at step %d of %d", status.name, steps, status.total_steps)
+        log.warning(
+            "job %s is not done: these are its parameters at step %d of %d", status.name, steps, status.total_steps
+        )
     if model is None:
         check_code(job, job.task.use, access)
         model = load_model(job.task.use, job.task.options, access)

@@ -58,7 +58,7 @@ class LaunchedRun(ServerRun):
     _returns_on_ctrl_c = True
 
     def __init__(self, job: Job, directory: RunDirectory, access: Access, ranks: Ranks) -> None:
-        super().__init__(job, directory, access, wait=False)
+        super().__init__(job, directory, access, name="")
         self._path = directory.path
         self._ranks = ranks
         self._keeps_copy = self._reports_idle = False

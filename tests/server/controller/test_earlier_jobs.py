@@ -11,10 +11,10 @@ import pytest
 
 from paramserver.models.loading.access import Access
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.earlier_jobs import End
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.worker_session import Session
+from paramserver.server.storage.job_records import End
 from paramserver.server.storage.state_directory import FINISHED, StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed
@@ -106,7 +106,7 @@ def test_each_job_keeps_its_end_and_its_parameters(tmp_path: Path) -> None:
             assert jobs.run.job_id == "last"
         (tmp_path / FINISHED / "notes.txt").write_text("not a snapshot")
         async with serving(tmp_path) as jobs:
-            assert jobs.earlier.ends == {"first": DONE, "broken": End("failed", "the reason was not saved")}
+            assert [jobs.job_list.end_of(job_id) for job_id in ("first", "broken")] == [DONE, failed]
             run = await jobs.find("first")
             assert run is not None
             assert b"".join([bytes(piece) async for piece in (await run.capture()).theta]) == theta.tobytes()
@@ -123,7 +123,9 @@ def test_a_result_that_is_gone_is_an_error_and_no_reason_to_train_again(tmp_path
             for file in tmp_path.glob(f"*/{FINISHED}/*"):
                 file.unlink()
             for call in (jobs.find("first"), jobs.queue.submit("first", job(durability=durability))):
-                with pytest.raises(JobFailed, match=r"first is over \(done: .*\), and the server no longer has its"):
+                with pytest.raises(
+                    JobFailed, match=r"linear_regression is over \(done: .*\), and the server no longer has its"
+                ):
                     await call
             assert jobs.run is not None
             assert jobs.run.job_id == "last"

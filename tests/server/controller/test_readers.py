@@ -92,6 +92,26 @@ def test_a_client_that_is_gone_does_not_hold_it_up(scenario: Callable[[Readers],
     assert waited_s(scenario) == pytest.approx(GRACE_S)
 
 
+async def watch_again_and_again(readers: Readers) -> None:
+    while True:
+        with readers.watching():
+            await asyncio.sleep(GRACE_S / 8)
+
+
+async def be_late(readers: Readers) -> None:
+    readers.expect()
+    await asyncio.sleep(GRACE_S / 2)
+    await watch_and_pull(readers)
+
+
+def test_a_viewer_cannot_hold_up_the_next_job_for_long() -> None:
+    assert waited_s(watch_again_and_again) == pytest.approx(LONGEST_S)
+
+
+def test_it_waits_for_the_client_of_a_short_job_to_appear() -> None:
+    assert waited_s(be_late) == pytest.approx(2 * GRACE_S)
+
+
 def test_parameters_that_take_long_to_read_are_not_taken_away() -> None:
     with pytest.raises(Busy, match="job j is over, but a client still reads"):
         waited_s(read_for_long)

@@ -36,7 +36,7 @@ def test_a_damaged_snapshot_is_not_taken_for_an_absent_one(
         monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
         try:
             await until(lambda: servers.coordinator.followers.is_open)
-            await servers.coordinator.submit("job", Job.from_dict(tables))
+            await servers.coordinator.queue.submit("job", Job.from_dict(tables))
             servers.workers = {"a": asyncio.create_task(servers.work("a", at_once))}
             run = servers.coordinator.run
             assert run is not None

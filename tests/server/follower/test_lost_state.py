@@ -88,7 +88,7 @@ def test_nothing_is_deleted_because_one_server_has_lost_its_state(
         monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
         try:
             await until(lambda: servers.coordinator.followers.is_open)
-            await servers.coordinator.submit("job", Job.from_dict(plain))
+            await servers.coordinator.queue.submit("job", Job.from_dict(plain))
             servers.workers = {"a": asyncio.create_task(servers.work("a", compute))}
             run = servers.coordinator.run
             assert run is not None
@@ -101,7 +101,7 @@ def test_nothing_is_deleted_because_one_server_has_lost_its_state(
                 servers.says("partition 1 at 1 has no readable state of job job", "--state", f"version {middle}")
             )
             with pytest.raises(Unreachable, match="partition 1 at 1 has no readable state"):
-                await servers.coordinator.submit("next", Job.from_dict(plain))
+                await servers.coordinator.queue.submit("next", Job.from_dict(plain))
             # However often the coordinator tries, nobody reads the same files again.
             seen = len(reads)
             for _ in range(3):

@@ -91,7 +91,7 @@ def test_an_invalid_snapshot_is_refused_and_starts_no_job(snapshot: Snapshot, fa
         jobs = JobManager()
         try:
             sent = received(pb.SnapshotChunk(payload=data, sha256=hashlib.sha256(data).digest()))
-            return await jobs.queue.resume("j", snapshot.job, Caller(), sent.finished_steps, [sent])
+            return await jobs.queue.resume("j", snapshot.job, steps=sent.finished_steps, sent=[sent])
         except RequestError:
             return jobs.run is not None
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -88,21 +87,6 @@ def test_a_full_disk_neither_stops_the_job_nor_loses_its_result(control: tuple[A
     assert train(job, server=address, run=run).status == "done"
     assert len((run / "history.jsonl").read_text().splitlines()) == STEPS
     assert (asked(service, pb.SubmitRequest), asked(service, pb.StopRequest)) == (1, 0)
-
-
-def test_a_client_that_waits_says_for_which_job(
-    control: tuple[Any, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    service, address = control
-    service.script.update(
-        Submit=[refuses, accepts],
-        Watch=[answers("train", "other", 3), answers("done", "other", STEPS), answers("done")],
-        Pull=[has_no_parameters],
-    )
-    with caplog.at_level(logging.WARNING):
-        train(make_job(), server=address, run=tmp_path / "run", wait=True)
-    waiting = f"waiting for job other of alice@vm to end (it is at step 3 of {STEPS}); your job can start then"
-    assert [message for message in caplog.messages if "waiting" in message] == [waiting]
 
 
 def test_a_call_that_fails_leaves_the_files_of_the_user(tmp_path: Path) -> None:

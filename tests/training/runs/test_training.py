@@ -16,7 +16,6 @@ import numpy as np
 import pytest
 
 from paramserver import (
-    Busy,
     Client,
     DataError,
     Job,
@@ -377,45 +376,6 @@ def test_the_kind_of_a_failure_decides_on_the_error_and_its_words_do_not(
     with pytest.raises(error) as caught:
         train(changed(data={"test": ""}), server=address, run=tmp_path / "run")
     assert (type(caught.value), str(caught.value)) == (error, reason)
-
-
-def refuses(_: Any, context: grpc.ServicerContext) -> Any:
-    context.abort(grpc.StatusCode.ALREADY_EXISTS, "job other is running")
-
-
-def test_a_client_that_waits_its_turn_submits_once_the_other_job_has_ended(
-    control: tuple[Any, str], tmp_path: Path
-) -> None:
-    service, address = control
-    service.script.update(
-        Submit=[refuses, lambda request, _: pb.SubmitResponse(job_id=request.job_id)],
-        Watch=[watched(ended("done", "")), watched(ended("failed", "mine"))],
-    )
-    with pytest.raises(JobFailed, match=r"^mine$"):
-        train(changed(data={"test": ""}), server=address, run=tmp_path / "run", wait=True)
-    service.script.update(Submit=[refuses])
-    with pytest.raises(Busy, match="job other is running"):
-        train(changed(data={"test": ""}), server=address, run=tmp_path / "second")
-
-
-def test_a_client_that_is_interrupted_while_it_waits_leaves_the_other_job_alone(
-    control: tuple[Any, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    service, address = control
-    service.script.update(
-        Submit=[refuses],
-        Status=[lambda *_: pb.StatusResponse(job_id="other", state=pb.JOB_STATE_TRAIN)],
-        Stop=[lambda *_: pb.StopResponse()],
-    )
-
-    def interrupt(*_: Any, **__: Any) -> Any:
-        raise KeyboardInterrupt
-
-    monkeypatch.setattr(Client, "watch", interrupt)
-    with pytest.raises(KeyboardInterrupt) as caught:
-        train(changed(data={"test": ""}), server=address, run=tmp_path / "run", wait=True)
-    assert caught.value.__notes__ == ["the job was not started"]
-    assert not any(isinstance(request, pb.StopRequest) for request in service.requests)
 
 
 def test_a_client_that_gives_up_stops_the_job_that_it_has_submitted(control: tuple[Any, str], tmp_path: Path) -> None:

@@ -1,0 +1,238 @@
+"""The order, names and records of jobs, also when the disk or a job fails."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from paramserver.server.controller import job_list, job_queue
+from paramserver.server.controller.job_list import Caller
+from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.rpc.status import describe, describe_waiting, list_jobs
+from paramserver.server.storage.job_records import RECORDS
+from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import Busy, JobError, JobFailed, JobLost, RequestError, StateError
+from paramserver.wire.job.schema import LOOP_TASK
+from paramserver.wire.job.states import to_word
+from tests.jobs import make_job
+from tests.server.controller.test_earlier_jobs import ended, job, serving, until
+from tests.server.rpc.test_control_service import Disk
+
+ENDLESS = job(steps=10**9)
+
+
+def states(jobs: JobManager) -> dict[str, str]:
+    """Return the state of each job by its id, with "running" for all phases of the current one."""
+    words = {each.job_id: to_word(pb.JobState, each.state) for each in list_jobs(jobs).jobs}
+    return {
+        job_id: "running" if word in ("statistics", "initialise", "train") else word for job_id, word in words.items()
+    }
+
+
+@pytest.mark.parametrize("has_state", [False, True])
+def test_jobs_run_in_order_and_a_failed_one_does_not_hold_up_the_next(tmp_path: Path, has_state: bool) -> None:
+    async def scenario() -> None:
+        async with serving(tmp_path if has_state else None) as jobs:
+            await jobs.queue.submit("a", ENDLESS)
+            for _ in range(2):
+                await jobs.queue.submit("b", make_job(data={"source": "missing.csv"}))
+                await jobs.queue.submit("c", job())
+            assert [*states(jobs).items()] == [("a", "running"), ("b", "waiting"), ("c", "waiting")]
+            assert describe(jobs).waiting_jobs == 2
+            assert describe_waiting(jobs, "c").reason.endswith("; 1 other job waits before it")
+            await jobs.queue.stop("")
+            await until(lambda: states(jobs)["c"] == "done")
+            assert [*states(jobs).items()] == [("a", "stopped"), ("b", "failed"), ("c", "done")]
+            assert "missing.csv" in list_jobs(jobs).jobs[1].reason
+
+    asyncio.run(scenario())
+
+
+def test_names_are_unique_and_never_the_id_of_another_job() -> None:
+    async def scenario() -> None:
+        async with serving(None) as jobs:
+            for job_id, name in (("a", ""), ("b", ""), ("c", "a"), ("d", "linear_regression-2")):
+                await jobs.queue.submit(job_id, ENDLESS, name=name)
+            names = [each.name for each in list_jobs(jobs).jobs]
+            assert names == ["linear_regression", "linear_regression-2", "a-2", "linear_regression-2-2"]
+            assert [*map(jobs.job_list.id_of, names)] == [*"abcd"]
+            with pytest.raises(RequestError, match="the id 'a-2' is the name of another job"):
+                await jobs.queue.submit("a-2", ENDLESS)
+            for job_id in "ab":
+                with pytest.raises(RequestError, match=f"another job with the id {job_id} has not ended yet"):
+                    await jobs.queue.submit(job_id, job())
+            for name in ("two\nlines", "--all", " x", "x" * 101):
+                with pytest.raises(RequestError, match="cannot be the name of a job"):
+                    await jobs.queue.submit("e", ENDLESS, name=name)
+            assert len(states(jobs)) == 4
+
+    asyncio.run(scenario())
+
+
+def test_a_job_that_could_never_start_is_refused_before_it_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(job_queue, "MOST_WAITING", 1)
+
+    async def scenario() -> None:
+        async with serving(None) as jobs:
+            await jobs.queue.submit("a", ENDLESS, Caller("alice@laptop"))
+            with pytest.raises(JobError, match=r"policy\.py"):
+                await jobs.queue.submit("b", make_job(train={"mode": "policy.py:Mine"}))
+            with pytest.raises(Busy, match=r"of alice@laptop is running, .* cannot wait"):
+                await jobs.queue.submit("b", make_job(task={"use": LOOP_TASK}))
+            await jobs.queue.submit("b", job())
+            with pytest.raises(Busy, match="1 jobs are waiting, which is the limit"):
+                await jobs.queue.submit("c", job())
+            assert states(jobs) == {"a": "running", "b": "waiting"}
+
+    asyncio.run(scenario())
+
+
+def test_a_full_disk_refuses_new_jobs_and_keeps_the_waiting_ones(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = Disk(monkeypatch)
+    monkeypatch.setattr(job_queue, "RETRY_S", 0.01)
+
+    async def scenario() -> None:
+        async with serving(tmp_path) as jobs:
+            await jobs.queue.submit("a", ENDLESS)
+            await jobs.queue.submit("b", job())
+            await until(lambda: describe(jobs).version > 0)
+            disk.is_full = True
+            with pytest.raises(StateError, match=r"takes no new job.*No space left"):
+                await jobs.queue.submit("c", job())
+            with pytest.raises(StateError, match="No space left"):
+                await jobs.queue.stop("", job_id="b")
+            await jobs.queue.stop("")
+            await until(lambda: "No space left" in describe_waiting(jobs, "b").reason)
+            assert states(jobs) == {"a": "stopped", "b": "waiting"}
+            disk.is_full = False
+            await until(lambda: states(jobs)["b"] == "done")
+            assert (await jobs.find("a")).engine.phase == "stopped"
+
+    asyncio.run(scenario())
+
+
+def test_a_crash_after_any_write_neither_loses_a_job_nor_runs_it_twice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state, copies, write = tmp_path / "state", list[Path](), StateDirectory._write
+
+    def copy_first(partial: Path, pieces: Any) -> str:
+        copies.append(Path(shutil.copytree(state, tmp_path / str(len(copies)))))
+        return write(partial, pieces)
+
+    async def scenario() -> None:
+        async with serving(state) as jobs:
+            await jobs.queue.submit("a", ENDLESS)
+            for job_id in "bc":
+                await jobs.queue.submit(job_id, job(), Caller(key=f"key of {job_id}"))
+            await until(lambda: describe(jobs).version > 0)
+            await jobs.until_idle()
+            with monkeypatch.context() as patch:
+                patch.setattr(StateDirectory, "_write", staticmethod(copy_first))
+                await jobs.queue.stop("")
+                await until(lambda: states(jobs)["c"] == "done")
+                await jobs.until_idle()
+        # In the first copy, the stop is not on disk yet.
+        assert len(copies) > 8
+        for copy in copies[1:]:
+            async with serving(copy) as jobs:
+                before = states(jobs)
+                assert [*before.values()].count("running") <= 1
+                assert len(jobs.job_list.waiting) == [*before.values()].count("waiting")
+                await until(lambda: states(jobs)["c"] == "done")
+                assert [*states(jobs).items()] == [("a", "stopped"), ("b", "done"), ("c", "done")]
+                assert [*map(jobs.owner_of, "abc")] == ["admin", "key of b", "key of c"]
+                assert (await jobs.find("b")).engine.version == 3
+
+    asyncio.run(scenario())
+
+
+def test_a_waiting_job_whose_file_is_damaged_fails_and_the_next_one_starts(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with serving(tmp_path) as jobs:
+            await jobs.queue.submit("a", ENDLESS)
+            await jobs.queue.submit("b", job())
+            (file,) = tmp_path.glob("waiting-*")
+            file.write_bytes(file.read_bytes().replace(b"3", b"4"))
+            await jobs.queue.submit("c", job())
+            await jobs.queue.stop("")
+            await until(lambda: states(jobs)["c"] == "done")
+            with pytest.raises(JobFailed, match=f"failed: the job could not start: {file} is damaged"):
+                await jobs.find("b")
+
+    asyncio.run(scenario())
+
+
+def test_a_longer_job_that_is_stopped_while_it_waits_is_not_reported_as_done(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with serving(tmp_path) as jobs:
+            await ended(jobs, "a", job())
+            await jobs.queue.submit("b", ENDLESS)
+            assert (await jobs.find("a")).engine.phase == "done"
+            for steps in (5, 7):
+                assert await jobs.queue.resume("a", job(steps), Caller("bob@laptop", "bob"))
+            assert (states(jobs), jobs.owner_of("a")) == ({"b": "running", "a": "waiting"}, "admin")
+            await jobs.queue.stop("", job_id="a")
+            assert (await jobs.find("a")).engine.phase == "stopped"
+            assert await jobs.queue.resume("a", job(7))
+            await jobs.queue.stop("")
+            await until(lambda: states(jobs)["a"] == "done")
+            assert describe(jobs).version == 7
+
+    asyncio.run(scenario())
+
+
+def test_a_job_that_has_just_ended_continues_behind_the_waiting_ones(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with serving(tmp_path) as jobs:
+            await jobs.queue.submit("a", ENDLESS)
+            await jobs.queue.submit("b", ENDLESS)
+            await until(lambda: describe(jobs).version > 0)
+            # A client that reads the result delays the next job.
+            with jobs.readers.pulling():
+                await jobs.queue.stop("")
+                resuming = asyncio.create_task(jobs.queue.resume("a", ENDLESS))
+                await asyncio.sleep(0)
+            assert await resuming
+            assert [*states(jobs).items()] == [("b", "running"), ("a", "waiting")]
+
+    asyncio.run(scenario())
+
+
+def test_the_list_forgets_the_oldest_finished_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(job_list, "MOST_FINISHED", 2)
+
+    async def scenario() -> None:
+        async with serving(tmp_path) as jobs:
+            for job_id in "abcd":
+                await ended(jobs, job_id, job())
+            assert [*states(jobs)] == [*"bcd"]
+            with pytest.raises(JobLost, match="does not know job a"):
+                await jobs.find("a")
+
+    asyncio.run(scenario())
+
+
+def test_a_damaged_list_stops_the_server_and_without_it_the_results_stay_readable(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with serving(tmp_path) as jobs:
+            for job_id in "ab":
+                await ended(jobs, job_id, job())
+        (tmp_path / RECORDS).write_text("[{")
+        directory = StateDirectory(tmp_path)
+        with pytest.raises(StateError, match=r"jobs\.json cannot be read: it is damaged\. Restore it .* or delete it"):
+            JobManager(directory)
+        directory.close()
+        (tmp_path / RECORDS).unlink()
+        async with serving(tmp_path) as jobs:
+            assert states(jobs) == {"a": "done", "b": "done"}
+            assert (await jobs.find("a")).engine.version == 3
+
+    asyncio.run(scenario())
