@@ -14,7 +14,7 @@ from threadpoolctl import threadpool_limits
 from paramserver.server.app import serve
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.job.methods import Loader, load_nothing
-from paramserver.wire.security.keys import ensure_key, use_no_key
+from paramserver.wire.security.keys import ensure_server_key, use_no_key
 from paramserver.wire.system.logs import log_to_stderr
 from paramserver.wire.system.signals import exit_now
 from paramserver.wire.tensors.partitions import Place
@@ -105,7 +105,7 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
             use_no_key()
             log.warning("--insecure: anyone who can reach the port can read the parameters and run code on the workers")
         else:
-            ensure_key()
+            ensure_server_key()
         # The server runs its own threads. Extra threads in numerical libraries would only slow it down.
         with threadpool_limits(limits=1):
             asyncio.run(

@@ -19,14 +19,18 @@ from grpc_reflection.v1alpha import reflection
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.follower.follower import Follower
 from paramserver.server.rpc import control_service as control
+from paramserver.server.rpc import key_service
 from paramserver.server.rpc import loop_service as loop
 from paramserver.server.rpc import partition_service as partition
 from paramserver.server.rpc import training_service as training
 from paramserver.server.rpc.control_service import ControlService
 from paramserver.server.rpc.data_port import DataPort
+from paramserver.server.rpc.guard import Guard
+from paramserver.server.rpc.key_service import KeyService, share_keys
 from paramserver.server.rpc.loop_service import LoopService
 from paramserver.server.rpc.partition_service import FollowerControl, PartitionService
 from paramserver.server.rpc.training_service import TrainingService
+from paramserver.server.storage.key_list import KeyList
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import RequestError
@@ -121,7 +125,10 @@ async def serve(
         )
     # gRPC may use half of the descriptors. The other half is for files and for the data port.
     most_connections = ("grpc.max_allowed_incoming_connections", raise_descriptor_limit() // 2)
-    server = grpc.aio.server(options=(*OPTIONS, most_connections), maximum_concurrent_rpcs=MAX_CALLS)
+    guard = Guard()
+    server = grpc.aio.server(
+        interceptors=[guard], options=(*OPTIONS, most_connections), maximum_concurrent_rpcs=MAX_CALLS
+    )
     # Bind before opening the state directory, so that a server that cannot listen leaves it unchanged.
     port = _bind_again(server, listen, None if state is None else state / PORT_FILE) or _bind(server, listen)
     channels = _open_data_port(listen, data_port)
@@ -129,12 +136,14 @@ async def serve(
         # A file left by a killed server would signal readiness too early. If removing it fails, so will writing it.
         with contextlib.suppress(OSError):
             address_file.unlink()
-    jobs = make_job_manager(place, peers, None if state is None else StateDirectory(state), load)
+    directory = None if state is None else StateDirectory(state)
+    guard.use(keys := KeyList(directory, is_copy=place.partition > 0))
+    jobs = make_job_manager(place, peers, directory, load)
     if state is not None:
         # The port file is optional, so ignore errors such as a full disk.
         with contextlib.suppress(OSError):
             write_text(state / PORT_FILE, str(port), PRIVATE)
-    services = add_services(server, jobs, channels)
+    services = add_services(server, jobs, channels, keys)
     health = HealthServicer()
     health_pb2_grpc.add_HealthServicer_to_server(health, server)
     reflection.enable_server_reflection((*services, health_pb2.DESCRIPTOR.services_by_name["Health"].full_name), server)
@@ -159,12 +168,13 @@ async def serve(
     calling = (
         asyncio.create_task(_log_missing_workers(jobs, address, advertised)) if isinstance(jobs, JobManager) else None
     )
+    sharing = asyncio.create_task(share_keys(keys, jobs)) if isinstance(jobs, JobManager) else None
     if leading is not None:
         # This task ends only if the coordinator fails unexpectedly.
         leading.add_done_callback(lambda _: stopped.set())
     await stopped.wait()
-    if calling is not None:
-        calling.cancel()
+    for task in filter(None, (calling, sharing)):
+        task.cancel()
     log.info("stopping")
     await health.enter_graceful_shutdown()
     jobs.end_streams()
@@ -184,15 +194,20 @@ async def serve(
         address_file.unlink(missing_ok=True)
 
 
-def add_services(server: grpc.aio.Server, jobs: JobManager | Follower, data_port: DataPort | None = None) -> list[str]:
+def add_services(
+    server: grpc.aio.Server, jobs: JobManager | Follower, data_port: DataPort | None = None, keys: KeyList | None = None
+) -> list[str]:
     """Register the services of a job manager or follower on a gRPC server; return their names."""
+    keys = keys or KeyList()
     server.add_generic_rpc_handlers((TrainingService(jobs, data_port).handler(),))
     if not isinstance(jobs, Follower):
         rpc.add_ControlServiceServicer_to_server(ControlService(jobs), server)  # type: ignore[no-untyped-call]
         rpc.add_LoopServiceServicer_to_server(LoopService(jobs), server)  # type: ignore[no-untyped-call]
-        return [training.SERVICE, control.SERVICE, loop.SERVICE]
+        rpc.add_KeyServiceServicer_to_server(KeyService(keys), server)  # type: ignore[no-untyped-call]
+        return [training.SERVICE, control.SERVICE, loop.SERVICE, key_service.SERVICE]
     rpc.add_ControlServiceServicer_to_server(FollowerControl(jobs), server)  # type: ignore[no-untyped-call]
-    rpc.add_PartitionServiceServicer_to_server(PartitionService(jobs, data_port), server)  # type: ignore[no-untyped-call]
+    rpc.add_KeyServiceServicer_to_server(FollowerControl(jobs), server)  # type: ignore[no-untyped-call]
+    rpc.add_PartitionServiceServicer_to_server(PartitionService(jobs, data_port, keys), server)  # type: ignore[no-untyped-call]
     return [training.SERVICE, control.SERVICE, partition.SERVICE]
 
 

@@ -39,7 +39,7 @@ from paramserver.wire.security.keys import (
     KEY_VARIABLE,
     RUN_VARIABLE,
     derive_key,
-    ensure_key,
+    ensure_signing_key,
     key_beside,
     new_key,
     write_key,
@@ -178,7 +178,7 @@ def _announce(path: Path, port: int, key: str) -> None:
     A host name is not enough: it often resolves to an address that other machines cannot reach.
     """
     hosts = filter(None, [os.environ.get("MASTER_ADDR"), *own_hosts(), "127.0.0.1"])
-    ensure_key()
+    ensure_signing_key()
     with writing(path):
         if key:
             write_key(key_beside(path / _ADDRESS), key, replace=True)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 import grpc
 
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Busy, PeerGone, ProtocolError, Unreachable, from_rpc_error
+from paramserver.wire.errors import Busy, NotAllowed, PeerGone, ProtocolError, Unreachable, from_rpc_error
 from paramserver.wire.system.logs import duration
 from paramserver.wire.system.signals import on_end
 from paramserver.wire.transport.address import likely_cause
@@ -60,6 +60,7 @@ async def work(locate: Locate, worker_session: WorkerSession, patience_s: float)
         Unreachable: if no server answers for `patience_s` seconds, which may be infinite.
         Busy: if another worker holds this worker's name for `patience_s` seconds; if that is infinite, for `NAME_S`.
         RequestError: if the server has a different key.
+        NotAllowed: if the worker's key is revoked, or its role may not compute.
         ProtocolError: if the server speaks another protocol.
     """
     with contextlib.suppress(asyncio.CancelledError):
@@ -134,7 +135,7 @@ async def _follow(addresses: Sequence[str], worker_session: WorkerSession) -> tu
             await worker_session.follow(*streams)
         except grpc.RpcError as error:
             failure = from_rpc_error(error, ",".join(addresses))
-            if isinstance(failure, ProtocolError):
+            if isinstance(failure, ProtocolError | NotAllowed):
                 raise failure from None
             return str(failure), failure if isinstance(failure, Busy) else None
         except (PeerGone, Unreachable) as error:

@@ -12,7 +12,7 @@ from typing import Annotated, Any, NoReturn
 import typer
 from typer.core import TyperGroup
 
-from paramserver.client.cli.key_command import key
+from paramserver.client.cli.key_command import key_app
 from paramserver.client.cli.launch_command import launch
 from paramserver.client.cli.local_commands import demo, run, serve, train, work
 from paramserver.client.cli.model_commands import evaluate, predict
@@ -70,11 +70,12 @@ def _root(
 #: `serve` and `work` parse their arguments themselves.
 _FORWARD_ARGUMENTS = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
 
-for _command in (demo, train, run, serve, work, predict, evaluate, key, status, watch, export, checkpoint, stop):
+for _command in (demo, train, run, serve, work, predict, evaluate, status, watch, export, checkpoint, stop):
     app.command(context_settings=_FORWARD_ARGUMENTS if _command in (serve, work) else None)(_command)
 app.command(context_settings={"allow_interspersed_args": False})(launch)
 app.command("set")(set_policy)
 app.command()(plan)
+app.add_typer(key_app, name="key")
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:

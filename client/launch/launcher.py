@@ -23,7 +23,7 @@ from paramserver.client.progress.status import idle_processes, idle_workers
 from paramserver.client.ranks.roster import SILENT_S, wait_until
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.wire.errors import JobFailed, ParamserverError, RequestError
-from paramserver.wire.security.keys import RUN_VARIABLE, ensure_key, new_key
+from paramserver.wire.security.keys import RUN_VARIABLE, derive_key, ensure_signing_key, named_key, new_key
 from paramserver.wire.system.logs import duration
 from paramserver.wire.system.new_files import make_private
 from paramserver.wire.system.signals import Terminated
@@ -122,7 +122,10 @@ class Launcher:
 
     def __enter__(self) -> Self:
         if self._has_server:
-            ensure_key()
+            ensure_signing_key()
+            if not self._key and named_key() is not None:
+                # A named key cannot run a server. This key stays the same when the run is started again.
+                self._key = derive_key(f"launch in {self._folder.resolve()}")
         self._thread.start()
         try:
             self._is_ready.wait()

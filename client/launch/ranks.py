@@ -24,7 +24,14 @@ from paramserver.client.progress.status import idle_processes
 from paramserver.client.ranks.environment import find_rank, number_in
 from paramserver.client.ranks.rank import key_text
 from paramserver.wire.errors import RequestError, Unreachable
-from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE, derive_key, ensure_key, key_beside, use_key_for
+from paramserver.wire.security.keys import (
+    KEY_VARIABLE,
+    RUN_VARIABLE,
+    derive_key,
+    ensure_signing_key,
+    key_beside,
+    use_key_for,
+)
 from paramserver.wire.system.logs import duration, warn_once
 from paramserver.wire.system.new_files import write_text
 from paramserver.wire.transport.address import DEFAULT_PORT, fault_of, join_address, split_address
@@ -91,7 +98,7 @@ def find_group(environment: Mapping[str, str]) -> Group | None:
 
 def key_for(script: str) -> str:
     """Return the key of a run, which is the same on all machines that have the same key of the user."""
-    ensure_key()
+    ensure_signing_key()
     return key_text(os.environ.get(RUN_VARIABLE, "").strip()) or derive_key(f"ranks of {Path(script).name}")
 
 

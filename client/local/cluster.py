@@ -13,7 +13,7 @@ from paramserver.client.connection.client import Client
 from paramserver.client.local.process import MAX_RESTARTS, LocalProcess, Supervisor
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.wire.errors import JobFailed, RequestError, nearest
-from paramserver.wire.security.keys import ensure_key, key_beside, new_key, use_key_for, write_key
+from paramserver.wire.security.keys import ensure_signing_key, key_beside, new_key, use_key_for, write_key
 from paramserver.wire.system.temporary import TemporaryFolder
 from paramserver.wire.tensors.partitions import ALONE, Place
 from paramserver.worker.session import TRANSPORTS
@@ -124,7 +124,7 @@ class LocalCluster:
         self.address = ""
 
     def __enter__(self) -> Self:
-        ensure_key()
+        ensure_signing_key()
         try:
             self._start()
         except BaseException:

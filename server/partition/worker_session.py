@@ -92,6 +92,8 @@ class Session:
     join: pb.Join
     #: The worker's name.
     name: str = field(init=False)
+    #: The name of the key with which it has connected; empty for a worker in the server's process.
+    key: str = field(default="", kw_only=True)
     #: None between two pushes.
     push: PushInProgress | None = None
     #: (shard, term, step) of a push that was refused at its first chunk. Its other chunks are discarded.

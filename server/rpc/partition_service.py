@@ -14,6 +14,7 @@ from paramserver.server.follower.follower import Follower
 from paramserver.server.partition.export import in_chunks, stream
 from paramserver.server.rpc.caller import AbortOnError, Context
 from paramserver.server.rpc.data_port import DataPort
+from paramserver.server.storage.key_list import KeyList
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.snapshot_transfer import chunks
 from paramserver.v1 import paramserver_pb2 as pb
@@ -32,9 +33,10 @@ SERVICE = pb.DESCRIPTOR.services_by_name["PartitionService"].full_name
 class PartitionService(rpc.PartitionServiceServicer):
     """Carries the coordinator's commands to the follower and its reports back."""
 
-    def __init__(self, follower: Follower, data_port: DataPort | None = None) -> None:
+    def __init__(self, follower: Follower, data_port: DataPort | None = None, keys: KeyList | None = None) -> None:
         self._follower = follower
         self._data_port = data_port
+        self._keys = keys or KeyList(is_copy=True)
 
     async def Follow(self, _requests: Any, context: Context) -> None:
         """Follow a coordinator until its stream ends."""
@@ -60,6 +62,7 @@ class PartitionService(rpc.PartitionServiceServicer):
             # The coordinator may disconnect while this server still reads its snapshots.
             self._follower.leave_lead(cluster)
             raise
+        self._keys.replace(())
         channel: DataChannel | None = None
         if self._data_port is not None:
             following.port, following.token = self._data_port.port, self._data_port.issue()
@@ -70,6 +73,8 @@ class PartitionService(rpc.PartitionServiceServicer):
             while (command := await commands.get()) is not None and self._follower.cluster == cluster:
                 if command.HasField("move"):
                     channel = await self._open_channel(following.token, commands, reports)
+                elif command.HasField("keys"):
+                    self._keys.replace(command.keys.keys)
                 elif command.HasField("begin"):
                     await self._follower.begin(command.begin)
                 else:
@@ -162,8 +167,9 @@ class FollowerControl(rpc.ControlServiceServicer):
         await self._refuse(request, context)
         yield
 
-    Submit = Resume = Stop = SetPolicy = Snapshot = Timeline = _refuse
+    Submit = Resume = Stop = SetPolicy = Snapshot = Timeline = ListJobs = _refuse
     Watch = Pull = ReadSnapshot = _refuse_stream
+    AddKey = ListKeys = RevokeKey = _refuse
 
 
 async def _read(context: Context, commands: asyncio.Queue[pb.FollowRequest | None]) -> None:

@@ -14,6 +14,7 @@ import grpc
 from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
+from paramserver.server.rpc import permissions
 from paramserver.server.rpc.caller import Context, caller, meter_of
 from paramserver.server.rpc.data_port import DataPort
 from paramserver.v1 import paramserver_pb2 as pb
@@ -84,7 +85,7 @@ class TrainingService:
         if not 1 <= len(join.worker) <= 256:
             raise ProtocolError(f"a worker name has 1 to 256 characters, this one {len(join.worker)}")
         self._jobs.check(join)
-        session = Session(join, meter=meter)
+        session = Session(join, meter=meter, key=permissions.identity_of(context).name)
         welcome = pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES, cluster=self._jobs.cluster)
         if self._jobs.probe is not None:
             welcome.probe.pid, welcome.probe.descriptor = os.getpid(), self._jobs.probe.descriptor
@@ -123,6 +124,10 @@ class TrainingService:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(WRITE_S), session.writing:
                     writer.cancel()
+        except asyncio.CancelledError as cancelled:
+            # `Guard` gives a reason.
+            reason = str(cancelled) or reason
+            raise
         finally:
             self._jobs.leave(session, reason)
             if has_joined:

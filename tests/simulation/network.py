@@ -394,6 +394,9 @@ class Context:
         if self.task is not None and self._connection._network.rng.random() < 0.5:
             self.task.cancel()
 
+    def auth_context(self) -> dict[str, list[bytes]]:
+        return {}
+
     def peer(self) -> str:
         return "ipv4:10.0.0.1:40000"
 

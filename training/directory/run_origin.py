@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from paramserver.tabular.saved_model import JOB
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
-from paramserver.wire.security.keys import ensure_key, is_signed, sign
+from paramserver.wire.security.keys import ensure_signing_key, is_signed, sign
 from paramserver.wire.system.new_files import write_text
 
 ORIGIN = "origin.json"
@@ -60,7 +60,7 @@ def write_origin(run: Path, origin: RunOrigin, job: str = "") -> None:
     origin, signature = origin._replace(folder=str(run.resolve())), ""
     if job:
         # Training in this process needs no key, so there may be none yet.
-        ensure_key()
+        ensure_signing_key()
         signature = sign(_signed_text(job, origin))
     fields = origin._asdict() | {"identity": origin.identity._asdict(), "signature": signature}
     write_text(run / ORIGIN, json.dumps(fields, indent=2) + "\n")

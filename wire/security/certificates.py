@@ -1,7 +1,8 @@
 """Certificates that are derived from keys, so that nobody has to manage host names, expiry dates or files.
 
 All processes with the same key derive the same certificate authority from it. Each uses the authority to sign its own
-certificate, which has a fixed name and does not expire.
+certificate, which has a fixed name and does not expire. The holder of a named key has no authority, only a
+certificate that a server has issued.
 
 After a key change, some processes have only the old key for a while. To make them accept processes with the new key,
 the old authority cross-signs the new one. A process presents this cross-certificate after its own.
@@ -9,12 +10,18 @@ the old authority cross-signs the new one. A process presents this cross-certifi
 
 from __future__ import annotations
 
+import secrets
 from datetime import UTC, datetime
 from functools import lru_cache
 from itertools import pairwise
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-#: The name in every certificate. Channels expect it, whatever the address of the server is.
+# Functions import `cryptography` themselves: it takes tens of milliseconds, and a process without a key never needs it.
+if TYPE_CHECKING:
+    from cryptography import x509
+    from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey as PrivateKey
+
+#: The name in the certificates of a server's key. Channels expect it, whatever the address of the server is.
 TLS_NAME = "paramserver"
 
 _AUTHORITY = f"{TLS_NAME} authority"
@@ -22,7 +29,11 @@ _AUTHORITY = f"{TLS_NAME} authority"
 #: The latest time at which a certificate can expire.
 FOREVER = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 
-_SECRET_BYTES = 32
+SECRET_BYTES = 32
+
+#: These keep the private keys apart that are derived from a secret.
+_OF_AUTHORITY, _OF_HOLDER = b"paramserver authority v1", b"paramserver holder v1"
+
 #: Order of the group of the curve P-256 (NIST SP 800-186, section 3.2.1.3).
 _ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 
@@ -54,50 +65,80 @@ def certificate_for(key: bytes, others: tuple[Key, ...] = (), only_as_client: bo
         others: keys whose holders are accepted too, and accept this certificate.
         only_as_client: restrict the certificate to clients, so that peers refuse a server that presents it.
     """
-    # Imported here because it takes tens of milliseconds, and a process without a key does not need it.
-    from cryptography import x509
+    own = _private_key(secrets.token_bytes(SECRET_BYTES), _OF_HOLDER)
+    authorities = [(_private_key(each.secret, _OF_AUTHORITY), each.until) for each in (Key(key, FOREVER), *others)]
+    chain = [_sign(authorities[0][0], TLS_NAME, own, FOREVER, only_as_client)]
+    # Each authority is signed by the next one, so that processes which know only one of them accept the chain.
+    for (authority, until), (signer, its_end) in pairwise(authorities):
+        chain.append(_sign(signer, _AUTHORITY, authority, min(until, its_end)))
+    return _as_pem(own, chain, [_sign(authority, _AUTHORITY, authority, until) for authority, until in authorities])
+
+
+def issue(key: bytes, subject: str, secret: bytes) -> tuple[bytes, bytes]:
+    """Sign a client's certificate for the holder of `secret`. Return it and the authority's certificate, in DER."""
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    authority = _private_key(key, _OF_AUTHORITY)
+    own = _sign(authority, subject, _private_key(secret, _OF_HOLDER), FOREVER, only_as_client=True)
+    return own.public_bytes(Encoding.DER), _sign(authority, _AUTHORITY, authority, FOREVER).public_bytes(Encoding.DER)
+
+
+def read_issued(secret: bytes, own: bytes, authority: bytes) -> tuple[str, Certificate]:
+    """Return the subject of a result of `issue`, and what its holder presents.
+
+    Raises:
+        ValueError: if a certificate is malformed, or the secret belongs to another one.
+    """
+    from cryptography.x509 import load_der_x509_certificate
+
+    private_key, certificate = _private_key(secret, _OF_HOLDER), load_der_x509_certificate(own)
+    if certificate.public_key() != private_key.public_key():
+        raise ValueError("the certificate is for another secret")
+    subject = certificate.subject.rfc4514_string().removeprefix("CN=")
+    return subject, _as_pem(private_key, [certificate], [load_der_x509_certificate(authority)])
+
+
+def _private_key(secret: bytes, purpose: bytes) -> PrivateKey:
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.hashes import SHA256
     from cryptography.hazmat.primitives.kdf.hkdf import HKDF
-    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+    # The seed is 16 bytes longer than the order, so all residues are equally likely to within 2^-128.
+    seed = HKDF(SHA256(), SECRET_BYTES + 16, None, purpose).derive(secret)
+    return ec.derive_private_key(int.from_bytes(seed, "big") % (_ORDER - 1) + 1, ec.SECP256R1())
+
+
+def _sign(
+    authority: PrivateKey, name: str, holder: PrivateKey, until: datetime, only_as_client: bool = False
+) -> x509.Certificate:
+    from cryptography import x509
+    from cryptography.hazmat.primitives.hashes import SHA256
     from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-    def authority_of(secret: bytes) -> ec.EllipticCurvePrivateKey:
-        # The seed is 16 bytes longer than the order, so all residues are equally likely to within 2^-128.
-        seed = HKDF(SHA256(), _SECRET_BYTES + 16, None, b"paramserver authority v1").derive(secret)
-        return ec.derive_private_key(int.from_bytes(seed, "big") % (_ORDER - 1) + 1, ec.SECP256R1())
+    is_authority = name == _AUTHORITY
+    builder = (
+        x509.CertificateBuilder()
+        .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]))
+        .issuer_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _AUTHORITY)]))
+        .public_key(holder.public_key())
+        .serial_number(x509.random_serial_number())
+        # Clocks of machines differ.
+        .not_valid_before(datetime(2000, 1, 1))
+        .not_valid_after(until.astimezone(UTC).replace(tzinfo=None))
+        .add_extension(x509.BasicConstraints(ca=is_authority, path_length=0 if is_authority else None), True)
+        # All authorities have the same name, so TLS tells them apart by these numbers.
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(holder.public_key()), False)
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.public_key()), False)
+    )
+    if name == TLS_NAME:
+        builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(name)]), False)
+    if only_as_client:
+        builder = builder.add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), False)
+    return builder.sign(authority, SHA256())
 
-    def sign(
-        authority: ec.EllipticCurvePrivateKey, name: str, public_key: ec.EllipticCurvePublicKey, until: datetime
-    ) -> bytes:
-        is_authority = name == _AUTHORITY
-        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.public_key())
-        builder = (
-            x509.CertificateBuilder()
-            .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]))
-            .issuer_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _AUTHORITY)]))
-            .public_key(public_key)
-            .serial_number(x509.random_serial_number())
-            # Clocks of machines differ.
-            .not_valid_before(datetime(2000, 1, 1))
-            .not_valid_after(until.astimezone(UTC).replace(tzinfo=None))
-            .add_extension(x509.BasicConstraints(ca=is_authority, path_length=0 if is_authority else None), True)
-            # All authorities have the same name, so TLS tells them apart by these numbers.
-            .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), False)
-            .add_extension(issuer, False)
-        )
-        if not is_authority:
-            builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(name)]), False)
-            if only_as_client:
-                builder = builder.add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), False)
-        return builder.sign(authority, SHA256()).public_bytes(Encoding.PEM)
 
-    own = ec.generate_private_key(ec.SECP256R1())
-    authorities = [(authority_of(each.secret), each.until) for each in (Key(key, FOREVER), *others)]
-    chain = sign(authorities[0][0], TLS_NAME, own.public_key(), FOREVER)
-    # Each authority is signed by the next one, so that processes which know only one of them accept the chain.
-    for (authority, until), (signer, its_end) in pairwise(authorities):
-        chain += sign(signer, _AUTHORITY, authority.public_key(), min(until, its_end))
-    trusted = [sign(authority, _AUTHORITY, authority.public_key(), until) for authority, until in authorities]
-    private_key = own.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    return Certificate(private_key, chain, b"".join(trusted))
+def _as_pem(own: PrivateKey, chain: list[x509.Certificate], trusted: list[x509.Certificate]) -> Certificate:
+    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+    shown, authorities = (b"".join(each.public_bytes(Encoding.PEM) for each in part) for part in (chain, trusted))
+    return Certificate(own.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), shown, authorities)

@@ -1,4 +1,4 @@
-"""The shared key: processes that have it can connect to each other. Others are refused in the TLS handshake.
+"""The user's key: either the key of a server, or a named key that a server has made, see `named_keys.py`.
 
 For a week after `paramserver key --new`, the old key is accepted too. The processes of a local run have a key of their
 own and accept no other. `certificates.py` derives certificates from keys. docs/security.md says what this protects.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import hmac
+import logging
 import os
 import secrets
 from contextlib import suppress
@@ -16,7 +17,10 @@ from pathlib import Path
 
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security.certificates import Certificate, Key, certificate_for
+from paramserver.wire.security.named_keys import NamedKey, read_named_key
 from paramserver.wire.system.new_files import PRIVATE, atomically, write_text
+
+log = logging.getLogger(__name__)
 
 #: Environment variables with the key, and with the path of a file that holds it.
 KEY_VARIABLE = "PARAMSERVER_KEY"
@@ -102,20 +106,35 @@ def _run_key(server: str) -> bytes | None:
         raise RequestError(f"the key of the run is missing: {text[1:]}") from None
 
 
+def named_key() -> NamedKey | None:
+    """Return the user's key if it is a named one.
+
+    Raises:
+        RequestError: if there is no key, or it is malformed.
+    """
+    key = _read_user_key()
+    return key if isinstance(key, NamedKey) else None
+
+
 def _user_key() -> bytes | None:
-    text = os.environ.get(KEY_VARIABLE)
+    key = _read_user_key()
+    return key.secret if isinstance(key, NamedKey) else key
+
+
+def _read_user_key() -> bytes | NamedKey | None:
+    text, where = os.environ.get(KEY_VARIABLE), KEY_VARIABLE
     if text == INSECURE:
         return None
-    if text:
-        return _decode(text.strip(), KEY_VARIABLE)
     path = key_file()
     try:
-        return _decode(_read(path).strip(), str(path))
+        if not text:
+            text, where = _read(path), str(path)
     except FileNotFoundError:
         raise RequestError(
             f"there is no key at {path}, and {KEY_VARIABLE} is not set. Run `paramserver key` on the server's machine, "
             f"and set {KEY_VARIABLE} here to the key that it prints"
         ) from None
+    return read_named_key(text.strip(), where) if ":" in text else _decode(text.strip(), where)
 
 
 def own_certificate(server: str = "", only_as_client: bool = False) -> Certificate | None:
@@ -126,26 +145,68 @@ def own_certificate(server: str = "", only_as_client: bool = False) -> Certifica
     """
     if key := _run_key(server):
         return certificate_for(key)
-    key, now = _user_key(), datetime.now(UTC)
-    if key is None:
+    own, now = _read_user_key(), datetime.now(UTC)
+    if own is None:
         return None
-    old_keys = tuple(old for old in _old_keys() if old.until > now and old.secret != key)
-    return certificate_for(key, old_keys, only_as_client)
+    if isinstance(own, NamedKey):
+        return own.certificate
+    old_keys = tuple(old for old in _old_keys() if old.until > now and old.secret != own)
+    return certificate_for(own, old_keys, only_as_client)
 
 
 def ensure_key() -> None:
-    """Create a key if the user has none. If it cannot be saved, only this process and its children use it.
+    """Create a key if the user has none.
+
+    Raises:
+        RequestError: if the user's key is malformed, or a new one cannot be saved.
+    """
+    if fault := _create_key():
+        raise RequestError(f"{fault}. Set {FILE_VARIABLE} to a file that can be written, or {KEY_VARIABLE} to a key")
+
+
+def ensure_server_key() -> None:
+    """Make sure that this process has a key with which it can serve: that of its run, or else the user's.
+
+    Raises:
+        RequestError: as `ensure_key`, and if the user's key is a named one.
+    """
+    if _run_key(""):
+        return
+    ensure_key()
+    if (key := named_key()) is not None:
+        raise RequestError(
+            f"your key {key.holder.name} is a named key, which can use a server but cannot run one. For a server of "
+            f"your own, unset {KEY_VARIABLE} and set {FILE_VARIABLE} to a new file: the server creates its key there"
+        )
+
+
+def ensure_signing_key() -> None:
+    """Create a key to sign a local run with. If it cannot be saved, warn, and keep it until this process ends.
 
     Raises:
         RequestError: if the user's key is malformed.
     """
-    if os.environ.get(KEY_VARIABLE) or key_file().exists():
-        _user_key()
-        return
-    try:
-        write_key(key_file(), new_key())
-    except OSError:
+    if fault := _create_key():
         os.environ[KEY_VARIABLE] = new_key()
+        log.warning(
+            "%s. Training works, but other processes will not trust the code that this one saves with a run or a "
+            "model. To change that, set %s to a file that can be written",
+            fault,
+            FILE_VARIABLE,
+        )
+
+
+def _create_key() -> str:
+    """Create a key if the user has none. Return why it cannot be saved; usually empty."""
+    path = key_file()
+    if os.environ.get(KEY_VARIABLE) or os.path.exists(path):
+        _user_key()
+        return ""
+    try:
+        write_key(path, new_key())
+    except OSError as error:
+        return f"a new key cannot be saved in {path}: {error.strerror}"
+    return ""
 
 
 def new_key() -> str:
@@ -155,7 +216,9 @@ def new_key() -> str:
 
 def encoded_key() -> str:
     """Return the user's key as text, or `INSECURE`."""
-    key = _user_key()
+    key = _read_user_key()
+    if isinstance(key, NamedKey):
+        return key.text
     return INSECURE if key is None else _encode(key)
 
 
@@ -175,6 +238,7 @@ def change_key() -> datetime | None:
 
     Raises:
         OSError: if the files cannot be written.
+        RequestError: if the user's key is a named one.
     """
     path, until = key_file(), None
     try:
@@ -183,6 +247,11 @@ def change_key() -> datetime | None:
     except RequestError:
         # Others know this key, or could guess it.
         old = kept = ""
+    if ":" in old:
+        raise RequestError(
+            f"{path} holds a named key, which only its server can renew: ask an admin to run `paramserver key add` "
+            "with --replace"
+        )
     if old:
         until = datetime.now(UTC).replace(microsecond=0) + CHANGE
         write_text(old_key_file(), f"{old} {until.isoformat()}\n{kept}", PRIVATE)

@@ -7,8 +7,8 @@ import socket
 import ssl
 
 from paramserver.wire.errors import RequestError
-from paramserver.wire.security.certificates import TLS_NAME
-from paramserver.wire.security.keys import KEY_VARIABLE, own_certificate
+from paramserver.wire.security.certificates import TLS_NAME, Certificate
+from paramserver.wire.security.keys import KEY_VARIABLE, named_key, own_certificate
 from paramserver.wire.transport.address import split_address
 
 #: Longest wait for each answer of the server.
@@ -30,6 +30,11 @@ def check_key(address: str) -> None:
         try:
             context.wrap_socket(connection, server_hostname=TLS_NAME).close()
         except ssl.SSLCertVerificationError:
+            if (named := _user_key_name(own)) is not None:
+                raise RequestError(
+                    f"the server at {address} has a different key than the one that has made your key {named}. Check "
+                    "the address, or ask an admin of that server for a new key"
+                ) from None
             raise RequestError(
                 f"the server at {address} has a different key. If it is your server, run `paramserver key` on its "
                 f"machine, and set {KEY_VARIABLE} here to the key that it prints. If it belongs to a run of yours, "
@@ -48,6 +53,15 @@ def check_key(address: str) -> None:
                 f"the server at {address} accepts only connections with its key. Connect without --insecure. If the "
                 f"server is on another machine, also set {KEY_VARIABLE} to the key that `paramserver key` prints there"
             )
+
+
+def _user_key_name(own: Certificate | None) -> str | None:
+    """Return the name of the user's key, if it is a named one and has this certificate."""
+    # The process of a run may have no key of the user.
+    with contextlib.suppress(RequestError):
+        if (key := named_key()) is not None and key.certificate == own:
+            return key.holder.name
+    return None
 
 
 def _connect(address: str) -> socket.socket:

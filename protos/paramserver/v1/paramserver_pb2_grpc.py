@@ -854,6 +854,175 @@ class LoopService(object):
             _registered_method=True)
 
 
+class KeyServiceStub(object):
+    """For admins: the named keys of a server. docs/security.md says which role may make which call. If several servers
+    share θ, only the coordinator has this service.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.AddKey = channel.unary_unary(
+                '/paramserver.v1.KeyService/AddKey',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.AddKeyRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.AddKeyResponse.FromString,
+                _registered_method=True)
+        self.ListKeys = channel.unary_unary(
+                '/paramserver.v1.KeyService/ListKeys',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.ListKeysRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ListKeysResponse.FromString,
+                _registered_method=True)
+        self.RevokeKey = channel.unary_unary(
+                '/paramserver.v1.KeyService/RevokeKey',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.RevokeKeyRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.RevokeKeyResponse.FromString,
+                _registered_method=True)
+
+
+class KeyServiceServicer(object):
+    """For admins: the named keys of a server. docs/security.md says which role may make which call. If several servers
+    share θ, only the coordinator has this service.
+    """
+
+    def AddKey(self, request, context):
+        """Makes a key, and returns when its entry is on disk. INVALID_ARGUMENT: the name or the role is invalid, the name is
+        taken, or the server cannot save the list.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListKeys(self, request, context):
+        """Returns the newest key of each name, without secrets.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RevokeKey(self, request, context):
+        """Refuses a key from now on, and ends its open calls with PERMISSION_DENIED. The request can be repeated.
+        INVALID_ARGUMENT: there is no such key. DATA_LOSS: the key is revoked, but a restart would undo this.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_KeyServiceServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'AddKey': grpc.unary_unary_rpc_method_handler(
+                    servicer.AddKey,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.AddKeyRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.AddKeyResponse.SerializeToString,
+            ),
+            'ListKeys': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListKeys,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ListKeysRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.ListKeysResponse.SerializeToString,
+            ),
+            'RevokeKey': grpc.unary_unary_rpc_method_handler(
+                    servicer.RevokeKey,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.RevokeKeyRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.RevokeKeyResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'paramserver.v1.KeyService', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('paramserver.v1.KeyService', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class KeyService(object):
+    """For admins: the named keys of a server. docs/security.md says which role may make which call. If several servers
+    share θ, only the coordinator has this service.
+    """
+
+    @staticmethod
+    def AddKey(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/paramserver.v1.KeyService/AddKey',
+            paramserver_dot_v1_dot_paramserver__pb2.AddKeyRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.AddKeyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListKeys(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/paramserver.v1.KeyService/ListKeys',
+            paramserver_dot_v1_dot_paramserver__pb2.ListKeysRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.ListKeysResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RevokeKey(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/paramserver.v1.KeyService/RevokeKey',
+            paramserver_dot_v1_dot_paramserver__pb2.RevokeKeyRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.RevokeKeyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
 class PartitionServiceStub(object):
     """For the coordinator, if several servers share θ. The other servers are its followers and carry out its commands. Each
     server holds one partition of θ.

@@ -47,6 +47,9 @@ class Context:
     async def abort(self, code: grpc.StatusCode, details: str) -> None:
         raise Refused(code, details)
 
+    def auth_context(self) -> dict[str, list[bytes]]:
+        return {}
+
     def peer(self) -> str:
         return "ipv4:127.0.0.1:50051"
 

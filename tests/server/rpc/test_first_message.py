@@ -18,6 +18,9 @@ class Silent:
 
     code: grpc.StatusCode | None = None
 
+    def auth_context(self) -> dict[str, list[bytes]]:
+        return {}
+
     def peer(self) -> str:
         return "unix:"
 

@@ -53,13 +53,23 @@ def test_a_client_without_a_key_is_told_where_to_get_it() -> None:
         security.own_key()
 
 
-def test_a_key_that_cannot_be_stored_holds_for_the_process_and_its_children(
-    home: Path, monkeypatch: pytest.MonkeyPatch
+def test_a_key_that_cannot_be_saved_is_an_error(home: Path) -> None:
+    (home / "config").write_text("a file where the folder should be")
+    for ensure in (security.ensure_key, security.ensure_server_key):
+        with pytest.raises(RequestError, match=r"cannot be saved in .*config/paramserver/key: .* PARAMSERVER_KEY_FILE"):
+            ensure()
+    assert security.KEY_VARIABLE not in os.environ
+
+
+def test_a_local_run_needs_no_saved_key(
+    home: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     (home / "config").write_text("a file where the folder should be")
-    security.ensure_key()
-    assert security.own_key() is not None
-    assert os.environ[security.KEY_VARIABLE]
+    monkeypatch.setenv(security.RUN_VARIABLE, security.new_key())
+    security.ensure_server_key()
+    security.ensure_signing_key()
+    assert security.is_signed("mine", security.sign("mine"))
+    assert "a new key cannot be saved" in caplog.text
     monkeypatch.delenv(security.KEY_VARIABLE)
 
 

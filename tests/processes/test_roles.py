@@ -1,0 +1,346 @@
+"""Named keys against real servers: the table of permissions, revocation, and forgeries."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from cryptography.hazmat.primitives.serialization import Encoding
+from grpc_health.v1 import health_pb2
+from grpc_reflection.v1alpha import reflection_pb2
+
+from paramserver import Client, LocalCluster
+from paramserver.client.launch.launcher import Launcher
+from paramserver.server.rpc.permissions import PERMISSIONS, check_role
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1.paramserver_pb2_grpc import KeyServiceStub
+from paramserver.wire.errors import NotAllowed, RequestError
+from paramserver.wire.security import certificates, keys
+from paramserver.wire.security.certificates import FOREVER, TLS_NAME, Certificate
+from paramserver.wire.security.named_keys import ROLES, new_named_key, read_named_key
+from paramserver.wire.transport.grpc_channels import open_channel
+from tests.processes.cluster import DEADLINE_S, Cluster, Control, until
+from tests.processes.test_strangers import MARKED
+from tests.processes.test_training_processes import data, job
+
+METHODS = [
+    f"/{service.full_name}/{method.name}"
+    for file in (pb.DESCRIPTOR, health_pb2.DESCRIPTOR, reflection_pb2.DESCRIPTOR)
+    for service in file.services_by_name.values()
+    for method in service.methods
+]
+STATUS = "/paramserver.v1.ControlService/Status"
+#: Newer releases of gRPC declare this call, but do not implement it.
+UNLISTED = "/grpc.health.v1.Health/List"
+DENIED = grpc.StatusCode.PERMISSION_DENIED
+UNSAVED = {"server": {"durability": "none"}}
+
+#: Each process computes 20 gradients, and then waits until the test creates the file `open`.
+GATED = """
+import os
+import time
+from paramserver.tabular.models.linear import LinearRegression
+
+class Gated(LinearRegression):
+    calls = 0
+
+    def loss_and_grad(self, params, batch):
+        Gated.calls += 1
+        while Gated.calls > 20 and not os.path.exists("open"):
+            time.sleep(0.01)
+        return super().loss_and_grad(params, batch)
+"""
+
+
+@contextmanager
+def using(key: str) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(keys.KEY_VARIABLE, key)
+        yield
+
+
+def key_service(control: Control) -> Any:
+    return KeyServiceStub(control.channel)  # type: ignore[no-untyped-call]
+
+
+def add(control: Control, name: str, role: str, replace: bool = False) -> str:
+    request = pb.AddKeyRequest(name=name, role=role, replace=replace)
+    return str(key_service(control).AddKey(request, timeout=DEADLINE_S).key)
+
+
+def revoke(control: Control, name: str) -> None:
+    key_service(control).RevokeKey(pb.RevokeKeyRequest(name=name), timeout=DEADLINE_S)
+
+
+def call(channel: grpc.Channel, method: str) -> tuple[grpc.StatusCode, str]:
+    """Send an empty message, which is valid for every RPC; return how the call begins or ends."""
+    replies: Any = channel.stream_stream(method)(iter([b""]), timeout=DEADLINE_S)
+    try:
+        next(replies, None)
+    except grpc.RpcError as error:
+        return error.code(), error.details() or ""
+    finally:
+        replies.cancel()
+    return grpc.StatusCode.OK, ""
+
+
+def status_with(key: str, address: str) -> tuple[grpc.StatusCode, str]:
+    with using(key), open_channel(address, [("grpc.use_local_subchannel_pool", 1)]) as channel:
+        return call(channel, STATUS)
+
+
+def start_servers(cluster: Cluster, count: int) -> list[Control]:
+    """Start a coordinator with a state directory, and its followers; return the coordinator first."""
+    followers = [
+        cluster.server("127.0.0.1:0", "--partition", f"{number}/{count}", "--state", f"state-{number}")
+        for number in range(1, count)
+    ]
+    peers = ["--partition", f"0/{count}", "--peers", ",".join(each.address for each in followers)] if followers else []
+    first = cluster.server("127.0.0.1:0", "--state", "state", *peers)
+    first.when_open()
+    return [first, *followers]
+
+
+def documented() -> dict[str, dict[str, bool]]:
+    """Return the table of docs/security.md: for each method, whether each kind of key may call it."""
+    text = (Path(__file__).parents[2] / "docs/security.md").read_text(encoding="utf-8")
+    header, _, *rows = text[text.index("| calls |") :].partition("\n\n")[0].splitlines()
+    columns, table = header.strip("| ").split(" | ")[1:], {}
+    for row in rows:
+        calls, *cells = row.strip("| ").split(" | ")
+        service, *names = re.findall(r"`(\w+)`", calls)
+        for name in names:
+            (method,) = (each for each in METHODS if each.endswith(f".{service}/{name}"))
+            table[method] = {column: cell != "no" for column, cell in zip(columns, cells, strict=True)}
+    return table
+
+
+def test_every_rpc_allows_exactly_the_roles_in_the_documented_table(cluster: Cluster) -> None:
+    table = documented()
+    assert table.keys() == PERMISSIONS.keys() == {*METHODS} - {UNLISTED}
+    servers = start_servers(cluster, 2)
+    all_keys = {role: add(servers[0], f"a-{role}", role) for role in ROLES}
+    until(lambda: status_with(all_keys["admin"], servers[1].address)[0] is grpc.StatusCode.OK, "the follower's list")
+    for server, missing in zip(servers, ("PartitionService", "LoopService"), strict=True):
+        for role, key in (all_keys | {"server's key": keys.encoded_key()}).items():
+            with using(key), open_channel(server.address) as channel:
+                for method in (each for each in METHODS if missing not in each):
+                    code, details = call(channel, method)
+                    assert code.name in ("OK", "NOT_FOUND", "INVALID_ARGUMENT", "FAILED_PRECONDITION", DENIED.name)
+                    if method == UNLISTED:
+                        assert "no key may call" in details
+                        continue
+                    assert (code is not DENIED) == table[method][role], (role, method, details)
+                    if code is DENIED:
+                        assert re.fullmatch(rf"the key a-{role} has the role {role}, but \w+ needs the .+", details)
+
+
+def test_an_rpc_that_is_missing_from_the_table_is_refused_even_to_the_servers_key() -> None:
+    with pytest.raises(NotAllowed, match="no key may call"):
+        check_role(None, "/paramserver.v1.ControlService/Shutdown")
+
+
+@pytest.mark.parametrize(("transport", "count"), [("auto", 1), ("grpc", 1), ("stream", 2)])
+def test_a_revoked_worker_is_disconnected_and_the_job_ends_with_the_same_bits(
+    cluster: Cluster, transport: str, count: int
+) -> None:
+    data(cluster.folder)
+    (cluster.folder / "gated.py").write_text(GATED, encoding="utf-8")
+    servers = start_servers(cluster, count)
+    control, workers = servers[0], {}
+    all_keys = {name: add(control, name, "worker") for name in ("lent", "kept")}
+    for name, key in all_keys.items():
+        with using(key):
+            addresses = ",".join(each.address for each in servers)
+            workers[name] = cluster.start("worker", "--server", addresses, "--name", name, "--transport", transport)
+    control.joined(*workers)
+    tables = job(task__use="gated.py:Gated", train__steps=60) | {"server": {"partitions": count}}
+    control.submit(tables)
+    control.when(lambda status: status.version >= 3)
+
+    revoke(control, "lent")
+    until(lambda: "worker lent is gone: its key lent is no longer valid" in cluster.logs(), "the end of its stream")
+    for server in servers:
+        until(lambda at=server.address: "was revoked" in status_with(all_keys["lent"], at)[1], "the refusal")  # type: ignore[misc]
+    assert control.running()
+    (cluster.folder / "open").touch()
+    assert workers["lent"].wait(DEADLINE_S) == 2
+    assert "error: the key lent (role worker) was revoked: ask an admin for a new key" in cluster.logs()
+    assert "key lent (role worker) was revoked by admin, 127.0.0.1:" in cluster.logs()
+    assert control.finish().state == "done"
+    disturbed = control.bits()
+    control.train(tables)
+    assert control.bits() == disturbed
+
+
+def test_revoking_ends_the_open_streams_of_that_key_and_of_no_other(cluster: Cluster) -> None:
+    (control,) = start_servers(cluster, 1)
+    alice, bob = add(control, "alice", "admin"), add(control, "bob", "viewer")
+    # A job without workers never ends.
+    control.submit(job())
+    with using(alice), Client(control.address, DEADLINE_S) as revoked, using(bob), Client(control.address) as other:
+        streams = [client._control.Watch(pb.WatchRequest(), timeout=DEADLINE_S) for client in (revoked, other)]
+        for stream in streams:
+            next(stream)
+        revoke(control, "alice")
+        with pytest.raises(grpc.RpcError, match=r"the key alice \(role admin\) was revoked") as ended:
+            list(streams[0])
+        assert ended.value.code() is DENIED
+        control.stub.Stop(pb.StopRequest(), timeout=DEADLINE_S)
+        assert list(streams[1])[-1].status.state == pb.JOB_STATE_STOPPED
+
+
+def test_a_revoked_key_gets_no_more_of_a_pull_that_it_has_begun(cluster: Cluster) -> None:
+    data(cluster.folder)
+    # Much more than gRPC and TCP buffer.
+    (cluster.folder / "wide.py").write_text(MARKED.replace("50_000", "12_000_000"), encoding="utf-8")
+    (control,) = start_servers(cluster, 1)
+    cluster.workers(control, "w")
+    control.train(job(task__use="wide.py:Marked", data__shards=1, train__steps=1, train__dtype="float32") | UNSAVED)
+    with using(add(control, "alice", "admin")), Client(control.address) as client:
+        pull = client._control.Pull(pb.PullRequest(), timeout=DEADLINE_S)
+        next(pull)
+        revoke(control, "alice")
+        with pytest.raises(grpc.RpcError, match="was revoked"):
+            list(pull)
+
+
+def test_a_wrong_role_is_not_retried_and_is_logged_once(cluster: Cluster) -> None:
+    (control,) = start_servers(cluster, 1)
+    with using(add(control, "screen", "viewer")):
+        status, said = cluster.run("worker", "--server", control.address)
+        with Client(control.address, DEADLINE_S) as client:
+            for _ in range(3):
+                with pytest.raises(NotAllowed, match="Stop needs the role member or admin"):
+                    client.stop()
+    assert status == 2
+    assert "the key screen has the role viewer, but Train needs the role worker, member or admin" in said
+    assert cluster.logs().count("was refused: the key screen has the role viewer, but Stop") == 1
+
+
+def test_keys_and_revocations_survive_a_kill_and_a_name_can_be_given_out_again(cluster: Cluster) -> None:
+    (control,) = start_servers(cluster, 1)
+
+    def key(*arguments: str) -> tuple[int, str]:
+        return cluster.run("client.cli", "key", *arguments, "--server", control.address)
+
+    file = cluster.folder / "viewer/key"
+    screen = ("add", "screen", "--role", "viewer", "--replace", "--file", str(file))
+    assert key(*screen)[0] == 0
+    first = file.read_text()
+    (old,) = re.findall(r"^alice:member:\S+$", key("add", "alice", "--role", "member")[1], re.MULTILINE)
+    assert "there is already a key alice" in key("add", "alice", "--role", "admin")[1]
+    assert key("revoke", "alice") == (0, "the key alice is revoked\n")
+    control.process.kill()
+    control.process.wait()
+
+    (control,) = start_servers(cluster, 1)
+    listed = [(each["name"], each["role"], each["state"]) for each in json.loads(key("list", "--json")[1])["keys"]]
+    assert listed == [("alice", "member", "revoked"), ("screen", "viewer", "valid")]
+    assert key(*screen)[0] == 0
+    assert file.read_text() == first
+    assert status_with(first, control.address)[0] is grpc.StatusCode.OK
+    assert status_with(add(control, "alice", "member"), control.address)[0] is grpc.StatusCode.OK
+    assert "was revoked" in status_with(old, control.address)[1]
+
+    # Another server with the same key of its own knows nothing of revocations.
+    other = cluster.server()
+    assert "is not in the list of this server" in status_with(old, other.address)[1]
+    with pytest.raises(grpc.RpcError, match="--state DIR"):
+        add(other, "alice", "member")
+
+
+def test_named_keys_end_with_the_servers_old_key(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(keys.KEY_VARIABLE)
+    monkeypatch.setenv(keys.FILE_VARIABLE, str(cluster.folder / "key"))
+    (control,) = start_servers(cluster, 1)
+    old = add(control, "alice", "member")
+    keys.change_key()
+    new = add(control, "bob", "member")
+    listed = cluster.run("client.cli", "key", "list", "--server", control.address)[1]
+    assert re.search(r"alice +member +outdated .*\nbob +member +valid", listed)
+    assert {status_with(key, control.address)[0] for key in (old, new)} == {grpc.StatusCode.OK}
+    keys.old_key_file().unlink()
+    assert status_with(new, control.address)[0] is grpc.StatusCode.OK
+    with using(old), Client(control.address) as client, pytest.raises(RequestError, match="has made your key alice"):
+        client.status()
+
+
+def _shown(own: Certificate, address: str) -> grpc.StatusCode:
+    credentials = grpc.ssl_channel_credentials(own.authority, own.private_key, own.certificate)
+    with grpc.secure_channel(address, credentials, [("grpc.ssl_target_name_override", TLS_NAME)]) as channel:
+        return call(channel, STATUS)[0]
+
+
+def test_forged_keys_are_refused(cluster: Cluster) -> None:
+    (control,) = start_servers(cluster, 1)
+    text = add(control, "alice", "viewer")
+    key, carol = read_named_key(text, ""), read_named_key(add(control, "carol", "member"), "")
+    assert _shown(key.certificate, control.address) is grpc.StatusCode.OK
+
+    for changed in (text.replace("viewer", "member", 1), text.replace("alice", "carol", 1), text[:-9]):
+        with pytest.raises(RequestError, match="is incomplete or was changed"):
+            read_named_key(changed, "")
+
+    # A forger does not use that check, and knows the subject of another valid key.
+    server_key = keys.own_key()
+    assert server_key is not None
+    own, authority = certificates.issue(server_key, str(key.holder), key.secret)
+    private_key = certificates._private_key(key.secret, certificates._OF_HOLDER)
+    forgeries = [
+        certificates.read_issued(key.secret, own.replace(str(key.holder).encode(), subject.encode()), authority)[1]
+        for subject in (str(carol.holder), str(key.holder._replace(role="member")))
+    ]
+    self_made = read_named_key(new_named_key(os.urandom(32), carol.holder), "").certificate
+    forgeries += [self_made, certificates.certificate_for(key.secret)]
+    signed_by_holder = certificates._sign(private_key, TLS_NAME, private_key, FOREVER).public_bytes(Encoding.PEM)
+    forgeries.append(key.certificate._replace(certificate=signed_by_holder + key.certificate.certificate))
+    for forged in forgeries:
+        trusting = forged._replace(authority=key.certificate.authority)
+        assert _shown(trusting, control.address) is grpc.StatusCode.UNAVAILABLE
+
+
+def test_a_named_key_cannot_act_as_a_server(cluster: Cluster) -> None:
+    (control,) = start_servers(cluster, 1)
+    text, other = add(control, "alice", "admin"), add(control, "bob", "member")
+    with using(text):
+        status, said = cluster.run("server", "--listen", "127.0.0.1:0")
+    assert status == 2
+    assert "your key alice is a named key, which can use a server but cannot run one" in said
+    own, false = read_named_key(text, "").certificate, grpc.server(ThreadPoolExecutor(1))
+    port = false.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(own.private_key, own.certificate)]))
+    address = f"127.0.0.1:{port}"
+    false.start()
+    try:
+        # A client that had accepted this server would get UNIMPLEMENTED.
+        for key in (other, keys.encoded_key()):
+            assert status_with(key, address)[0] is grpc.StatusCode.UNAVAILABLE
+    finally:
+        false.stop(None).wait()
+
+
+def test_a_user_with_only_a_named_key_can_sign_and_run_local_servers(cluster: Cluster) -> None:
+    (control,) = start_servers(cluster, 1)
+    alice, bob = add(control, "alice", "worker"), add(control, "bob", "worker")
+    with using(alice):
+        signature = keys.sign("model")
+        assert keys.is_signed("model", signature)
+        with LocalCluster(workers=1) as local, Client(local.address, DEADLINE_S) as client:
+            assert client.status().state == "idle"
+        # An empty key asks for the user's, as `paramserver launch` does.
+        with (
+            Launcher([sys.executable], 0, cluster.folder / "run", key="") as launcher,
+            Client(launcher.address, DEADLINE_S) as client,
+        ):
+            assert client.status().state == "idle"
+    with using(bob):
+        assert not keys.is_signed("model", signature)
