@@ -125,7 +125,7 @@ class Launcher:
             ensure_signing_key()
             if not self._key and named_key() is not None:
                 # A named key cannot run a server. This key stays the same when the run is started again.
-                self._key = derive_key(f"launch in {self._folder.resolve()}")
+                self._key = derive_key(f"launch in {self._folder and self._folder.resolve()}")
         self._thread.start()
         try:
             self._is_ready.wait()
