@@ -14,7 +14,6 @@ from typing import Any
 
 import grpc
 import pytest
-from cryptography.hazmat.primitives.serialization import Encoding
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
@@ -302,8 +301,12 @@ def test_forged_keys_are_refused(cluster: Cluster) -> None:
     ]
     self_made = read_named_key(new_named_key(os.urandom(32), carol.holder), "").certificate
     forgeries += [self_made, certificates.certificate_for(key.secret)]
-    signed_by_holder = certificates._sign(private_key, TLS_NAME, private_key, FOREVER).public_bytes(Encoding.PEM)
-    forgeries.append(key.certificate._replace(certificate=signed_by_holder + key.certificate.certificate))
+    # The holder acts as an authority below the real one.
+    second = certificates._private_key(os.urandom(32), certificates._OF_HOLDER)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(certificates, "_AUTHORITY", str(key.holder))
+        below = certificates._as_pem(second, [certificates._sign(private_key, TLS_NAME, second, FOREVER)], [])
+    forgeries.append(below._replace(certificate=below.certificate + key.certificate.certificate))
     for forged in forgeries:
         trusting = forged._replace(authority=key.certificate.authority)
         assert _shown(trusting, control.address) is grpc.StatusCode.UNAVAILABLE
