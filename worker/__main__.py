@@ -8,7 +8,6 @@ import logging
 import math
 import os
 import signal
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -19,7 +18,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.security.keys import FILE_VARIABLE, use_no_key
 from paramserver.wire.system.cores import automatic_processes
-from paramserver.wire.system.logs import log_to_stderr
+from paramserver.wire.system.logs import add_log_format, log_to_stderr, report_error
 from paramserver.wire.system.signals import exit_now
 from paramserver.wire.transport.address import DEFAULT_SERVER, addresses_of
 from paramserver.wire.transport.malloc import keep_freed_memory
@@ -108,12 +107,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         "only on the server's machine; stream: TCP; grpc: gRPC",
     )
     parser.add_argument("--insecure", action="store_true", help="connect to a server that was started with --insecure")
+    add_log_format(parser)
     arguments = parser.parse_args(argv)
     if arguments.connect_timeout is None:
         arguments.connect_timeout = ONCE_S if arguments.once else math.inf
     if not arguments.connect_timeout >= 0:
         parser.error(f"--connect-timeout {arguments.connect_timeout:g}: it must be 0 or more")
-    log_to_stderr()
+    log_to_stderr(arguments.log_format)
     accepts, pinned = arguments.shards
     ends: list[pb.JobEnded] = []
 
@@ -146,13 +146,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         with only_the_main_thread_starts():
             asyncio.run(work_until_signalled(lambda: addresses_of(server), worker_session, arguments.connect_timeout))
     except ParamserverError as error:
-        print(f"error: {error}", file=sys.stderr)
+        report_error(str(error))
         return exit_status(error)
     if arguments.once and not ends:
         # A scheduler that has stopped this worker should start another one.
         return 128 + signal.SIGTERM
     if arguments.once and ends[-1].status not in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED):
-        print(f"error: job {ends[-1].job_id}: {ends[-1].reason}", file=sys.stderr)
+        report_error(f"job {ends[-1].job_id}: {ends[-1].reason}")
         return 1
     return 0
 

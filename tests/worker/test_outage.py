@@ -92,7 +92,7 @@ def test_only_once_or_a_timeout_limits_the_wait(
         given.append(patience_s)
 
     monkeypatch.setattr(command, "work_until_signalled", work)
-    monkeypatch.setattr(command, "log_to_stderr", lambda: None)
+    monkeypatch.setattr(command, "log_to_stderr", lambda _format: None)
     monkeypatch.setattr(command, "keep_freed_memory", lambda: None)
     command.main(["--unrestricted", *options])
     assert given == [patience_s]

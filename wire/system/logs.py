@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import argparse
+import json
 import logging
+import math
 import os
 import sys
+import threading
+from datetime import UTC, datetime
 from types import TracebackType
 
 from paramserver.wire.security.printable import printable
+
+log = logging.getLogger(__name__)
 
 #: What `warn_once` has logged.
 _logged: set[str] = set()
@@ -25,12 +32,67 @@ class _OneLine(logging.Formatter):
         return "\n".join(f"  {printable(line)}" for line in super().formatException(ei).split("\n"))
 
 
-def log_to_stderr() -> None:
+class _Json(logging.Formatter):
+    """Writes each record as one JSON object in ASCII, including its traceback and the fields of `event`."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        line = {"time": at, "level": record.levelname.lower(), "logger": record.name, "message": record.getMessage()}
+        fields = getattr(record, "fields", None)
+        for key, value in fields.items() if isinstance(fields, dict) else ():
+            # JSON has no NaN and no infinity.
+            line.setdefault(key, str(value) if isinstance(value, float) and not math.isfinite(value) else value)
+        if record.exc_info:
+            line["traceback"] = self.formatException(record.exc_info)
+        return json.dumps(line, default=str)
+
+
+def add_log_format(parser: argparse.ArgumentParser) -> None:
+    """Add the option whose value `log_to_stderr` takes."""
+    parser.add_argument(
+        "--log-format",
+        choices=("text", "json"),
+        default="text",
+        help="format of the log on stderr; json writes one object per line (default: %(default)s)",
+    )
+
+
+def log_to_stderr(log_format: str = "text") -> None:
     """Write the log of this process to stderr. Text from other processes cannot pretend to be a record."""
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(_OneLine("%(asctime)s %(levelname)s %(name)s %(message)s"))
+    is_json = log_format == "json"
+    handler.setFormatter(_Json() if is_json else _OneLine("%(asctime)s %(levelname)s %(name)s %(message)s"))
     logging.basicConfig(level=logging.INFO, handlers=[handler])
     quiet_grpc()
+    if is_json:
+        _divert_to_log()
+
+
+def log_format() -> str:
+    """Return the format of this process's log, for the processes that it starts."""
+    return "json" if any(isinstance(each.formatter, _Json) for each in logging.root.handlers) else "text"
+
+
+def report_error(message: str) -> None:
+    """Write the error with which a program ends."""
+    if log_format() == "json":
+        log.critical("%s", message)
+    else:
+        print(f"error: {message}", file=sys.stderr)
+
+
+def _divert_to_log() -> None:
+    """Log what Python would write to stderr directly, and silence gRPC's C library, which cannot be diverted."""
+
+    def log_uncaught(error: BaseException | None, level: int = logging.ERROR) -> None:
+        log.log(level, "uncaught %s: %s", type(error).__name__, error, exc_info=error)
+
+    logging.captureWarnings(True)
+    sys.excepthook = lambda _type, error, _traceback: log_uncaught(error, logging.CRITICAL)
+    threading.excepthook = lambda failure: log_uncaught(failure.exc_value)
+    sys.unraisablehook = lambda failure: log_uncaught(failure.exc_value)
+    if os.environ["GRPC_VERBOSITY"] == "ERROR":
+        os.environ["GRPC_VERBOSITY"] = "NONE"
 
 
 def event(name: str, **fields: str | float) -> dict[str, object]:

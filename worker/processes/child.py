@@ -1,4 +1,4 @@
-"""A computing process: `python -m paramserver.worker.processes.child DESCRIPTOR` answers the calls of its worker."""
+"""A computing process, which answers the calls of its worker. Its arguments are a descriptor and the log format."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ def _serve(connection: Connection) -> None:
 
 def main() -> int:
     """Answer calls until the worker ends."""
-    log_to_stderr()
+    log_to_stderr(*sys.argv[2:])
     keep_freed_memory()
     # As in a worker with one process, the user's code runs in a second thread.
     with only_the_main_thread_starts(), single_threaded_blas():

@@ -22,6 +22,7 @@ from paramserver.wire.errors import ModelError, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.system import parent_death
+from paramserver.wire.system.logs import log_format
 from paramserver.wire.tensors.embeddings import Keys, Table
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport import shared_memory
@@ -54,7 +55,7 @@ class ComputingProcess:
     def _start(self) -> None:
         own, other = socket.socketpair()
         with other:
-            module = "paramserver.worker.processes.child", str(other.fileno())
+            module = "paramserver.worker.processes.child", str(other.fileno()), log_format()
             self.process = subprocess.Popen(
                 [sys.executable, "-P", str(parent_death.__file__), str(os.getpid()), *module],
                 stdin=subprocess.DEVNULL,
