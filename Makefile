@@ -10,7 +10,7 @@ PROTO := protos/paramserver/v1
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-all oldest accounting simulate long machines compose kubernetes bench network memory clicks durability peers frameworks experiments chaos kills large-csv leaks soak check lint types proto check-proto clean
+.PHONY: help setup demo test test-all oldest accounting simulate long machines compose kubernetes monitoring bench network memory clicks durability peers frameworks experiments chaos kills large-csv leaks soak check lint types proto check-proto clean
 
 help: ## show the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
@@ -59,7 +59,7 @@ long: $(READY) ## the tests that take long: planted errors, every feature over e
 	$(BIN)/python -m pytest $(PARALLEL) -m long
 
 test-all: $(READY) ## `test` and `long` in one run
-	$(BIN)/python -m pytest $(PARALLEL) -m 'not (machines or compose or kubernetes)'
+	$(BIN)/python -m pytest $(PARALLEL) -m 'not (machines or compose or kubernetes or monitoring)'
 
 machines: $(READY) ## the same bits on 1 to 3 machines, with every codec and three kinds of kill (some minutes)
 	$(BIN)/python -m pytest -m machines tests/machines
@@ -71,6 +71,9 @@ compose: $(READY) ## interrupt and continue jobs in Docker Compose; needs a Dock
 kubernetes: $(READY) ## examples/kubernetes with evictions and mistakes; needs a cluster that can pull IMAGE (ten minutes)
 	$(if $(IMAGE),,$(error name an image of this repository that the cluster can pull: make kubernetes IMAGE=NAME:TAG))
 	IMAGE=$(IMAGE) $(BIN)/python -m pytest -m kubernetes tests/containers
+
+monitoring: $(READY) ## the metrics and the alerts in a real Prometheus; needs prometheus and promtool (under a minute)
+	$(BIN)/python -m pytest -m monitoring tests/monitoring
 
 bench: $(READY) ## time rounds beside other programs, for docs/performance.md (under ten minutes on an idle machine)
 	$(BIN)/python -m benchmarks --write

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import logging
-import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -15,7 +14,7 @@ from paramserver.server.app import serve
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.job.methods import Loader, load_nothing
 from paramserver.wire.security.keys import ensure_key, use_no_key
-from paramserver.wire.system.logs import log_to_stderr
+from paramserver.wire.system.logs import add_log_format, log_to_stderr, report_error
 from paramserver.wire.system.signals import exit_now
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.address import DEFAULT_SERVER
@@ -72,6 +71,13 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
         metavar="PORT",
         help="port for the faster connection that workers use for tensors (default: any free port)",
     )
+    parser.add_argument(
+        "--metrics",
+        default="",
+        metavar="HOST:PORT",
+        help="serve /metrics for Prometheus and /health at this address, over plain HTTP and without a key",
+    )
+    add_log_format(parser)
     if loader is not None:
         parser.add_argument(
             "--base",
@@ -98,7 +104,7 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
         if not arguments.base.is_dir():
             parser.error(f"--base {arguments.base}: no such directory")
         load = loader(arguments.base.absolute(), arguments.unrestricted)
-    log_to_stderr()
+    log_to_stderr(arguments.log_format)
     keep_freed_memory()
     try:
         if arguments.insecure:
@@ -118,10 +124,11 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
                     arguments.data_port,
                     arguments.advertise,
                     load,
+                    arguments.metrics,
                 )
             )
     except ParamserverError as error:
-        print(f"error: {error}", file=sys.stderr)
+        report_error(str(error))
         return exit_status(error)
     return 0
 

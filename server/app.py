@@ -10,6 +10,7 @@ import resource
 import time
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
@@ -45,6 +46,9 @@ from paramserver.wire.transport.address import (
 )
 from paramserver.wire.transport.data_channel import MAX_BYTES
 from paramserver.wire.transport.grpc_channels import PINGS, add_port
+
+if TYPE_CHECKING:
+    from paramserver.server.monitoring.metrics_port import MetricsPort
 
 log = logging.getLogger(__name__)
 
@@ -92,6 +96,7 @@ async def serve(
     data_port: int = 0,
     advertise: str = "",
     load: Loader = load_nothing,
+    metrics: str = "",
 ) -> None:
     """Serve until a signal ends the process, see `signals`.
 
@@ -105,9 +110,10 @@ async def serve(
         data_port: port for faster connections of workers, or 0 for any free one. A Unix socket has none.
         advertise: host at which others reach the server, if it is not the one in `listen`.
         load: loads the user's methods that jobs name.
+        metrics: `host:port` for /metrics and /health; empty for no such port.
 
     Raises:
-        RequestError: if the address cannot be bound, or the state directory cannot be used.
+        RequestError: if an address cannot be bound, or the state directory cannot be used.
     """
     logging.getLogger("grpc._cython.cygrpc").addFilter(is_news)
     if fault := fault_of(listen, lowest_port=0):
@@ -125,6 +131,7 @@ async def serve(
     # Bind before opening the state directory, so that a server that cannot listen leaves it unchanged.
     port = _bind_again(server, listen, None if state is None else state / PORT_FILE) or _bind(server, listen)
     channels = _open_data_port(listen, data_port)
+    metrics_port = await _bind_metrics(metrics) if metrics else None
     if address_file is not None:
         # A file left by a killed server would signal readiness too early. If removing it fails, so will writing it.
         with contextlib.suppress(OSError):
@@ -144,6 +151,8 @@ async def serve(
     address = listen if listen.startswith("unix:") else f"{listen.rsplit(':', 1)[0]}:{port}"
     advertised = join_address(advertise, port) if advertise else reached_at(address)
     log.info("listening on %s", address)
+    if metrics_port is not None:
+        await metrics_port.start(jobs)
     if not address.startswith("unix:") and is_loopback(address):
         log.info("only this machine can reach %s; for others listen on 0.0.0.0:%d", address, port)
     elif not address.startswith("unix:"):
@@ -166,6 +175,8 @@ async def serve(
     if calling is not None:
         calling.cancel()
     log.info("stopping")
+    if metrics_port is not None:
+        metrics_port.close()
     await health.enter_graceful_shutdown()
     jobs.end_streams()
     await server.stop(GRACE_S)
@@ -265,6 +276,14 @@ def _bind_again(server: grpc.aio.Server, listen: str, file: Path | None) -> int:
         return add_port(server, f"{host}:{int(file.read_text(encoding='ascii'))}")
     except (OSError, ValueError, RuntimeError):
         return 0
+
+
+async def _bind_metrics(address: str) -> MetricsPort:
+    # Most servers have no metrics, and start sooner without the library.
+    from paramserver.server.monitoring.metrics_port import MetricsPort
+
+    await (port := MetricsPort()).bind(address)
+    return port
 
 
 def _open_data_port(listen: str, port: int) -> DataPort | None:

@@ -34,7 +34,7 @@ ALLOWED = {
 INTERFACES = ("paramserver.client.cli", "paramserver.tabular.estimators")
 
 #: The subpackages of the server from top to bottom. Each imports only from those below it.
-SERVER_LAYERS = ("rpc", "follower", "controller", "storage", "partition", "engine")
+SERVER_LAYERS = ("monitoring", "rpc", "follower", "controller", "storage", "partition", "engine")
 
 #: Modules of the server that only decide, besides those in `engine`.
 PURE = ("controller.arrivals", "follower.follower_engine")

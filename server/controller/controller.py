@@ -28,6 +28,7 @@ from paramserver.server.partition.noise import Noise
 from paramserver.server.partition.norms import needs_norm, sum_of_squares
 from paramserver.server.partition.partition import Partition, log_failure
 from paramserver.server.partition.store import Frozen, Store
+from paramserver.server.partition.totals import Totals
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.snapshot import Parameters, Snapshot
 from paramserver.server.storage.snapshot_transfer import chunks
@@ -127,6 +128,7 @@ class Controller:
         self.stats, self.moments = start.stats, start.moments
         self.history = History.of(start.history, start.validations) if start.history else History()
         self.timeline = Timeline()
+        self._totals = Totals()
         #: None if gradients are not logged.
         self.wal: WriteAheadLog | None = None
         #: Called whenever an event has been handled.
@@ -155,6 +157,10 @@ class Controller:
         self._now = clock()
         #: The record of the write-ahead log that is being counted again.
         self._replaying: Record | None = None
+
+    def add_to(self, totals: Totals) -> None:
+        """Add all further steps, examples and seconds to the totals of a server."""
+        self._totals, self.engine.seconds = totals, totals.seconds
 
     def _methods_of(self, job: Job) -> Methods:
         return resolve(job, self._load)
@@ -354,8 +360,18 @@ class Controller:
                 # A worker that rejoins under the same name will pull again.
                 self._pulls.discard(worker)
                 self._do(self._handle(event))
+            case ev.Tick():
+                self._do(self._tick())
             case _:
                 self._do(self._handle(event))
+
+    def _tick(self) -> Action[None]:
+        """Let the engine check its deadlines, and log the workers whose leases expire."""
+        alive = [(name, worker) for name, worker in self.engine.workers.items() if worker.alive]
+        yield from self._handle(ev.Tick())
+        for name, worker in alive:
+            if not worker.alive and (session := self.sessions.get(name)) and session.presence is not None:
+                session.presence.fell_silent(self._now - worker.last_seen)
 
     def _decide(self, complete: Sequence[Received], pull: bool) -> Action[None]:
         """Let the engine decide on gradients that all partitions have."""
@@ -561,6 +577,7 @@ class Controller:
                     self.send_work(session, effect)
             case ev.Progress():
                 self.history.record(effect)
+                self._totals.steps += 1
             case ev.Settle(version):
                 # A search keeps all of θ on this server, see `parts_of`.
                 assert self.store is not None
@@ -619,6 +636,7 @@ class Controller:
         if self.wal is not None:
             self.wal.append(update, self._now - self.engine.train_started, store)
         norm = self.partition.apply(update, self._noise())
+        self._totals.examples += sum(c.samples for c in ev.addends(update.gradients))
         for c in update.gradients:
             session = self.sessions.get(c.worker)
             if session is not None and session.join.acknowledge:

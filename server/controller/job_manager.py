@@ -485,6 +485,7 @@ class JobManager(WorkerHost):
         elif directory is None or not run.job.is_loop:
             log.warning("durability is %s", self.durability)
         run.after_event = self._after_event
+        run.add_to(self.totals)
         run.confirm_end()
         self.set_timer()
         self._publish_change()

@@ -153,6 +153,8 @@ class LoopController(Controller):
             samples=sum(c.samples for c in parts),
             saves=bool(self._waiting) or self.clock() >= self._save_at,
         )
+        # Each push counts one sample more than its rows.
+        self._totals.examples -= len(parts)
         return super()._apply(update)
 
     def _work_message(self, grant: ev.Grant, in_step: bool) -> pb.TrainResponse:

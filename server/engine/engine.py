@@ -35,7 +35,7 @@ from paramserver.server.engine.stopping import (
     steps_per_epoch,
     total_steps,
 )
-from paramserver.server.engine.times import DECAY, split_turn
+from paramserver.server.engine.times import DECAY, Seconds, split_turn
 from paramserver.server.engine.validation import VALIDATING_SHARD, Validation
 from paramserver.server.engine.waiting import explain, late_shards, longest_waits, name_of_work
 from paramserver.v1.paramserver_pb2 import Wait
@@ -88,6 +88,8 @@ class Engine:
         self.validation = Validation(job, math.inf)
         self.staleness: Counter[int] = Counter()
         self.samples = 0
+        #: The time of all workers in training, including those that have left. No decision depends on it.
+        self.seconds = Seconds()
         self.loss = math.nan
         self.train_started = math.nan
         self.ended_at = math.nan
@@ -327,6 +329,7 @@ class Engine:
         self._balance.measure(worker, turn, is_training, now)
         if is_training:
             worker.turn_s = now - worker.assigned_at
+            self.seconds.add(turn)
             worker.seconds.add(turn)
             worker.recent.add(turn, DECAY)
 

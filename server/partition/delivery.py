@@ -54,7 +54,9 @@ def send_parameters(session: Session, store: Store, message: pb.TrainResponse) -
     is_shared = session.shares_memory and store.shares_theta
     if is_shared:
         # The worker reads θ and writes at least one gradient.
-        session.shared += 2 * store.layout.whole.size * store.theta.itemsize
+        nbytes = 2 * store.layout.whole.size * store.theta.itemsize
+        session.shared += nbytes
+        session.totals.shared += nbytes
     if is_shared or session.held == store.version:
         session.send(encode(message))
         return
@@ -63,7 +65,9 @@ def send_parameters(session: Session, store: Store, message: pb.TrainResponse) -
     if session.is_full:
         session.give_up()
         return
-    session.sent += store.theta_nbytes if change is None else change.size
+    nbytes = store.theta_nbytes if change is None else change.size
+    session.sent += nbytes
+    session.totals.sent += nbytes
     session.send(*messages)
 
 
@@ -77,5 +81,6 @@ def send_rows(session: Session, pull: pb.PullRows, payload: memoryview, store: S
         reason = f"rows for worker {session.name}, shard {pull.shard}, step {pull.step}: {error}"
         return ev.Misbehaved(session.name, pull.shard, pull.step, reason, error.fault)
     session.sent += rows.nbytes
+    session.totals.sent += rows.nbytes
     session.send(encode(pb.TrainResponse(rows=pb.Rows(number=pull.number)), rows))
     return ev.Heartbeat(session.name)

@@ -74,6 +74,7 @@ def receive_push(
         the chunk is ignored.
     """
     session.received += payload.nbytes
+    session.totals.received += payload.nbytes
     c = _header(session.name, push)
     name = (c.shard, c.term, c.step)
     if push.offset == 0:
@@ -230,6 +231,7 @@ def receive_rows(
 ) -> ev.Event | None:
     """Receive gradients of table rows, which travel ahead of their push; return the event for the engine."""
     session.received += payload.nbytes
+    session.totals.received += payload.nbytes
     if engine.check(session.name, push.shard, push.term, push.step) is not None:
         # The push that follows is refused with the reason.
         return None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 
+from paramserver.server.partition.totals import Totals
 from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError
@@ -29,6 +30,7 @@ class WorkerHost(ABC):
         #: Random id of the current connection between the servers, see `Lead`; empty if there is none.
         self.cluster = b""
         self.sessions: dict[str, Session] = {}
+        self.totals = Totals()
         #: Random bytes in shared memory. A worker proves that it can map this memory by sending them back.
         self.probe = make_probe()
         #: Why the last workers of another protocol version were refused, by name.
@@ -66,6 +68,8 @@ class WorkerHost(ABC):
         elif kind == "heartbeat" and message.heartbeat.fallback:
             session.fallback = message.heartbeat.fallback[:_LONGEST_FALLBACK]
         elif self.sessions.get(session.name) is session:
+            if session.presence is not None and session.presence.is_silent:
+                session.presence.joined()
             if kind == "heartbeat" and message.heartbeat.transfers:
                 self._note_transfer(session, 0.0)
             self._pass_to_run(session, message, payload)

@@ -12,6 +12,8 @@ from typing import Protocol
 from paramserver.server.engine.events import GradientHeader, Grant
 from paramserver.server.partition.embeddings.arriving import Arriving, ArrivingRows
 from paramserver.server.partition.embeddings.tablestore import TableStore
+from paramserver.server.partition.presence import Presence
+from paramserver.server.partition.totals import Totals
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.tensors.layout import Array, Layout
@@ -123,6 +125,10 @@ class Session:
     sent: int = 0
     #: An estimate of the tensor bytes that were exchanged in shared memory.
     shared: int = 0
+    #: The server's sums, which outlast this session and its job.
+    totals: Totals = field(default_factory=Totals)
+    #: None for a worker without a stream, whose coming and going is not logged.
+    presence: Presence | None = None
     #: Answers of one or more messages each. Sessions share the bytes of equal messages.
     _outbox: deque[Sequence[Message]] = field(default_factory=deque)
     #: Bytes that were queued behind others since `_outbox` was last empty.
@@ -217,6 +223,8 @@ class Session:
     def close(self) -> None:
         """End the stream after the queued answers."""
         self.closed = True
+        if self.presence is not None:
+            self.presence.left("the server has ended its stream")
         self._wake_writer()
 
     def _wake_writer(self) -> None:
@@ -225,6 +233,8 @@ class Session:
 
     def give_up(self) -> None:
         """End the stream of a worker that does not read, and discard its queued answers."""
+        if self.presence is not None:
+            self.presence.died("it does not read its messages")
         self._outbox.clear()
         self.close()
         self.cut()

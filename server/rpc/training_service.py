@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import logging
 import os
 from typing import Any
 
 import grpc
 
+from paramserver.server.partition.presence import Presence
 from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
@@ -30,8 +30,6 @@ FIRST_MESSAGE_S = 10.0
 
 #: Seconds for a worker that has left to read the message that is being written.
 WRITE_S = 1.0
-
-log = logging.getLogger(__name__)
 
 SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"].full_name
 
@@ -84,7 +82,7 @@ class TrainingService:
         if not 1 <= len(join.worker) <= 256:
             raise ProtocolError(f"a worker name has 1 to 256 characters, this one {len(join.worker)}")
         self._jobs.check(join)
-        session = Session(join, meter=meter)
+        session = Session(join, meter=meter, totals=self._jobs.totals)
         welcome = pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES, cluster=self._jobs.cluster)
         if self._jobs.probe is not None:
             welcome.probe.pid, welcome.probe.descriptor = os.getpid(), self._jobs.probe.descriptor
@@ -98,14 +96,14 @@ class TrainingService:
         """Read until the worker leaves. A second task writes, so that neither direction waits for the other."""
         writer = asyncio.create_task(_write(session, context))
         writer.add_done_callback(_retrieve)
-        reason, has_joined = "its connection broke", False
+        reason = "its connection broke"
+        session.presence = Presence(session.join, caller(context), session.totals)
         serving = asyncio.current_task()
         assert serving is not None
         session.cut = serving.cancel
         try:
             self._jobs.join(session)
-            has_joined, host, pid = True, session.join.host, session.join.pid
-            log.info("worker %s joined from %s (host %s, process %d)", session.name, caller(context), host, pid)
+            session.presence.joined()
             while (data := await context.read()) is not grpc.aio.EOF:
                 message, payload = decode_worker_message(data)
                 kind = message.WhichOneof("kind")
@@ -119,16 +117,20 @@ class TrainingService:
                         break
                     continue
                 self._jobs.take(session, message, payload)
-            self._jobs.leave(session, reason)
+            self._leave(session, reason)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(WRITE_S), session.writing:
                     writer.cancel()
         finally:
-            self._jobs.leave(session, reason)
-            if has_joined:
-                log.info("worker %s is gone: %s", session.name, reason)
+            self._leave(session, reason)
             writer.cancel()
             session.end()
+
+    def _leave(self, session: Session, reason: str) -> None:
+        if session.presence is not None:
+            # This logs nothing if the worker has sent `Leave`, or the server has closed the session.
+            session.presence.died(reason)
+        self._jobs.leave(session, reason)
 
     async def _move(self, session: Session, token: bytes, identity: str) -> asyncio.Future[str] | None:
         """Switch to a data channel if the worker has connected; return a future for the reason why the worker leaves.
@@ -175,8 +177,10 @@ async def _probe(_request: bytes, _context: Context) -> bytes:
 
 def _note_leave(session: Session, leave: pb.Leave) -> str:
     """Note that a worker has sent `Leave`, and return its reason."""
-    session.has_left = True
-    return f"it left: {leave.reason or 'no reason given'}"
+    session.has_left, reason = True, leave.reason or "no reason given"
+    if session.presence is not None:
+        session.presence.left(reason)
+    return f"it left: {reason}"
 
 
 async def _until_gone(left: asyncio.Future[str], context: Context) -> str | None:

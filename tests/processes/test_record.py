@@ -33,9 +33,9 @@ def test_the_log_names_who_submitted_changed_and_stopped_a_job(
     assert re.match("stopped by bob@.", status.reason)
     worker.send_signal(signal.SIGTERM)
     worker.wait(DEADLINE_S)
-    until(lambda: "worker w0 is gone: it left: it was stopped" in cluster.logs(), "the end of the worker")
+    until(lambda: " left: it was stopped" in cluster.logs(), "the end of the worker")
     for line in (
-        r"worker w0 joined from 127\.0\.0\.1:\d+ \(host .+, process \d+\)",
+        r"worker w0 at 127\.0\.0\.1:\d+ \(host .+, process \d+.*\) joined",
         rf"job {job_id} \(.+\) was submitted by alice@.+, 127\.0\.0\.1:\d+",
         rf"job {job_id}: mode = async was set by bob@.+, 127\.0\.0\.1:\d+",
         rf"job {job_id} was stopped by bob@.+, 127\.0\.0\.1:\d+",

@@ -1,0 +1,1 @@
+"""What `serve --metrics` offers over plain HTTP: metrics for Prometheus, and a health check."""

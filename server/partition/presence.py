@@ -1,0 +1,58 @@
+"""The log lines that say when a worker joins, leaves or dies."""
+
+from __future__ import annotations
+
+import logging
+
+from paramserver.server.partition.totals import Totals
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.system.logs import event
+
+log = logging.getLogger(__name__)
+
+#: Workers choose their host names and their reasons to leave, so these are cut to this length.
+_LONGEST = 256
+
+
+class Presence:
+    """Logs the events of one stream. Each `worker_joined` is followed by one `worker_left` or `worker_died`.
+
+    Several places may notice the same end, such as an expired lease and then a broken connection. The first one counts.
+    """
+
+    def __init__(self, join: pb.Join, address: str, totals: Totals) -> None:
+        host = join.host[:_LONGEST]
+        self._who = f"worker {join.worker} at {address} (host {host}, process {join.pid})"
+        self._fields: dict[str, str | float] = {"worker": join.worker, "host": host, "address": address}
+        self._fields["pid"] = join.pid
+        self._totals = totals
+        self._is_present = False
+        #: The worker was declared dead, but its stream is open, so it may return.
+        self.is_silent = False
+
+    def joined(self) -> None:
+        """Log that the worker has joined, or has returned from silence."""
+        again = " again" if self.is_silent else ""
+        self._is_present, self.is_silent = True, False
+        log.info("%s joined%s", self._who, again, extra=event("worker_joined", **self._fields))
+
+    def left(self, reason: str) -> None:
+        """Log that the worker or the server has ended the stream on purpose."""
+        self._log_end(logging.INFO, "left", reason)
+
+    def died(self, reason: str) -> None:
+        """Log that the stream has ended without notice."""
+        self._totals.deaths += self._is_present
+        self._log_end(logging.WARNING, "died", reason)
+
+    def fell_silent(self, silent_s: float) -> None:
+        """Log that the worker's lease has expired."""
+        if self._is_present:
+            self.died(f"it was silent for {silent_s:.1f} s")
+            self.is_silent = True
+
+    def _log_end(self, level: int, verb: str, reason: str) -> None:
+        if self._is_present:
+            extra = event(f"worker_{verb}", **self._fields, reason=reason[:_LONGEST])
+            log.log(level, "%s %s: %s", self._who, verb, reason[:_LONGEST], extra=extra)
+        self._is_present = self.is_silent = False

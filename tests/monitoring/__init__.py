@@ -1,0 +1,1 @@
+"""Tests of `serve --metrics`, and of the alerts in examples/monitoring."""

@@ -1,0 +1,85 @@
+"""The server's log has one line for each worker that joins, leaves or dies, and can be written as JSON."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+import socket
+from typing import Any
+
+from tests.processes.cluster import DEADLINE_S, Cluster, until
+from tests.processes.test_recovery_processes import kill
+from tests.processes.test_training_processes import data, job
+
+JSON = ("--log-format", "json")
+
+
+def records(cluster: Cluster, log: str = "0-server.log") -> list[dict[str, Any]]:
+    *lines, _unfinished = (cluster.folder / log).read_text().split("\n")
+    return [json.loads(line) for line in lines]
+
+
+def events(cluster: Cluster, worker: str) -> list[str]:
+    return [each["event"].removeprefix("worker_") for each in records(cluster) if each.get("worker") == worker]
+
+
+def test_without_a_job_each_worker_has_one_line_for_its_start_and_one_for_its_end(cluster: Cluster) -> None:
+    control = cluster.server("127.0.0.1:0", *JSON)
+    names = 'stopped\n{"event": "forged"}', "killed", "staying"
+    stopped, killed, _ = cluster.workers(control, *names)
+    # A worker that is stopped before it has the server's answer may leave without a word.
+    until(lambda: "joined " in (cluster.folder / "1-worker.log").read_text(), "the worker's connection")
+    stopped.terminate()
+    kill(killed)
+    until(lambda: len(control.status().workers) == 1, "the end of two workers")
+    control.process.terminate()
+    control.process.wait(DEADLINE_S)
+    assert [events(cluster, name) for name in names] == [["joined", "left"], ["joined", "died"], ["joined", "left"]]
+    (death,) = (each for each in records(cluster) if each.get("event") == "worker_died")
+    assert (death["level"], death["host"], death["pid"]) == ("warning", socket.gethostname(), killed.pid)
+    assert re.fullmatch(r"127\.0\.0\.1:\d+", death["address"])
+    assert death["message"].startswith(f"worker killed at {death['address']} (host {death['host']}, ")
+    assert death["message"].endswith(" died: its connection broke")
+
+
+def test_a_worker_whose_lease_expires_dies_once_and_may_join_again(cluster: Cluster) -> None:
+    data(cluster.folder)
+    control = cluster.server("127.0.0.1:0", *JSON)
+    (worker,) = cluster.workers(control, "w0")
+    control.submit(job(train__steps=10**8, server__lease_s=2))
+
+    def freeze_after_a_step() -> None:
+        version = control.status().version
+        control.when(lambda status: status.version > version + 1)
+        worker.send_signal(signal.SIGSTOP)
+        control.when(lambda status: status.workers[0].state == "silent")
+
+    freeze_after_a_step()
+    assert " died: it was silent for " in cluster.logs()
+    worker.send_signal(signal.SIGCONT)
+    freeze_after_a_step()
+    kill(worker)
+    control.when(lambda status: not status.workers)
+    # On a busy machine, the lease may have expired more often.
+    found = events(cluster, "w0")
+    assert found == ["joined", "died"] * max(2, len(found) // 2)
+
+
+def test_the_last_error_of_a_server_or_a_worker_is_json_too(cluster: Cluster) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        _, said = cluster.run("server", "--listen", f"127.0.0.1:{taken.getsockname()[1]}", *JSON)
+    (line,) = map(json.loads, said.splitlines())
+    assert (line["level"], line["message"][:16]) == ("critical", "cannot listen on")
+    _, said = cluster.run("worker", "--server", "unix:nobody", "--connect-timeout", "0", *JSON)
+    assert [json.loads(line)["level"] for line in said.splitlines()][-1] == "critical"
+
+
+def test_the_computing_processes_of_a_worker_log_in_its_format(cluster: Cluster) -> None:
+    data(cluster.folder)
+    (cluster.folder / "model.py").write_text("import warnings\n\nwarnings.warn('mind the gap')\n\n\nclass Model: ...\n")
+    control = cluster.server()
+    cluster.worker(control, "w0", "--processes", "2", *JSON)
+    control.submit(job(task__use="model.py:Model"))
+    control.finish()
+    assert any("mind the gap" in each["message"] for each in records(cluster, "1-worker.log"))
