@@ -14,6 +14,7 @@ from paramserver.server.partition.presence import Presence
 from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
+from paramserver.server.rpc import permissions
 from paramserver.server.rpc.caller import Context, caller, meter_of
 from paramserver.server.rpc.data_port import DataPort
 from paramserver.v1 import paramserver_pb2 as pb
@@ -82,7 +83,7 @@ class TrainingService:
         if not 1 <= len(join.worker) <= 256:
             raise ProtocolError(f"a worker name has 1 to 256 characters, this one {len(join.worker)}")
         self._jobs.check(join)
-        session = Session(join, meter=meter, totals=self._jobs.totals)
+        session = Session(join, meter=meter, key=permissions.identity_of(context).name, totals=self._jobs.totals)
         welcome = pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES, cluster=self._jobs.cluster)
         if self._jobs.probe is not None:
             welcome.probe.pid, welcome.probe.descriptor = os.getpid(), self._jobs.probe.descriptor
@@ -121,6 +122,10 @@ class TrainingService:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(WRITE_S), session.writing:
                     writer.cancel()
+        except asyncio.CancelledError as cancelled:
+            # `Guard` gives a reason.
+            reason = str(cancelled) or reason
+            raise
         finally:
             self._leave(session, reason)
             writer.cancel()
