@@ -20,11 +20,16 @@ class Presence:
     Several places may notice the same end, such as an expired lease and then a broken connection. The first one counts.
     """
 
-    def __init__(self, join: pb.Join, address: str, totals: Totals) -> None:
+    def __init__(self, join: pb.Join, address: str, key: str, totals: Totals) -> None:
         host = join.host[:_LONGEST]
-        self._who = f"worker {join.worker} at {address} (host {host}, process {join.pid})"
-        self._fields: dict[str, str | float] = {"worker": join.worker, "host": host, "address": address}
-        self._fields["pid"] = join.pid
+        self._who = f"worker {join.worker} at {address} (host {host}, process {join.pid}, key {key or 'none'})"
+        self._fields: dict[str, str | float] = {
+            "worker": join.worker,
+            "host": host,
+            "pid": join.pid,
+            "address": address,
+            "key": key,
+        }
         self._totals = totals
         self._is_present = False
         #: The worker was declared dead, but its stream is open, so it may return.

@@ -98,7 +98,7 @@ class TrainingService:
         writer = asyncio.create_task(_write(session, context))
         writer.add_done_callback(_retrieve)
         reason = "its connection broke"
-        session.presence = Presence(session.join, caller(context), session.totals)
+        session.presence = Presence(session.join, caller(context), session.key, session.totals)
         serving = asyncio.current_task()
         assert serving is not None
         session.cut = serving.cancel

@@ -168,7 +168,7 @@ def test_a_revoked_worker_is_disconnected_and_the_job_ends_with_the_same_bits(
     control.when(lambda status: status.version >= 3)
 
     revoke(control, "lent")
-    until(lambda: "worker lent is gone: its key lent is no longer valid" in cluster.logs(), "the end of its stream")
+    until(lambda: "key lent) died: its key lent is no longer valid" in cluster.logs(), "the end of its stream")
     for server in servers:
         until(lambda at=server.address: "was revoked" in status_with(all_keys["lent"], at)[1], "the refusal")  # type: ignore[misc]
     assert control.running()

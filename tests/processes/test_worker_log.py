@@ -40,7 +40,8 @@ def test_without_a_job_each_worker_has_one_line_for_its_start_and_one_for_its_en
     assert (death["level"], death["host"], death["pid"]) == ("warning", socket.gethostname(), killed.pid)
     assert re.fullmatch(r"127\.0\.0\.1:\d+", death["address"])
     assert death["message"].startswith(f"worker killed at {death['address']} (host {death['host']}, ")
-    assert death["message"].endswith(" died: its connection broke")
+    assert death["key"]
+    assert death["message"].endswith(f", key {death['key']}) died: its connection broke")
 
 
 def test_a_worker_whose_lease_expires_dies_once_and_may_join_again(cluster: Cluster) -> None:
