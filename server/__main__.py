@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import logging
-import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -16,8 +15,8 @@ from paramserver.server.controller.job_list import MOST_FINISHED
 from paramserver.server.storage.state_directory import KEPT_JOBS
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.job.methods import Loader, load_nothing
-from paramserver.wire.security.keys import ensure_key, use_no_key
-from paramserver.wire.system.logs import log_to_stderr
+from paramserver.wire.security.keys import ensure_server_key, use_no_key
+from paramserver.wire.system.logs import add_log_format, log_to_stderr, report_error
 from paramserver.wire.system.signals import exit_now
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.address import DEFAULT_SERVER
@@ -81,6 +80,13 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
         metavar="PORT",
         help="port for the faster connection that workers use for tensors (default: any free port)",
     )
+    parser.add_argument(
+        "--metrics",
+        default="",
+        metavar="HOST:PORT",
+        help="serve /metrics for Prometheus and /health at this address, over plain HTTP and without a key",
+    )
+    add_log_format(parser)
     if loader is not None:
         parser.add_argument(
             "--base",
@@ -107,14 +113,14 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
         if not arguments.base.is_dir():
             parser.error(f"--base {arguments.base}: no such directory")
         load = loader(arguments.base.absolute(), arguments.unrestricted)
-    log_to_stderr()
+    log_to_stderr(arguments.log_format)
     keep_freed_memory()
     try:
         if arguments.insecure:
             use_no_key()
             log.warning("--insecure: anyone who can reach the port can read the parameters and run code on the workers")
         else:
-            ensure_key()
+            ensure_server_key()
         # The server runs its own threads. Extra threads in numerical libraries would only slow it down.
         with threadpool_limits(limits=1):
             asyncio.run(
@@ -128,10 +134,11 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
                     arguments.advertise,
                     load,
                     arguments.keep_jobs,
+                    arguments.metrics,
                 )
             )
     except ParamserverError as error:
-        print(f"error: {error}", file=sys.stderr)
+        report_error(str(error))
         return exit_status(error)
     return 0
 

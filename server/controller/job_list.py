@@ -17,6 +17,7 @@ from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import RequestError, StateError
 from paramserver.wire.job.names import check_job_name, default_name, unique_name
 from paramserver.wire.job.schema import Job
+from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.system.logs import event
 
 log = logging.getLogger(__name__)
@@ -31,7 +32,7 @@ class Caller(NamedTuple):
     #: Login name and host, as the client states them; may be empty.
     user: str = ""
     #: The name of the key, which decides the rights.
-    key: str = "admin"
+    key: str = ROOT
     address: str = ""
 
     def __str__(self) -> str:
@@ -73,7 +74,7 @@ class JobList:
                 is_failed = engine["phase"] == "train"
                 end = End("failed", "the reason was not saved") if is_failed else End(engine["phase"], engine["reason"])
                 name = unique_name("job", self._taken())
-                self._put(JobRecord(job_id=about["job_id"], name=name, key=Caller().key, end=end))
+                self._put(JobRecord(job_id=about["job_id"], name=name, key=ROOT, end=end))
         if current is not None:
             record = self.get(current.job_id) or self.new_record(
                 current.job_id, current.job, Caller(current.submitted_by)

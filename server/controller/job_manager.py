@@ -15,7 +15,7 @@ from paramserver.server.controller.continuation import continued
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.earlier_jobs import EarlierJobs
 from paramserver.server.controller.followers import Followers, begin_on_remotes
-from paramserver.server.controller.job_list import Caller, JobList
+from paramserver.server.controller.job_list import JobList
 from paramserver.server.controller.job_queue import JobQueue
 from paramserver.server.controller.loop_controller import LoopController
 from paramserver.server.controller.readers import Readers
@@ -257,11 +257,6 @@ class JobManager(WorkerHost):
             "that job. `paramserver jobs` lists the jobs that it knows"
         )
 
-    def owner_of(self, job_id: str) -> str:
-        """Return the name of the key that owns a job; the admin's if the job is unknown."""
-        record = self.job_list.get(job_id)
-        return Caller().key if record is None else record.key
-
     @property
     def keeps_results(self) -> bool:
         """Whether results outlast the start of the next job."""
@@ -433,6 +428,7 @@ class JobManager(WorkerHost):
         elif directory is None or not run.job.is_loop:
             log.warning("durability is %s", self.durability)
         run.after_event = self._after_event
+        run.add_to(self.totals)
         run.confirm_end()
         self.set_timer()
         self.publish_change()

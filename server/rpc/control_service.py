@@ -19,7 +19,7 @@ from paramserver.server.storage.snapshot import Snapshot as JobSnapshot
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
-from paramserver.wire.errors import Busy, RequestError
+from paramserver.wire.errors import Busy, NotReady, RequestError
 from paramserver.wire.job.names import is_same_user
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.progress import Meter, silence_limit
@@ -236,8 +236,8 @@ class ControlService(rpc.ControlServiceServicer):
         """End a running or waiting job."""
         async with AbortOnError(context):
             job_id, who = self._meant(context, request, "stop"), _caller(context, request.user)
-            if not self._jobs.job_list.is_waiting(job_id):
-                self._jobs.current_job(job_id)
+            if not self._jobs.job_list.is_waiting(job_id) and self._jobs.current_job(job_id) is None:
+                raise NotReady("no job is running")
             version = await asyncio.shield(self._jobs.queue.stop(request.reason, who, request.interrupt, job_id))
             if self._jobs.run is not None and self._jobs.run.job_id == job_id:
                 # The answer must stay true after a restart.

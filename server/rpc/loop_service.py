@@ -11,6 +11,7 @@ from contextlib import ExitStack
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.controller.loop_controller import LoopController
 from paramserver.server.rpc.caller import AbortOnError, Context
+from paramserver.server.rpc.permissions import check_owner
 from paramserver.server.storage.loop_states import SavedState, first_line
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
@@ -42,6 +43,10 @@ class LoopService(rpc.LoopServiceServicer):
         #: Until when each caller of `KeepOpen` needs the server, the last caller last.
         self._needed_until: dict[str, float] = {}
 
+    def _check_owner(self, job_id: str, context: Context) -> None:
+        if (record := self._jobs.job_list.get(self._run(job_id).job_id)) is not None:
+            check_owner(context, record.name, record.key)
+
     def _run(self, job_id: str) -> LoopController:
         run = self._jobs.current_job(job_id)
         if not isinstance(run, LoopController):
@@ -55,6 +60,7 @@ class LoopService(rpc.LoopServiceServicer):
         async with AbortOnError(context):
             messages = aiter(requests)
             offer = await _next(messages)
+            self._check_owner(offer.job_id, context)
             state = SavedState(offer.round, offer.is_last, offer.digest[:64].hex())
             await self._let_main_go_first(offer, state)
             async with self._saving:
@@ -99,6 +105,7 @@ class LoopService(rpc.LoopServiceServicer):
     async def LoadState(self, request: pb.LoadStateRequest, context: Context) -> AsyncIterator[pb.LoadStateResponse]:
         """Stream the state of a round."""
         async with AbortOnError(context):
+            self._check_owner(request.job_id, context)
             found = self._jobs.loop_states.open(self._run(request.job_id).job.loop_name)
             if found is None:
                 raise NotReady("no state is saved")

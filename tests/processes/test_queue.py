@@ -5,16 +5,20 @@ from __future__ import annotations
 import json
 import re
 import signal
-import threading
-from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
+import grpc
 import numpy as np
 import pytest
 
 import paramserver as ps
+from paramserver.wire.job.schema import LOOP_TASK
+from paramserver.wire.transport.grpc_channels import open_channel
+from tests.jobs import make_job
 from tests.processes.cluster import DEADLINE_S, Array, Cluster, Control, until
 from tests.processes.test_partitions import Servers
+from tests.processes.test_roles import add, call, using
 from tests.processes.test_training_processes import FEATURES, data
 
 STEPS = 30
@@ -106,15 +110,12 @@ def is_held(client: ps.Client) -> bool:
 def test_jobs_submitted_at_once_end_in_order_over_a_crash_and_each_owner_gets_their_model(team: Team) -> None:
     server, rates = team.serve(), {"alice": 0.01, "bob": 0.02, "carol": 0.03}
     team.cluster.workers(server, "w")
-    jobs, together = {name: team.job(rate) for name, rate in rates.items()}, threading.Barrier(len(rates))
-
-    def submit(name: str) -> None:
-        with ps.Client(team.address, DEADLINE_S) as client:
-            together.wait(DEADLINE_S)
-            client.submit(jobs[name], name=name)
-
-    with ThreadPoolExecutor(len(rates)) as threads:
-        list(threads.map(submit, rates))
+    keys, submitting = {name: add(server, name, "member") for name in rates}, []
+    for name, rate in rates.items():
+        with using(keys[name]):
+            command = "train", str(team.job_file(rate)), "--server", team.address, "--name", name, "--detach"
+            submitting.append(team.cluster.start("client.cli", *command))
+    assert [process.wait(DEADLINE_S) for process in submitting] == [0, 0, 0], team.cluster.logs()
     with ps.Client(team.address, DEADLINE_S) as client:
         until(lambda: is_held(client), "the first job to train")
         order = [name for name, _ in states(client)]
@@ -126,9 +127,44 @@ def test_jobs_submitted_at_once_end_in_order_over_a_crash_and_each_owner_gets_th
         until(lambda: states(client) == [(name, "done") for name in order], "all jobs to end")
     assert re.findall(r"job (\w+) \(\w+\) is done", team.cluster.logs()) == order
     for name, rate in rates.items():
-        model = ps.load(name, server=team.address, base=team.folder)
+        with using(keys[name]):
+            model = ps.load(name, server=team.address, base=team.folder)
         np.testing.assert_allclose(model.theta["w"], team.descent(rate), rtol=1e-12)
     assert not [*(team.folder / "state").glob("waiting-*")]
+
+
+def test_a_member_can_see_but_neither_read_nor_change_the_job_of_another_key(team: Team) -> None:
+    server = team.serve()
+    team.cluster.workers(server, "w")
+    alice, bob = (add(server, name, "member") for name in ("alice", "bob"))
+    job = team.job(0.01)
+    with using(alice), ps.Client(team.address, DEADLINE_S) as client:
+        ids = [client.submit(job, name=name) for name in ("running", "waiting")]
+        until(lambda: is_held(client), "the first job to train")
+    with using(bob), ps.Client(team.address, DEADLINE_S) as client:
+        for name in ("", *ids, "running", "waiting"):
+            client.follow(name)
+            calls = [client.stop, client.pull, client.checkpoint, partial(client.set_policy, "async")]
+            calls += [partial(client.resume, None, name), partial(client.resume, job, name)] if name else []
+            calls += [partial(client.submit, job, name)] if name in ids else []
+            for action in calls:
+                with pytest.raises(ps.NotAllowed, match="belongs to the key alice, and yours is bob"):
+                    action()
+            with pytest.raises(grpc.RpcError, match="belongs to the key alice"):
+                next(client.read_snapshot(name))
+        assert [(job.key, job.state) for job in client.jobs()] == [("alice", "train"), ("alice", "waiting")]
+    team.hold.unlink()
+
+
+def test_the_state_of_a_loop_belongs_to_the_key_that_has_submitted_it(team: Team) -> None:
+    server = team.serve()
+    alice, bob = (add(server, name, "member") for name in ("alice", "bob"))
+    with using(alice), ps.Client(team.address, DEADLINE_S) as client:
+        client.submit(make_job(task={"use": LOOP_TASK}))
+    for key, answer in ((alice, "no state is saved"), (bob, "belongs to the key alice")):
+        with using(key), open_channel(team.address) as channel:
+            assert answer in call(channel, "/paramserver.v1.LoopService/LoadState")[1]
+            assert ("belongs to" in call(channel, "/paramserver.v1.LoopService/SaveState")[1]) == (key == bob)
 
 
 def test_a_detached_job_is_listed_watched_exported_and_fetched_by_the_same_command(team: Team) -> None:

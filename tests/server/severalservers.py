@@ -238,7 +238,8 @@ class Servers:
         jobs.sessions.clear()
         if isinstance(jobs, JobManager) and jobs._checkpointer is not None:
             # A dead server takes no more snapshots.
-            jobs._checkpointer._timer.cancel()
+            jobs._checkpointer._cancel_timers()
+            jobs._checkpointer._take = lambda: None  # type: ignore[assignment,method-assign,return-value]
             jobs._checkpointer = None
         if directory is not None:
             # What it was about to write stays unwritten.

@@ -148,7 +148,7 @@ def test_a_crash_after_any_write_neither_loses_a_job_nor_runs_it_twice(
                 assert len(jobs.job_list.waiting) == [*before.values()].count("waiting")
                 await until(lambda: states(jobs)["c"] == "done")
                 assert [*states(jobs).items()] == [("a", "stopped"), ("b", "done"), ("c", "done")]
-                assert [*map(jobs.owner_of, "abc")] == ["admin", "key of b", "key of c"]
+                assert [each.key for each in list_jobs(jobs).jobs] == ["admin", "key of b", "key of c"]
                 assert (await jobs.find("b")).engine.version == 3
 
     asyncio.run(scenario())
@@ -178,7 +178,7 @@ def test_a_longer_job_that_is_stopped_while_it_waits_is_not_reported_as_done(tmp
             assert (await jobs.find("a")).engine.phase == "done"
             for steps in (5, 7):
                 assert await jobs.queue.resume("a", job(steps), Caller("bob@laptop", "bob"))
-            assert (states(jobs), jobs.owner_of("a")) == ({"b": "running", "a": "waiting"}, "admin")
+            assert (states(jobs), describe_waiting(jobs, "a").key) == ({"b": "running", "a": "waiting"}, "admin")
             await jobs.queue.stop("", job_id="a")
             assert (await jobs.find("a")).engine.phase == "stopped"
             assert await jobs.queue.resume("a", job(7))
