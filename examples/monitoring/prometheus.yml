@@ -1,4 +1,4 @@
-# prometheus --config.file prometheus.yml --web.listen-address 127.0.0.1:9090
+# prometheus --config.file prometheus.yml --storage.tsdb.path data --web.listen-address 127.0.0.1:9090
 #
 # Scrapes a server that was started with `--metrics 127.0.0.1:9464`. See docs/operating.md.
 global:
