@@ -10,7 +10,7 @@ PROTO := protos/paramserver/v1
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-all oldest accounting simulate long machines compose kubernetes monitoring bench network memory clicks durability peers frameworks experiments chaos kills large-csv leaks soak check lint types proto check-proto clean
+.PHONY: help setup demo test test-all oldest accounting simulate long machines compose kubernetes monitoring windows bench network memory clicks durability peers frameworks experiments chaos kills large-csv leaks soak check lint types proto check-proto clean
 
 help: ## show the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
@@ -59,7 +59,7 @@ long: $(READY) ## the tests that take long: planted errors, every feature over e
 	$(BIN)/python -m pytest $(PARALLEL) -m long
 
 test-all: $(READY) ## `test` and `long` in one run
-	$(BIN)/python -m pytest $(PARALLEL) -m 'not (machines or compose or kubernetes or monitoring)'
+	$(BIN)/python -m pytest $(PARALLEL) -m 'not (machines or compose or kubernetes or monitoring or windows)'
 
 machines: $(READY) ## the same bits on 1 to 3 machines, with every codec and three kinds of kill (some minutes)
 	$(BIN)/python -m pytest -m machines tests/machines
@@ -74,6 +74,14 @@ kubernetes: $(READY) ## examples/kubernetes with evictions and mistakes; needs a
 
 monitoring: $(READY) ## the metrics and the alerts in a real Prometheus; needs prometheus and promtool (under a minute)
 	$(BIN)/python -m pytest -m monitoring tests/monitoring
+
+windows: .venv-windows/.ready ## smoke tests on Python for Windows; needs Wine, see docs/platforms.md (some minutes)
+	$(BIN)/mypy --platform win32 src
+	$(BIN)/python -m pytest -m windows tests/platforms
+
+.venv-windows/.ready: pyproject.toml tests/platforms/set_up_wine.sh | $(READY)
+	PYTHON=$(BIN)/python tests/platforms/set_up_wine.sh .venv-windows
+	touch .venv-windows/.ready
 
 bench: $(READY) ## time rounds beside other programs, for docs/performance.md (under ten minutes on an idle machine)
 	$(BIN)/python -m benchmarks --write
@@ -170,4 +178,4 @@ check-proto: .venv-proto/.ready ## fail if the committed stubs differ from the .
 	done && echo "stubs match the .proto"
 
 clean: ## remove what the other targets made
-	rm -rf $(VENV) .venv-oldest .venv-proto .venv-peers .venv-frameworks dist build runs .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) .venv-oldest .venv-proto .venv-peers .venv-frameworks .venv-windows dist build runs .mypy_cache .ruff_cache .pytest_cache .hypothesis

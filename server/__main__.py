@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -16,11 +15,12 @@ from paramserver.server.storage.state_directory import KEPT_JOBS
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.job.methods import Loader, load_nothing
 from paramserver.wire.security.keys import ensure_server_key, use_no_key
+from paramserver.wire.system.linux.malloc import keep_freed_memory
 from paramserver.wire.system.logs import add_log_format, log_to_stderr, report_error
 from paramserver.wire.system.signals import exit_now
+from paramserver.wire.system.sockets import run
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.address import DEFAULT_SERVER
-from paramserver.wire.transport.malloc import keep_freed_memory
 
 log = logging.getLogger(__name__)
 
@@ -123,7 +123,7 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
             ensure_server_key()
         # The server runs its own threads. Extra threads in numerical libraries would only slow it down.
         with threadpool_limits(limits=1):
-            asyncio.run(
+            run(
                 serve(
                     arguments.listen,
                     arguments.address_file,

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import logging
 import os
-import resource
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -39,6 +38,7 @@ from paramserver.wire.job.methods import Loader, load_nothing
 from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE, own_key
 from paramserver.wire.system.new_files import PRIVATE, write_text
 from paramserver.wire.system.signals import on_end
+from paramserver.wire.system.sockets import raise_descriptor_limit
 from paramserver.wire.tensors.partitions import ALONE, Place
 from paramserver.wire.transport.address import (
     check_address,
@@ -204,7 +204,8 @@ async def serve(
     if rest:
         await asyncio.wait(rest, timeout=GRACE_S)
     if address_file is not None:
-        address_file.unlink(missing_ok=True)
+        with contextlib.suppress(OSError):
+            address_file.unlink()
 
 
 def add_services(
@@ -237,17 +238,6 @@ def make_job_manager(
     if place.partition:
         return Follower(place, directory)
     return JobManager(directory, peers, load)
-
-
-def raise_descriptor_limit() -> int:
-    """Raise this process's limit of open files and connections as far as the system allows, and return it.
-
-    The usual limit of 1024 is meant for programs that call `select`.
-    """
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with contextlib.suppress(OSError, ValueError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
 async def _log_missing_workers(jobs: JobManager, address: str, advertised: str) -> None:

@@ -160,6 +160,8 @@ def _write_safetensors(file: BinaryIO, theta: Mapping[str, NDArray[Any]]) -> Non
     from safetensors import SafetensorError
     from safetensors.numpy import save_file
 
+    # The library renames a file of its own to this name, which Windows refuses while the file is open.
+    file.close()
     try:
         # Writing to the open file would need three times the memory.
         save_file({name: np.asarray(values, order="C") for name, values in theta.items()}, file.name)

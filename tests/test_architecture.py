@@ -102,6 +102,38 @@ def test_the_engine_uses_no_clock_no_thread_and_no_network() -> None:
             assert name == module or name.startswith(("engine", *PURE)), f"{module_of(path)} imports {module}"
 
 
+#: Modules that not every system has, and those that are used to ask which system this is or to call it directly.
+SYSTEM_MODULES = {"fcntl", "resource", "termios", "pwd", "grp", "msvcrt", "_winapi", "winreg", "ctypes", "select"}
+#: The names of these modules that all three systems have, as far as the package needs them.
+PORTABLE = {
+    "os": """PathLike _exit access chdir close cpu_count devnull dup dup2 environ fdopen fsdecode fsencode fspath fstat
+        fsync getcwd getpid path pathsep read scandir sep stat stat_result strerror truncate urandom utime walk
+        R_OK""",
+    "signal": "SIGINT SIGTERM SIG_DFL SIG_IGN Signals getsignal signal",
+    "mmap": "ACCESS_COPY ACCESS_READ PAGESIZE mmap",
+}
+NOT_PORTABLE = re.compile(
+    r"sys\.platform|os\.name\b|[\"']/(proc|sys|dev)/|AF_UNIX|SO_RCVLOWAT|socket\.TCP_(?!NODELAY)|CLOCK_|\.madvise\("
+    r"|start_new_session|preexec_fn|add_signal_handler|asyncio\.(run|new_event_loop)\("
+)
+
+
+def test_only_one_folder_knows_how_systems_differ() -> None:
+    wrong = []
+    for name, path in MODULES.items():
+        if not name.startswith("paramserver.wire.system"):
+            text = path.read_text(encoding="utf-8")
+            found = [*SYSTEM_MODULES.intersection(imports(path)), *(each[0] for each in NOT_PORTABLE.finditer(text))]
+            for node in ast.walk(ast.parse(text)):
+                match node:
+                    case ast.Attribute(ast.Name(module), used) if module in PORTABLE:
+                        found += [f"{module}.{used}"] * (used not in PORTABLE[module].split())
+                    case ast.ImportFrom(module) if module in PORTABLE:
+                        found.append(f"from {module} import")
+            wrong += [f"{name} uses {each}" for each in found]
+    assert not wrong, "\n".join([*wrong, "move it to wire/system/, or add it to PORTABLE if all systems have it"])
+
+
 def test_only_objects_of_the_users_own_program_are_unpickled() -> None:
     for path in MODULES.values():
         # `calls.py` reads only what its own parent or child has written to their socket pair.

@@ -44,6 +44,7 @@ from paramserver.wire.security.keys import (
     new_key,
     write_key,
 )
+from paramserver.wire.system.disk import is_own
 from paramserver.wire.system.new_files import atomically, make_private, write_text
 from paramserver.wire.transport.address import DEFAULT_PORT, fault_of, join_address, split_address
 from paramserver.wire.transport.handshake import check_key
@@ -305,7 +306,7 @@ def _agreed_key(job: Job) -> str:
 def _key_in(path: Path) -> str:
     """Return `@FILE` for the key that rank 0 writes to the run directory."""
     # The owner of the directory chooses the key and the server, and could run any code here.
-    if any(folder.stat().st_uid != os.geteuid() for folder in (path, path / LOGS)):
+    if not all(is_own(folder.stat()) for folder in (path, path / LOGS)):
         raise RequestError(f"run directory {path} belongs to another user; choose a new one")
     return f"@{key_beside(path / _ADDRESS).absolute()}"
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from paramserver.client.launch.ranks import server_of_script
+from paramserver.wire.system.processes import start_again
 from paramserver.worker.replica.peers import FellBehind
 
 log = logging.getLogger(__name__)
@@ -76,4 +77,4 @@ def restart(reason: str) -> NoReturn:
     sys.stdout.flush()
     sys.stderr.flush()
     os.chdir(_STARTED_IN)
-    os.execv(sys.executable, sys.orig_argv)
+    start_again()

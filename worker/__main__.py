@@ -18,10 +18,11 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.security.keys import FILE_VARIABLE, use_no_key
 from paramserver.wire.system.cores import automatic_processes
+from paramserver.wire.system.linux.malloc import keep_freed_memory
 from paramserver.wire.system.logs import add_log_format, log_to_stderr, report_error
 from paramserver.wire.system.signals import exit_now
+from paramserver.wire.system.sockets import run
 from paramserver.wire.transport.address import DEFAULT_SERVER, addresses_of
-from paramserver.wire.transport.malloc import keep_freed_memory
 from paramserver.worker.identity import Identity, new_name
 from paramserver.worker.processes.pool import ProcessRunner
 from paramserver.worker.reconnect import work_until_signalled
@@ -144,7 +145,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         runner = ProcessRunner(arguments.processes) if arguments.processes > 1 else Runner()
         worker_session = WorkerSession(identity, access, on_end=leave, transport=arguments.transport, runner=runner)
         with only_the_main_thread_starts():
-            asyncio.run(work_until_signalled(lambda: addresses_of(server), worker_session, arguments.connect_timeout))
+            run(work_until_signalled(lambda: addresses_of(server), worker_session, arguments.connect_timeout))
     except ParamserverError as error:
         report_error(str(error))
         return exit_status(error)

@@ -25,9 +25,9 @@ from paramserver.wire.errors import ModelError, NotFinite
 from paramserver.wire.job.methods import Methods, resolve
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.moments import Moments
+from paramserver.wire.system.linux.malloc import release_gaps
 from paramserver.wire.tensors.embeddings import Keys, Table, check_job
 from paramserver.wire.tensors.layout import Array
-from paramserver.wire.transport.malloc import release_gaps
 from paramserver.worker.data.job_data import JobData
 from paramserver.worker.first_parameters import first_parameters
 from paramserver.worker.steps.denominators import check_additive, last_denominator

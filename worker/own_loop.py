@@ -21,6 +21,7 @@ from paramserver.models.model import check_gradient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, ParamserverError, Unreachable
 from paramserver.wire.job.states import to_word
+from paramserver.wire.system.sockets import new_event_loop
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server, addresses_of, check_addresses
 from paramserver.wire.transport.features import OF_OWN_LOOP
@@ -173,7 +174,7 @@ class Worker:
             raise ParamserverError("a Worker can be used in one with block only: create a new one")
         working = work(lambda: addresses_of(self._server), self._session, self._connect_timeout_s)
         self._access.warn_of_wide_base()
-        self._task = asyncio.new_event_loop().create_task(working)
+        self._task = new_event_loop().create_task(working)
         self._thread.start()
         return self
 

@@ -18,7 +18,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import to_enum, to_word
 from paramserver.wire.statistics.message_size import MAX_REASON, check_statistics
 from paramserver.wire.statistics.moments import Moments
-from paramserver.wire.transport.malloc import release_free_memory
+from paramserver.wire.system.linux.malloc import release_free_memory
 from paramserver.worker import user_warnings
 from paramserver.worker.compute import GradientComputation, without_exit
 from paramserver.worker.exchange.exchange import Exchange

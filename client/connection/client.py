@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import getpass
 import math
-import os
 import socket
 import time
 import uuid
@@ -35,10 +33,11 @@ from paramserver.wire.job.names import is_same_user
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import own_certificate
 from paramserver.wire.security.printable import make_printable
+from paramserver.wire.system.linux.progress import limit_unsent
+from paramserver.wire.system.processes import user_name
 from paramserver.wire.tensors.embeddings import tables_from_proto
 from paramserver.wire.tensors.layout import Array, Layout, read_values
 from paramserver.wire.transport.address import Server, addresses_of, check_name, port_of
-from paramserver.wire.transport.progress import limit_unsent
 
 #: Pause between attempts to read the address of a server.
 _POLL_S = 0.1
@@ -598,12 +597,7 @@ def new_job_id() -> str:
 
 def user_and_host() -> str:
     """Return the user's name and this machine, as in "alice@laptop", so that others see whose job a server runs."""
-    try:
-        name = getpass.getuser()
-    except (KeyError, OSError):
-        # Containers may run as a user without a name.
-        name = str(os.getuid())
-    return f"{name}@{socket.gethostname()}"
+    return f"{user_name()}@{socket.gethostname()}"
 
 
 def _wait_for_address(server: Server, timeout_s: float, check: Callable[[], None] | None) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import selectors
-import signal
 import subprocess
 import time
 from collections import Counter
@@ -16,8 +15,9 @@ from pathlib import Path
 from paramserver.client.launch.notes import Note, Notes
 from paramserver.client.launch.output import STDERR, STDOUT, Output
 from paramserver.client.local.cluster import GRACE_S
-from paramserver.client.local.process import child_environment, dying_with_parent
+from paramserver.client.local.process import child_environment
 from paramserver.wire.errors import ScriptFailed
+from paramserver.wire.system.processes import end_family, pipe_selector, start_command
 from paramserver.wire.system.temporary import TemporaryFolder
 
 log = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ class Copies:
         self._command, self._logs, self._environment, self._restarts = command, logs, environment, restarts
         self._temporary = TemporaryFolder()
         self._notes, self._output = Notes(self._temporary.path / "notes"), Output(show)
-        self._pipes = selectors.DefaultSelector()
+        self._pipes = pipe_selector()
         #: By their numbers.
         self.running: dict[int, subprocess.Popen[bytes]] = {}
         self._deaths = Counter[int]()
@@ -61,13 +61,12 @@ class Copies:
     def start(self, number: int) -> None:
         """Start a process. Its number is also its `LOCAL_RANK`."""
         own = {**self._environment, **self._notes.environment(number), "LOCAL_RANK": str(number)}
-        self.running[number] = process = subprocess.Popen(
-            dying_with_parent("--", *self._command),
+        self.running[number] = process = start_command(
+            self._command,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             env=child_environment(own),
-            start_new_session=True,
         )
         for stream, pipe in ((STDOUT, process.stdout), (STDERR, process.stderr)):
             assert pipe is not None
@@ -150,7 +149,7 @@ class Copies:
     def _remove(self, number: int) -> None:
         process = self.running.pop(number)
         # The workers of its DataLoader would keep its connection to the server open.
-        _signal(process, signal.SIGKILL)
+        end_family(process, kills=True)
         for key in [key for key in self._pipes.get_map().values() if key.data[0] == number]:
             self._pipes.unregister(key.fileobj)
         # Closes the pipes, and waits.
@@ -160,7 +159,7 @@ class Copies:
     def close(self) -> None:
         """End the processes with SIGTERM and, after `GRACE_S` seconds, with SIGKILL."""
         for process in self.running.values():
-            _signal(process, signal.SIGTERM)
+            end_family(process, kills=False)
         deadline = time.monotonic() + GRACE_S
         for number, process in list(self.running.items()):
             with suppress(subprocess.TimeoutExpired):
@@ -169,9 +168,3 @@ class Copies:
         self._pipes.close()
         self._notes.close()
         self._temporary.remove()
-
-
-def _signal(process: subprocess.Popen[bytes], number: int) -> None:
-    """Send a signal to a process and its children."""
-    with suppress(ProcessLookupError, PermissionError):
-        os.killpg(process.pid, number)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-import os
+import socket
 import sys
 import threading
 import time
@@ -235,7 +235,7 @@ class Launcher:
             environment[RUN_VARIABLE] = self._key
         if not self._has_server:
             # Several machines may share the directory.
-            logs = logs / os.uname().nodename
+            logs = logs / socket.gethostname()
             with suppress(OSError):
                 logs.mkdir(exist_ok=True)
         copies = Copies(self._command, logs, environment, self._restarts, self._show)

@@ -32,6 +32,7 @@ from paramserver.wire.security.keys import (
     key_beside,
     use_key_for,
 )
+from paramserver.wire.system.disk import is_own
 from paramserver.wire.system.logs import duration, warn_once
 from paramserver.wire.system.new_files import write_text
 from paramserver.wire.transport.address import DEFAULT_PORT, fault_of, join_address, split_address
@@ -121,7 +122,7 @@ def find_server(group: Group, folder: Path, script: str) -> tuple[str, str]:
         with suppress(OSError):
             addresses = [*(folder / _ADDRESSES).read_text(encoding="utf-8").split(), *addresses]
             # Another user's key would make this process trust their server.
-            if key_file.stat().st_uid == os.geteuid():
+            if is_own(key_file.stat()):
                 key = key_text(f"@{key_file}")
         addresses = [each for each in dict.fromkeys(addresses) if not fault_of(each)]
         for address in addresses:

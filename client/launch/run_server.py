@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import logging
 import socket
@@ -17,6 +16,7 @@ from paramserver.client.local.process import LocalProcess, Supervisor
 from paramserver.server.app import PORT_FILE
 from paramserver.wire.errors import JobFailed, RequestError, RunInUse
 from paramserver.wire.security.keys import key_beside, use_key_for, write_key
+from paramserver.wire.system.disk import lock_for_process
 from paramserver.wire.system.new_files import make_private
 from paramserver.wire.transport.address import join_address, split_address
 from paramserver.wire.transport.interfaces import any_host
@@ -91,8 +91,8 @@ class RunServer:
                 make_private(self._folder / name)
             self._lock = (self._folder / "lock").open("ab")
             try:
-                # Unlike `flock`, this lock is not inherited by the workers of a DataLoader, which may outlive us.
-                fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                # The workers of a DataLoader must not share the lock, because they may outlive us.
+                lock_for_process(self._lock.fileno())
             except (BlockingIOError, PermissionError):
                 self._lock.close()
                 raise RunInUse(

@@ -35,6 +35,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady
 from paramserver.wire.job.schema import Job
 from paramserver.wire.system.signals import SignalGuard
+from paramserver.wire.system.sockets import new_event_loop
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import (
@@ -191,7 +192,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         training.run.engine.names_workers = False
         if training.run.engine.ended:
             training.stop()
-        self._begin(training, training.train(training.direct.compute), asyncio.new_event_loop())
+        self._begin(training, training.train(training.direct.compute), new_event_loop())
 
     def _begin(self, training: Training, work: Coroutine[Any, Any, None], loop: asyncio.AbstractEventLoop) -> None:
         """Prepare the event loop, and schedule the training coroutine `work` in it."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Mapping
@@ -13,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from paramserver.wire.security.keys import RUN_VARIABLE
-from paramserver.wire.system import parent_death
-from paramserver.wire.transport.malloc import WITHOUT_GAPS
+from paramserver.wire.system.linux.malloc import WITHOUT_GAPS
+from paramserver.wire.system.processes import start_module
 
 #: Lines of a log that an error message quotes.
 _TAIL_LINES = 15
@@ -34,11 +33,6 @@ MAX_RESTARTS = 5
 
 FIRST_PAUSE_S = 0.1
 LONGEST_PAUSE_S = 1.0
-
-
-def dying_with_parent(*arguments: str) -> list[str]:
-    """Return a command whose process is killed when the thread that starts it ends; see `parent_death`."""
-    return [sys.executable, "-P", str(parent_death.__file__), str(os.getpid()), *arguments]
 
 
 def child_environment(added: Mapping[str, str]) -> dict[str, str]:
@@ -91,13 +85,13 @@ class LocalProcess:
 
     def _start(self) -> subprocess.Popen[bytes]:
         with self._log.open("ab") as log:
-            return subprocess.Popen(
-                dying_with_parent(self._module, *self.arguments),
+            return start_module(
+                self._module,
+                *self.arguments,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 env=_GRPC | child_environment({**self._rank(), **self._environment}),
-                start_new_session=True,
             )
 
 

@@ -7,7 +7,6 @@ server's address can therefore change, so clients and ranks get it from the serv
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import logging
 import os
@@ -35,6 +34,7 @@ from paramserver.server.resize import resize
 from paramserver.server.storage.state_directory import folders_of
 from paramserver.wire.errors import ParamserverError, RequestError, Unreachable
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key, use_key_for
+from paramserver.wire.system import disk
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.address import join_address, split_address
 from paramserver.wire.transport.interfaces import any_host
@@ -349,7 +349,7 @@ class _Server:
 
 def _try_lock(file: Any) -> bool:
     with suppress(BlockingIOError):
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        disk.lock(file.fileno())
         return True
     return False
 

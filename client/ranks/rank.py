@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import subprocess
 import threading
@@ -17,7 +16,15 @@ from paramserver.client.local.process import MAX_RESTARTS, LocalProcess, Supervi
 from paramserver.client.ranks.roles import Member, Role, WorkerPlan
 from paramserver.client.ranks.roster import SILENT_S
 from paramserver.wire.errors import JobFailed
-from paramserver.wire.system.cores import automatic_processes, gpu_devices, listed_gpus
+from paramserver.wire.system.cores import (
+    automatic_processes,
+    bind_to_cores,
+    bound_cores,
+    gpu_devices,
+    listed_gpus,
+    reachable_cores,
+)
+from paramserver.wire.system.linux.namespaces import boot_id, namespace
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.address import join_address, split_address
 from paramserver.wire.transport.interfaces import any_host
@@ -43,36 +50,15 @@ def describe(rank: int) -> Member:
     """Return what this process can offer as a rank."""
     gpus = tuple(listed_gpus() or ())
     # A model that was given several GPUs may use all of them, so only single GPUs are pooled.
-    container = _namespace("mnt"), _reachable_cores(), gpu_devices(), gpus if len(gpus) > 1 else len(gpus)
-    boot = ""
-    with suppress(OSError):
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="utf-8").strip()
+    container = namespace("mnt"), reachable_cores(), gpu_devices(), gpus if len(gpus) > 1 else len(gpus)
     return Member(
         rank=rank,
-        machine=f"{boot or socket.gethostname()} {_namespace('net')}",
+        machine=f"{boot_id() or socket.gethostname()} {namespace('net')}",
         container=repr(container),
-        cores=tuple(os.sched_getaffinity(0)),
+        cores=tuple(bound_cores()),
         gpus=gpus,
         capacity=automatic_processes(),
     )
-
-
-def _namespace(kind: str) -> str:
-    with suppress(OSError):
-        return os.readlink(f"/proc/self/ns/{kind}")
-    return ""
-
-
-def _reachable_cores() -> list[int]:
-    """Return the cores that this process could move to. Launchers often bind a rank to fewer."""
-    bound = os.sched_getaffinity(0)
-    with suppress(OSError):
-        try:
-            os.sched_setaffinity(0, bound.union(range(os.cpu_count() or 1)))
-            return sorted(os.sched_getaffinity(0))
-        finally:
-            os.sched_setaffinity(0, bound)
-    return sorted(bound)
 
 
 def worker_name(rank: int) -> str:
@@ -211,8 +197,7 @@ class Rank:
         if plan.processes > 1:
             options += "--processes", str(plan.processes)
         # The worker inherits the cores of this thread.
-        with suppress(OSError):
-            os.sched_setaffinity(0, plan.cores)
+        bind_to_cores(plan.cores)
         gpus = {"CUDA_VISIBLE_DEVICES": ",".join(plan.gpus)} if plan.gpus else {}
         return LocalProcess(name, self._logs, "paramserver.worker", *options, key=self._key, environment=gpus)
 

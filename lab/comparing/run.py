@@ -22,6 +22,7 @@ from paramserver.wire import errors
 from paramserver.wire.errors import JobFailed, RequestError
 from paramserver.wire.job.watched import Watched
 from paramserver.wire.system.cores import usable_cores
+from paramserver.wire.system.processes import OWN_SESSION
 from paramserver.wire.system.temporary import TemporaryFolder
 
 #: Epochs between two scores, if the user does not set `validate_every`.
@@ -198,7 +199,7 @@ class _Process:
             text=True,
             env={**os.environ, **ONE_THREAD},
             # Ctrl-C must reach only the parent.
-            start_new_session=True,
+            **OWN_SESSION,
         )
 
     def run(self, case: Case) -> Run:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import NamedTuple, Self
@@ -16,6 +14,7 @@ from paramserver.lab.demo.regression import RATE, STEPS, DemoResult, compare, de
 from paramserver.server.controller.timeline import Span
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.job.schema import Job
+from paramserver.wire.system.processes import kill
 from paramserver.wire.tensors.layout import Array
 
 #: Seconds per step for a fast worker and for the slow one, and the seconds that each mode runs for.
@@ -131,7 +130,7 @@ def run_show(workers: int, servers: int, stage: Stage) -> tuple[list[ModeResult]
                     draw(frame)
                 history += frame.points
                 if frame.status.seconds >= _KILL_AFTER_S and victim in (pids := cluster.pids()):
-                    os.kill(pids[victim], signal.SIGKILL)
+                    kill(pids[victim])
         theta, _ = client.pull()
     return modes, compare(theta, history)
 

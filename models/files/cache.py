@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import os
 import shutil
@@ -11,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from paramserver.wire.system import disk
 from paramserver.wire.system.temporary import TemporaryFolder
 
 #: Must change when the format of the files or the interpretation of cells changes.
@@ -41,7 +41,7 @@ def entry(name: str, state: object, make: Callable[[Path], None]) -> Path:
     folder = cache / f"{file}-{_digest(repr((VERSION, state)))}"
     # The system releases the lock if this process dies. Several files may share a lock.
     with (cache.parent / f"lock-{file[0]}").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        disk.lock(lock.fileno(), wait=True)
         if not folder.exists():
             _remove_old(file, cache)
             with TemporaryFolder(cache) as new:

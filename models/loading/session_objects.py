@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 
 from paramserver.models.loading.import_path import ATTRIBUTE, ImportPath, call_with, is_installed, path_of
 from paramserver.wire.errors import ModelError
+from paramserver.wire.system.memory import drop_pages
 
 #: The extension of files that `write` creates.
 SUFFIX = ".pickle"
@@ -226,7 +227,7 @@ def on_disk(array: NDArray[Any]) -> NDArray[Any] | None:
             now, written = (np.frombuffer(each, np.uint8, array.nbytes, start) for each in (mapping, mapping.unchanged))
             blocks = (slice(first, first + _BLOCK_BYTES) for first in range(0, array.nbytes, _BLOCK_BYTES))
             is_same = all(np.array_equal(now[block], written[block]) for block in blocks)
-            mapping.unchanged.madvise(mmap.MADV_DONTNEED)
+            drop_pages(mapping.unchanged)
             return written.view(array.dtype).reshape(array.shape) if is_same else None
     return None
 

@@ -10,14 +10,11 @@ from __future__ import annotations
 import hashlib
 import importlib
 import importlib.util
-import os
 import sys
 import threading
-import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from functools import cache
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from pathlib import Path
 from types import CodeType, ModuleType
@@ -30,6 +27,7 @@ from paramserver.models.loading.import_path import ATTRIBUTE, beside, call_with
 from paramserver.models.loading.imported_files import CodeFile, reached_from, sources_of
 from paramserver.wire.errors import DataError, RequestError, nearest
 from paramserver.wire.job.schema_errors import NAME_A_CLASS, NAME_ARRAYS
+from paramserver.wire.system.processes import started_at
 
 _GUARD = 'put code that starts something under `if __name__ == "__main__":`'
 
@@ -131,14 +129,6 @@ def load_object(name: str, access: Access, error: type[RequestError]) -> Any:
     return found
 
 
-@cache
-def _started_at() -> float:
-    """Return when this process started, in seconds since 1970."""
-    # Field 22 of proc(5); the name of the program may contain spaces.
-    ticks = int(Path("/proc/self/stat").read_text(encoding="utf-8").rpartition(")")[2].split()[19])
-    return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
-
-
 @contextmanager
 def _current_modules(origin: str, folder: Path) -> Iterator[None]:
     """Make a block that loads a module read the user's files again if they or their imports have changed."""
@@ -152,7 +142,7 @@ def _current_modules(origin: str, folder: Path) -> Iterator[None]:
         digests = getattr(module.__spec__, _DIGESTS, None)
         if digests is None:
             # The program or a method has imported the file, at any time since the process started.
-            is_current = all(each.file.stat().st_mtime < _started_at() for each in files)
+            is_current = all(each.file.stat().st_mtime < started_at() for each in files)
         else:
             is_current = digests == [each.digest for each in files]
         if not is_current:

@@ -46,8 +46,8 @@ from paramserver.wire.errors import (
 )
 from paramserver.wire.job.methods import Loader, load_nothing, resolve
 from paramserver.wire.job.schema import Job
+from paramserver.wire.system.linux.malloc import release_free_memory
 from paramserver.wire.tensors.partitions import Place
-from paramserver.wire.transport.malloc import release_free_memory
 
 log = logging.getLogger(__name__)
 

@@ -20,13 +20,13 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import PartitionServiceStub
 from paramserver.wire.errors import ParamserverError, Unreachable, from_rpc_error
 from paramserver.wire.job.schema import TrainSection
+from paramserver.wire.system.linux.progress import limit_unsent
 from paramserver.wire.system.logs import warn_once
 from paramserver.wire.transport.address import port_of
 from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import Data
 from paramserver.wire.transport.grpc_channels import PINGS, open_async_channel
-from paramserver.wire.transport.progress import limit_unsent
 from paramserver.wire.transport.tcp import connect, explain_fallback
 
 log = logging.getLogger(__name__)

@@ -16,11 +16,11 @@ from paramserver.server.partition.presence import Presence
 from paramserver.server.partition.totals import Totals
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError
+from paramserver.wire.system.linux.progress import Meter
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.transport.connection import Connection
 from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.framing import Data, Message
-from paramserver.wire.transport.progress import Meter
 from paramserver.wire.transport.shared_memory import SharedVector, SharedVectorWriter
 
 #: Number of answers that may be queued for a worker, whatever their size.

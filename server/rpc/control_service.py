@@ -22,7 +22,7 @@ from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import Busy, NotReady, RequestError
 from paramserver.wire.job.names import is_same_user
 from paramserver.wire.job.schema import Job
-from paramserver.wire.transport.progress import Meter, silence_limit
+from paramserver.wire.system.linux.progress import Meter, silence_limit
 
 #: Seconds between two messages to a client that watches a job.
 WATCH_EVERY_S = 0.2

@@ -14,9 +14,10 @@ from typing import Any
 
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security.keys import own_key
+from paramserver.wire.system.sockets import disable_pacing
 from paramserver.wire.transport.address import join_address
 from paramserver.wire.transport.connection import Connection
-from paramserver.wire.transport.tcp import TOKEN_BYTES, disable_pacing, open_connection, prepare
+from paramserver.wire.transport.tcp import TOKEN_BYTES, open_connection, prepare
 
 #: Seconds to wait for a new connection to send its token, and for a worker's connection to arrive.
 WAIT_S = 2.0

@@ -19,10 +19,10 @@ from paramserver.server.rpc.caller import Context, caller, meter_of
 from paramserver.server.rpc.data_port import DataPort
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError, Unreachable, status_code
+from paramserver.wire.system.linux.progress import silence_limit
 from paramserver.wire.transport.connection import Connection
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import Data, decode_worker_message, encode, whole
-from paramserver.wire.transport.progress import silence_limit
 from paramserver.wire.transport.tcp import identity_of
 
 #: How long a new stream has to send its first message.

@@ -5,7 +5,6 @@ For one server the folder is its state directory. For several, it holds theirs a
 
 from __future__ import annotations
 
-import os
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
@@ -16,8 +15,9 @@ import numpy as np
 
 from paramserver.server.partition.store import Frozen
 from paramserver.server.storage.snapshot import Snapshot, read_metadata
-from paramserver.server.storage.state_directory import StateDirectory, folders_of, newest_state, opened_folder
+from paramserver.server.storage.state_directory import StateDirectory, folders_of, newest_state
 from paramserver.wire.errors import StateError
+from paramserver.wire.system.disk import sync_folder
 from paramserver.wire.tensors.embeddings import TableRows, joined
 from paramserver.wire.tensors.layout import Array
 
@@ -93,8 +93,7 @@ def repair_state(state: Path) -> None:
         if not state.exists():
             old.rename(state)
         # The old state may go only when the renames are durable.
-        with opened_folder(state.parent) as parent:
-            os.fsync(parent)
+        sync_folder(state.parent)
     for folder in (new, old):
         shutil.rmtree(folder, ignore_errors=True)
 

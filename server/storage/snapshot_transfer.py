@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import os
 from collections.abc import Iterator, Sequence
 
 import numpy as np
@@ -13,6 +12,7 @@ from paramserver.server.storage.snapshot import Parameters, Snapshot, parse
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, StateError
 from paramserver.wire.job.schema import MAX_STEPS, Job
+from paramserver.wire.system.memory import physical_bytes
 from paramserver.wire.tensors.embeddings import check_tables
 from paramserver.wire.tensors.partitions import parts_of
 
@@ -43,7 +43,7 @@ def chunks(snapshot: Snapshot, partition: int) -> Iterator[pb.SnapshotChunk]:
 
 def max_bytes() -> int:
     """Return the limit for snapshots from a peer: half of the memory, since restoring them makes a copy."""
-    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2
+    return physical_bytes() // 2
 
 
 class SnapshotReceiver:

@@ -12,13 +12,12 @@ All files of a job share a tag, which is chosen when the job is submitted. It is
 computed again, so a later release of this program finds the same files.
 
 A file is synced before it is renamed, and the directory is synced afterwards. So anything announced as saved survives
-a killed process or a power failure. Only one server can use a directory at a time. The kernel releases the lock when
-the process ends.
+a killed process and, on Linux, a power failure. Only one server can use a directory at a time. The kernel releases the
+lock when the process ends.
 """
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import json
 import logging
@@ -37,6 +36,7 @@ from paramserver.server.storage.snapshot_transfer import belongs_to
 from paramserver.server.storage.wal_reader import policy_of, reach, remove_segments, segments, with_policy
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import TrainSection
+from paramserver.wire.system import disk
 from paramserver.wire.system.new_files import PRIVATE, create
 
 log = logging.getLogger(__name__)
@@ -91,7 +91,7 @@ class StateDirectory:
         self._kept_jobs = kept_jobs
         with self._as_state_error():
             _make(path)
-            self._lock = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+            self._lock = disk.open_folder(path)
         # Held while a file is written: by a thread for snapshots, by the event loop when a job is submitted.
         self._writing = threading.Lock()
         #: Undamaged snapshots, oldest first.
@@ -158,7 +158,7 @@ class StateDirectory:
                 self._serial += 1
                 tag = self.tag if snapshot.job_id == self._job_id else _new_tag(snapshot.job_id, self._serial)
                 file = self.path / f"{self._serial:010d}-{tag}-{sha256}.safetensors"
-                partial.rename(file)
+                disk.replace(partial, file)
                 os.fsync(self._lock)
             except OSError as error:
                 with suppress(OSError):
@@ -185,7 +185,7 @@ class StateDirectory:
         with self._as_state_error():
             try:
                 self._write(partial, pieces)
-                partial.rename(self.path / name)
+                disk.replace(partial, self.path / name)
             except OSError:
                 with suppress(OSError):
                     partial.unlink()
@@ -390,7 +390,7 @@ class StateDirectory:
         _lock(self._lock, self.path)
         mark = self.path / _MARK
         # A server that died during its first start leaves a partial file.
-        found = {entry.name for entry in self.path.iterdir()} - {f"{_MARK}.partial"}
+        found = {entry.name for entry in self.path.iterdir()} - {f"{_MARK}.partial", disk.FOLDER_LOCK}
         if found and _MARK not in found:
             raise StateError(
                 f"state directory {self.path}: holds {min(found)!r} and no {_MARK}, so it is not a state "
@@ -454,8 +454,7 @@ def _make(path: Path) -> None:
     # Other users of the machine must not read parameters or gradients.
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     for directory in missing:
-        with opened_folder(directory.parent) as above:
-            os.fsync(above)
+        disk.sync_folder(directory.parent)
 
 
 def _read(file: Path) -> tuple[Snapshot | None, str]:
@@ -523,7 +522,7 @@ def rewrite(
         return
     tag, partial = _tag_of(files[-1]), path / _PARTIAL
     try:
-        with opened_folder(path) as folder:
+        with _opened_folder(path) as folder:
             _lock(folder, path)
             found = {file: snapshot for file in files if _tag_of(file) == tag and (snapshot := _read(file)[0])}
             # The newest comes first, so that an error describes it. Nothing is written until all are accepted.
@@ -531,11 +530,11 @@ def rewrite(
             for name, file in segments(path, tag):
                 if (train := policy_of(name, file)) is not None and (policy := change_policy(train)) != train:
                     StateDirectory._write(partial, with_policy(name, file, policy))
-                    partial.rename(file)
+                    disk.replace(partial, file)
                     os.fsync(folder)
             for file, snapshot in changed.items():
                 sha256 = StateDirectory._write(partial, snapshot.pieces(snapshot.theta_sha256))
-                partial.rename(path / f"{file.name[:10]}-{tag}-{sha256}.safetensors")
+                disk.replace(partial, path / f"{file.name[:10]}-{tag}-{sha256}.safetensors")
                 os.fsync(folder)
                 file.unlink()
                 os.fsync(folder)
@@ -544,9 +543,9 @@ def rewrite(
 
 
 @contextmanager
-def opened_folder(path: Path) -> Iterator[int]:
+def _opened_folder(path: Path) -> Iterator[int]:
     """Yield the descriptor of a folder, to sync or to lock it."""
-    folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    folder = disk.open_folder(path)
     try:
         yield folder
     finally:
@@ -555,7 +554,7 @@ def opened_folder(path: Path) -> Iterator[int]:
 
 def _lock(folder: int, path: Path) -> None:
     try:
-        fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        disk.lock(folder)
     except BlockingIOError:
         raise StateError(f"state directory {path}: another server uses it") from None
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -21,6 +20,7 @@ from paramserver.server.storage.wal_format import (
 )
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import TrainSection
+from paramserver.wire.system.disk import sync_read_only
 
 
 def segments(folder: Path, job: str) -> list[tuple[SegmentName, Path]]:
@@ -116,7 +116,7 @@ def with_policy(name: SegmentName, file: Path, train: TrainSection) -> Iterator[
 def _frames(file: Path, segment_id: bytes) -> Iterator[Frame]:
     try:
         with file.open("rb") as opened:
-            os.fsync(opened.fileno())
+            sync_read_only(opened.fileno())
             yield from frames(opened, segment_id)
     except OSError as error:
         raise StateError(f"log {file}: {error.strerror}") from None

@@ -12,6 +12,7 @@ from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_format import SegmentName, commit_record, opening
 from paramserver.server.storage.wal_reader import segments
 from paramserver.wire.job.schema import TrainSection
+from paramserver.wire.system import disk
 from paramserver.wire.system.new_files import PRIVATE
 
 #: Maximum number of buffers per system call, which is below the limit of every system.
@@ -121,7 +122,7 @@ class WalWriter:
             _write_all(self._file, self._buffers)
             self._buffers = []
             # A write alone would not survive a power failure.
-            os.fdatasync(self._file)
+            disk.sync_data(self._file)
             self._is_begun = True
         if self._missing_base is None:
             self._durable, self._promised = max(self._durable, self._written), self._written
@@ -131,8 +132,7 @@ class WalWriter:
         self.close()
         serial = max((name.serial for name, _ in segments(self._directory.path, self._job)), default=0) + 1
         name = SegmentName(serial, self._job, new.base, new.segment_id)
-        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND
-        self._file = os.open(self._directory.path / str(name), flags, PRIVATE)
+        self._file = disk.create_for_appending(self._directory.path / str(name), PRIVATE)
         self._segment, self._is_begun = name, False
         if new.continues:
             self._written = self._promised = new.base
@@ -157,7 +157,7 @@ def _write_all(file: int, buffers: list[bytes | memoryview]) -> None:
     for start in range(0, len(buffers), _BUFFERS):
         rest = buffers[start : start + _BUFFERS]
         while rest:
-            count = os.writev(file, rest)
+            count = disk.write_buffers(file, rest)
             if count == sum(map(len, rest)):
                 break
             while rest and count >= len(rest[0]):

@@ -19,9 +19,9 @@ from typing import Any
 import grpc
 
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.system.linux.malloc import keep_freed_memory
 from paramserver.wire.system.new_files import write_text
 from paramserver.wire.transport.grpc_channels import add_port, open_async_channel
-from paramserver.wire.transport.malloc import keep_freed_memory
 
 SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"].full_name
 

@@ -360,13 +360,17 @@ MUTATIONS = (
         POWER_CUTS,
     ),
     Mutation(
-        "no sync of a new directory", "server.storage.state_directory:_make", "os.fsync(above)", "pass", POWER_CUTS
+        "no sync of a new directory",
+        "server.storage.state_directory:_make",
+        "disk.sync_folder(directory.parent)",
+        "pass",
+        POWER_CUTS,
     ),
     Mutation(
         "remove the snapshot before the new one is there",
         "server.storage.state_directory:StateDirectory.save",
-        "partial.rename(file)",
-        "self._good = []; self._remove_others(); partial.rename(file)",
+        "disk.replace(partial, file)",
+        "self._good = []; self._remove_others(); disk.replace(partial, file)",
         CRASHES,
         seed=10,
     ),
@@ -415,7 +419,7 @@ MUTATIONS = (
         LOGGED,
     ),
     Mutation(
-        "no sync of the log", "server.storage.wal_writer:WalWriter._sync", "os.fdatasync(self._file)", "pass", LOGGED
+        "no sync of the log", "server.storage.wal_writer:WalWriter._sync", "disk.sync_data(self._file)", "pass", LOGGED
     ),
     Mutation(
         "call safe what the coordinator alone has logged",

@@ -25,9 +25,9 @@ from paramserver.server.rpc import training_service as training
 from paramserver.server.storage import snapshot as snapshot_format
 from paramserver.server.storage import state_directory as snapshots
 from paramserver.server.storage import wal as log
-from paramserver.server.storage import wal_reader as replay
 from paramserver.server.storage import wal_writer
 from paramserver.wire.job.schema import Job
+from paramserver.wire.system import disk
 from paramserver.wire.transport import shared_memory as sharing
 from paramserver.worker import reconnect, runner
 from tests.simulation.disk import Flock, Os
@@ -117,7 +117,7 @@ def surroundings(
         texts = _JobTexts()
         put(Job, "from_json", staticmethod(texts.read))
         put(Job, "to_json", lambda job: texts.write(job))
-        for module in (snapshots, log, replay, wal_writer):
+        for module in (snapshots, log, wal_writer, disk):
             put(module, "os", Os(rng))
         for module in (followers, partition):
             put(module, "os", SimpleNamespace(urandom=rng.randbytes))
@@ -128,7 +128,7 @@ def surroundings(
         put(partition, "BEAT_EVERY_S", BEAT_EVERY_S)
         put(jobs, "gc", SimpleNamespace(collect=lambda: 0))
         put(checkpointer, "ThreadPoolExecutor", _NoThread)
-        put(snapshots, "fcntl", Flock())
+        put(disk, "fcntl", Flock())
         put(snapshots, "create", lambda path, _mode: path.open("wb"))
         Stream.network = network
         put(reconnect, "Stream", Stream)

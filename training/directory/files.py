@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shutil
 import time
@@ -14,6 +13,7 @@ from typing import Any
 
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
+from paramserver.wire.system.disk import is_own
 
 #: The summary of the run, written when an attempt ends.
 RESULT = "result.json"
@@ -85,7 +85,7 @@ def runs_of(job: Job) -> list[Path]:
     """Return this user's directories that `new_run` created for the job's model, newest first."""
     name = re.compile(rf"\d{{8}}-\d{{6}}-{re.escape(_model_name(job))}(-\d+)?")
     with suppress(OSError):
-        found = [path for path in RUNS.iterdir() if name.fullmatch(path.name) and path.lstat().st_uid == os.geteuid()]
+        found = [path for path in RUNS.iterdir() if name.fullmatch(path.name) and is_own(path.lstat())]
         return sorted(found, reverse=True)
     return []
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import logging
 import re
@@ -41,6 +40,7 @@ from paramserver.training.directory.run_origin import ORIGIN, RunOrigin, own_rec
 from paramserver.training.results.timeline import chrome_trace
 from paramserver.wire.errors import RequestError, RunInUse
 from paramserver.wire.job.schema import Job
+from paramserver.wire.system import disk
 from paramserver.wire.system.new_files import make_private, write_text
 
 log = logging.getLogger(__name__)
@@ -108,11 +108,10 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
 
     def __exit__(self, *_: object) -> None:
         """Release the directory. If no run was left in it, remove what was created for it."""
-        is_unused = not (self.path / ORIGIN).exists()
-        if is_unused:
-            (self.path / LOCK).unlink(missing_ok=True)
-        self._lock.close()
-        if is_unused:
+        if (self.path / ORIGIN).exists():
+            self._lock.close()
+        else:
+            disk.delete_locked(self.path / LOCK, self._lock)
             remove_empty(self._made)
 
     @staticmethod
@@ -253,7 +252,9 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         """Delete the copy of the training data that was in memory. Only an unfinished run still needs it."""
         shutil.rmtree(self.path / DATA_FOLDER / "source", ignore_errors=True)
         for file in (self.path / DATA_FOLDER).glob(f"source-*{SUFFIX}"):
-            file.unlink()
+            # Windows cannot delete a file that is still mapped.
+            with suppress(PermissionError):
+                file.unlink()
 
     def discard(self) -> None:
         """Delete the files of the run."""
@@ -307,7 +308,7 @@ def _lock(path: Path, wait_s: float) -> BinaryIO:
     file, deadline = (path / LOCK).open("ab"), time.monotonic() + wait_s
     while True:
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            disk.lock(file.fileno())
         except BlockingIOError:
             if time.monotonic() < deadline:
                 time.sleep(0.05)

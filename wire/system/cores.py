@@ -4,16 +4,47 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterator
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
 from itertools import takewhile
 from pathlib import Path, PurePosixPath
 
 _ROOT = Path("/")
 
+#: Lets another process use this core.
+give_way: Callable[[], None] = getattr(os, "sched_yield", partial(time.sleep, 0))
+
 
 def usable_cores() -> int:
     """Return the number of cores that this process may run on, or its CPU quota rounded up if that is less."""
-    return min([len(os.sched_getaffinity(0)), *map(math.ceil, _quotas())])
+    return min([len(bound_cores()), *map(math.ceil, _quotas())])
+
+
+def bound_cores() -> set[int]:
+    """Return the cores that this process may run on. Only Linux tells; elsewhere these are all cores."""
+    if sys.platform == "linux":
+        return os.sched_getaffinity(0)
+    return set(range(os.cpu_count() or 1))
+
+
+def bind_to_cores(cores: Iterable[int]) -> None:
+    """Run this thread, and the processes that it starts, on these cores, if the system allows that."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            os.sched_setaffinity(0, cores)
+
+
+def reachable_cores() -> list[int]:
+    """Return the cores that this process could move to. Launchers often bind a rank to fewer."""
+    bound = bound_cores()
+    try:
+        bind_to_cores(bound.union(range(os.cpu_count() or 1)))
+        return sorted(bound_cores())
+    finally:
+        bind_to_cores(bound)
 
 
 def gpu_devices() -> list[str]:
@@ -44,6 +75,8 @@ def automatic_processes() -> int:
 
 def _quotas() -> Iterator[float]:
     """Yield the CPU quota, in cores, of each control group that limits this process."""
+    if sys.platform != "linux":
+        return
     for line in _read(_ROOT / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         if not controllers:

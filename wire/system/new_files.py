@@ -9,15 +9,21 @@ from __future__ import annotations
 import logging
 import os
 import secrets
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, cast
 
+from paramserver.wire.system import disk
+
 log = logging.getLogger(__name__)
 
 #: Mode of files that only their owner can read.
 PRIVATE = 0o600
+
+#: Windows lacks this flag. Only administrators and developers may create links there.
+_NO_LINK = getattr(os, "O_NOFOLLOW", 0)
 
 
 def create(path: Path, mode: int = 0o666) -> BinaryIO:
@@ -28,7 +34,7 @@ def create(path: Path, mode: int = 0o666) -> BinaryIO:
     """
 
     def opener(name: str, flags: int) -> int:
-        return os.open(name, flags | os.O_NOFOLLOW, mode)
+        return os.open(name, flags | _NO_LINK, mode)
 
     # The mode "x" stands for O_CREAT | O_EXCL.
     return cast(BinaryIO, open(path, "xb", opener=opener))
@@ -38,7 +44,8 @@ def create(path: Path, mode: int = 0o666) -> BinaryIO:
 def atomically(path: Path, mode: int = 0o666, replace: bool = True) -> Iterator[BinaryIO]:
     """Yield a new file to write to. It is renamed to `path` once it is safely on disk.
 
-    Libraries that need a path can write to `file.name`. Without `replace`, an existing file stays as it is.
+    Libraries that need a path can write to `file.name` once the file is closed. Without `replace`, an existing file
+    stays as it is.
     """
     # Other users cannot guess the name, so they cannot block it with a file of their own.
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
@@ -47,21 +54,27 @@ def atomically(path: Path, mode: int = 0o666, replace: bool = True) -> Iterator[
         with file:
             allowed = os.fstat(file.fileno()).st_mode & 0o777
             yield file
-        # Some libraries replace the file by one that only the owner can read.
-        descriptor = os.open(temporary, os.O_RDONLY | os.O_NOFOLLOW)
-        try:
-            os.fchmod(descriptor, allowed)
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        _sync_with_mode(temporary, allowed)
         if replace:
-            temporary.replace(path)
+            disk.replace(temporary, path)
         else:
             # Unlike a rename, a link never takes the place of a file that another process has just written.
             with suppress(FileExistsError):
                 os.link(temporary, path)
     finally:
         temporary.unlink(missing_ok=True)
+
+
+def _sync_with_mode(path: Path, mode: int) -> None:
+    # Windows syncs only files that are open for writing.
+    descriptor = os.open(path, (os.O_RDWR if sys.platform == "win32" else os.O_RDONLY) | _NO_LINK)
+    try:
+        if sys.platform != "win32":
+            # Some libraries replace the file by one that only the owner can read.
+            os.fchmod(descriptor, mode)
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
 
 
 def write_text(path: Path, text: str, mode: int = 0o666) -> None:

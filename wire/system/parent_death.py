@@ -13,21 +13,79 @@ import os
 import runpy
 import signal
 import sys
+import threading
+import time
+from contextlib import suppress
+from typing import NoReturn
 
 #: From linux/prctl.h: sets the signal that the kernel sends when the parent ends.
 PR_SET_PDEATHSIG = 1
 
+#: On Windows, this variable names the event with which the parent asks this process to end.
+EVENT_VARIABLE = "PARAMSERVER_END_EVENT"
+
+_POLL_S = 0.1
+_PARENT_ENDED = "the parent process has ended"
+
+if sys.platform == "win32":
+
+    def _end_with(_parent: int) -> None:
+        """Turn the parent's event into SIGTERM. The parent has arranged the kill, see `windows_processes`."""
+        import _winapi
+
+        open_event = ctypes.WinDLL("kernel32").OpenEventW
+        open_event.restype = ctypes.c_void_p
+        if not (event := open_event(_winapi.SYNCHRONIZE, False, os.environ.pop(EVENT_VARIABLE))):
+            sys.exit(_PARENT_ENDED)
+
+        def wait() -> None:
+            _winapi.WaitForSingleObject(event, _winapi.INFINITE)
+            signal.raise_signal(signal.SIGTERM)
+
+        threading.Thread(target=wait, name="parent", daemon=True).start()
+
+elif sys.platform == "linux":
+
+    def _end_with(parent: int) -> None:
+        if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL) != 0:
+            sys.exit(f"prctl: {os.strerror(ctypes.get_errno())}")
+        # If the parent ended before the prctl call, the signal would never come.
+        if os.getppid() != parent:
+            sys.exit(_PARENT_ENDED)
+
+else:
+
+    def _end_with(parent: int) -> None:
+        def watch() -> None:
+            while os.getppid() == parent:
+                time.sleep(_POLL_S)
+            # This process leads a group, which includes the command.
+            os.killpg(os.getpid(), signal.SIGKILL)
+
+        threading.Thread(target=watch, name="parent", daemon=True).start()
+
+
+def _run_command(command: list[str]) -> NoReturn:
+    if sys.platform == "linux":
+        os.execvp(command[0], command)
+    # The thread that watches the parent would not survive `exec`. So this process stays, and ends as the command does.
+    import subprocess
+
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    if (status := subprocess.call(command)) < 0:
+        # SIGKILL has no handler to reset.
+        with suppress(OSError):
+            signal.signal(-status, signal.SIG_DFL)
+        signal.raise_signal(-status)
+    sys.exit(status)
+
 
 def main() -> None:
-    """Ask to receive SIGKILL when the parent exits, then run the module."""
+    """Arrange to be killed when the parent exits, then run the module."""
     parent, module = int(sys.argv[1]), sys.argv[2]
-    if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL) != 0:
-        sys.exit(f"prctl: {os.strerror(ctypes.get_errno())}")
-    # If the parent ended before the prctl call, the signal would never come.
-    if os.getppid() != parent:
-        sys.exit("the parent process has ended")
+    _end_with(parent)
     if module == "--":
-        os.execvp(sys.argv[3], sys.argv[3:])
+        _run_command(sys.argv[3:])
     sys.argv[:] = [module, *sys.argv[3:]]
     runpy.run_module(module, run_name="__main__", alter_sys=True)
 

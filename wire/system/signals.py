@@ -14,8 +14,14 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-#: A scheduler sends SIGTERM, Ctrl-C sends SIGINT, and a terminal that closes sends SIGHUP.
-ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+#: A scheduler sends SIGTERM, Ctrl-C sends SIGINT, and a terminal that closes sends SIGHUP, or on Windows SIGBREAK.
+if sys.platform == "win32":
+    ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGBREAK)
+else:
+    ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+
+#: How often an event loop on Windows wakes up, so that Python can run signal handlers.
+_WAKE_S = 0.1
 
 log = logging.getLogger(__name__)
 
@@ -31,9 +37,19 @@ def handle(number: signal.Signals, handler: Callable[[int, FrameType | None], An
 
 def on_end(act: Callable[[], object]) -> None:
     """Call `act` in the running event loop when a signal asks the process to end. Ignored signals stay ignored."""
+    loop = asyncio.get_running_loop()
+    if sys.platform == "win32":
+        for number in ENDING:
+            handle(number, lambda *_: loop.is_closed() or loop.call_soon_threadsafe(act))
+        _keep_waking(loop)
+        return
     for number in ENDING:
         if signal.getsignal(number) is not signal.SIG_IGN:
-            asyncio.get_running_loop().add_signal_handler(number, act)
+            loop.add_signal_handler(number, act)
+
+
+def _keep_waking(loop: asyncio.AbstractEventLoop) -> None:
+    loop.call_later(_WAKE_S, _keep_waking, loop)
 
 
 class SignalGuard:

@@ -10,14 +10,17 @@ network file systems do not share locks between machines, so each machine delete
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 import socket
+import sys
 import tempfile
 import weakref
 from contextlib import ExitStack, suppress
 from pathlib import Path
+
+from paramserver.wire.system import disk
+from paramserver.wire.system.linux.namespaces import boot_id
 
 _PREFIX = "paramserver-"
 _OWNER = "owner"
@@ -44,7 +47,7 @@ class TemporaryFolder:
         self._finalizer = weakref.finalize(self, _remove_own, folder, owner, os.getpid())
         # Write the machine's name only under the lock, so that nobody deletes a folder that is new or cannot be locked.
         with suppress(OSError):
-            fcntl.flock(owner, fcntl.LOCK_EX)
+            disk.lock(owner, wait=True)
             os.write(owner, b"\n".join(_machine()))
             os.fsync(owner)
         self.path = folder / _FILES
@@ -74,6 +77,13 @@ def remove_abandoned(parent: Path | None = None) -> None:
 
 
 def _remove_if_abandoned(folder: Path) -> None:
+    if sys.platform == "win32":
+        # Each user has a temporary directory of their own. Reading fails while the owner holds the lock.
+        if not set(_machine()).isdisjoint((folder / _OWNER).read_bytes().splitlines()):
+            with suppress(FileNotFoundError):
+                shutil.rmtree(folder / _FILES)
+            shutil.rmtree(folder)
+        return
     with ExitStack() as opened:
         # Everything is reached through this descriptor, so that nobody can swap the folder for a link.
         directory = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
@@ -84,7 +94,7 @@ def _remove_if_abandoned(folder: Path) -> None:
         opened.callback(os.close, owner)
         if set(_machine()).isdisjoint(os.read(owner, 1024).splitlines()):
             return
-        fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        disk.lock(owner)
         # Delete `owner` last, so that an interrupted removal is retried.
         with suppress(FileNotFoundError):
             shutil.rmtree(_FILES, dir_fd=directory)
@@ -98,13 +108,14 @@ def _remove_own(folder: Path, owner: int, pid: int) -> None:
         shutil.rmtree(folder / _FILES, ignore_errors=True)
     # NFS cannot delete a folder that holds an open file.
     os.close(owner)
-    if is_creator:
+    # Windows cannot delete files that are still open or mapped. Then `owner` stays, and a later run tries again.
+    if is_creator and not os.path.exists(folder / _FILES):
         shutil.rmtree(folder, ignore_errors=True)
 
 
 def _machine() -> list[bytes]:
     """Return the names of this machine: the host name outlasts a reboot, and all its containers share the boot id."""
     names = [b"host " + os.fsencode(socket.gethostname())]
-    with suppress(OSError):
-        names.append(b"boot " + Path("/proc/sys/kernel/random/boot_id").read_bytes().strip())
+    if boot := boot_id():
+        names.append(f"boot {boot}".encode())
     return names

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from paramserver.wire.errors import RequestError, Unreachable
 from paramserver.wire.security.keys import use_key_beside
+from paramserver.wire.system.sockets import HAS_UNIX_SOCKETS, unix_socket
 
 DEFAULT_PORT = 50051
 DEFAULT_SERVER = f"127.0.0.1:{DEFAULT_PORT}"
@@ -29,7 +30,7 @@ _PROBE_S = 1.0
 def fault_of(address: str, lowest_port: int = 1) -> str:
     """Return what is wrong with an address; empty if it is `host:port`, `[ipv6]:port` or `unix:PATH`."""
     if address.startswith("unix:") and len(address) > len("unix:"):
-        return ""
+        return "" if HAS_UNIX_SOCKETS else "this system has no Unix sockets; use 'host:port'"
     match = _HOST_PORT.fullmatch(address)
     if match is not None:
         fits = lowest_port <= int(match["port"]) <= 65535
@@ -182,5 +183,5 @@ def _unknown(host: str, error: socket.gaierror) -> str:
 
 
 def _exists(path: str) -> bool:
-    with socket.socket(socket.AF_UNIX) as probe:
+    with unix_socket() as probe:
         return probe.connect_ex(path) == 0

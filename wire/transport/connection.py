@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
+
+from paramserver.wire.system.sockets import sender
 
 
 class Connection(AbstractContextManager["Connection"]):
@@ -22,7 +23,7 @@ class Connection(AbstractContextManager["Connection"]):
 
     def __init__(self, connected: socket.socket) -> None:
         self.socket = connected
-        self._descriptor = connected.fileno()
+        self._send = sender(connected)
         #: Number of bytes that were read from the socket, even if `read` has not returned them yet.
         self.received = 0
 
@@ -40,7 +41,7 @@ class Connection(AbstractContextManager["Connection"]):
             BlockingIOError: if there is no room.
             OSError: if the peer is gone.
         """
-        return os.writev(self._descriptor, buffers) if buffers else 0
+        return self._send(buffers) if buffers else 0
 
     def read(self, room: memoryview) -> int:
         """Fill `room` from its start, and return the number of bytes; 0 at the end.
@@ -49,6 +50,6 @@ class Connection(AbstractContextManager["Connection"]):
             BlockingIOError: if nothing has arrived.
             Unreachable: if the data was changed in transit.
         """
-        count = os.readv(self._descriptor, [room])
+        count = self.socket.recv_into(room)
         self.received += count
         return count

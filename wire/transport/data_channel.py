@@ -8,8 +8,6 @@ preceded by its length, 4 bytes, little-endian. A message of length 0 is a ping,
 from __future__ import annotations
 
 import asyncio
-import select
-import socket
 import struct
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -20,6 +18,7 @@ import numpy as np
 
 from paramserver.wire.errors import ParamserverError, ProtocolError, Unreachable
 from paramserver.wire.system.cores import usable_cores
+from paramserver.wire.system.sockets import wait_for_room, wake_after
 from paramserver.wire.transport.connection import Connection
 from paramserver.wire.transport.framing import Data, InPlaceMessage, Message, SplitMessage
 from paramserver.wire.transport.pings import Pings
@@ -201,13 +200,11 @@ class DataChannel:
             BlockingIOError: if the socket stays full.
             OSError: if the peer is gone.
         """
-        room = select.poll()
-        room.register(self._descriptor, select.POLLOUT)
         while (self._unsent or self._connection.unsent) and not self.closed:
             try:
                 self._count_sent(self._send_first(self._unsent[0]) if self._unsent else self._connection.write([]))
             except BlockingIOError:
-                if not room.poll(_PATIENCE_MS):
+                if not wait_for_room(self._descriptor, _PATIENCE_MS):
                     raise
 
     def _send_first(self, message: Message) -> int:
@@ -327,7 +324,7 @@ class DataChannel:
             mark = min(max(_WORTH_READING, size // 4), size - self._filled)
         if mark != self._low_water_mark:
             self._low_water_mark = mark
-            self._connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, mark)
+            wake_after(self._connection.socket, mark)
 
     def _take_small_messages(self) -> None:
         """Take the complete messages out of the buffer, and move the beginning of the next one to its front."""

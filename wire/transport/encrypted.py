@@ -9,7 +9,6 @@ for large tensors.
 from __future__ import annotations
 
 import contextlib
-import os
 import socket
 import struct
 from collections.abc import Sequence
@@ -75,7 +74,7 @@ class EncryptedConnection(Connection):
             OSError: if nobody reads any more.
         """
         while self._left:
-            self._left = self._left[os.write(self._descriptor, self._left) :]
+            self._left = self._left[self.socket.send(self._left) :]
         data = _first_bytes(buffers, RECORD_BYTES)
         if data:
             _LENGTH.pack_into(self._out, 0, len(data))
@@ -84,7 +83,7 @@ class EncryptedConnection(Connection):
             cipher.encrypt_into(nonce, data, bytes(self._out[: _LENGTH.size]), self._out[_LENGTH.size : end])
             self._left = self._out[:end]
             with contextlib.suppress(BlockingIOError):
-                self._left = self._left[os.write(self._descriptor, self._left) :]
+                self._left = self._left[self.socket.send(self._left) :]
         return len(data)
 
     def read(self, room: memoryview) -> int:

@@ -10,7 +10,7 @@ import grpc
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security.certificates import TLS_NAME, Certificate
 from paramserver.wire.security.keys import own_certificate
-from paramserver.wire.transport.progress import limit_unsent
+from paramserver.wire.system.linux.progress import limit_unsent
 
 Options = Sequence[tuple[str, Any]]
 

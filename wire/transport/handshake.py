@@ -9,6 +9,7 @@ import ssl
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security.certificates import TLS_NAME, Certificate
 from paramserver.wire.security.keys import KEY_VARIABLE, named_key, own_certificate
+from paramserver.wire.system.sockets import unix_socket
 from paramserver.wire.transport.address import split_address
 
 #: Longest wait for each answer of the server.
@@ -66,7 +67,7 @@ def _user_key_name(own: Certificate | None) -> str | None:
 
 def _connect(address: str) -> socket.socket:
     if address.startswith("unix:"):
-        connection = socket.socket(socket.AF_UNIX)
+        connection = unix_socket()
         connection.settimeout(_ANSWER_S)
         try:
             connection.connect(address.removeprefix("unix:"))

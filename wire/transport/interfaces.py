@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
-import re
 import socket
-from contextlib import suppress
-from pathlib import Path
 
 
 def any_host() -> str:
@@ -16,13 +13,12 @@ def any_host() -> str:
 
 def own_hosts() -> list[str]:
     """Return the IP addresses of all interfaces that other machines might reach, IPv4 first."""
-    found: list[ipaddress.IPv4Address | ipaddress.IPv6Address] = []
-    with suppress(OSError):
-        routes = Path("/proc/net/fib_trie").read_text(encoding="ascii")
-        found += map(ipaddress.ip_address, re.findall(r"([\d.]+)\n +/32 host LOCAL", routes))
-    with suppress(OSError):
-        lines = Path("/proc/net/if_inet6").read_text(encoding="utf-8").splitlines()
-        found += (ipaddress.ip_address(bytes.fromhex(line.split()[0])) for line in lines)
+    # Few processes need this library.
+    import psutil
+
+    entries = [entry for interface in psutil.net_if_addrs().values() for entry in interface]
+    families = socket.AF_INET, socket.AF_INET6
+    found = [ipaddress.ip_address(each.address) for family in families for each in entries if each.family == family]
     return list(dict.fromkeys(str(each) for each in found if not (each.is_loopback or each.is_link_local)))
 
 

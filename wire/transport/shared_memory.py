@@ -1,6 +1,6 @@
 """Memory that processes of the same user on the same machine share.
 
-A shared vector is an anonymous memory file. Another process opens it through the owner's file descriptors in /proc. The
+A shared vector is an anonymous memory file. Another process opens it through the owner's file descriptors. The
 kernel frees it once no process maps it, even after a crash. It is sealed, so that it cannot shrink while
 another process reads it, and with `owner_writes_only` only its creator can write to it.
 """
@@ -8,7 +8,6 @@ another process reads it, and with `owner_writes_only` only its creator can writ
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import itertools
 import mmap
 import os
@@ -19,6 +18,8 @@ from weakref import WeakValueDictionary
 import numpy as np
 
 from paramserver.wire.errors import PeerGone, ProtocolError
+from paramserver.wire.system.cores import give_way
+from paramserver.wire.system.linux import memory_files
 from paramserver.wire.tensors.layout import Array
 
 PAGE_BYTES = 4096
@@ -29,18 +30,11 @@ HEADER_BYTES = PAGE_BYTES
 #: Size of a probe: random bytes with which two processes test whether they can share memory.
 PROBE_BYTES = 32
 
-_SEAL_SHRINK = 0x0002
-_SEAL_GROW = 0x0004
-_SEAL_SEAL = 0x0001
-#: Linux 5.1; the constant is missing in older Pythons.
-_SEAL_FUTURE_WRITE = 0x0010
-_ADD_SEALS, _GET_SEALS = 1033, 1034
-
 #: Changing a vector takes up to a second. If a change is unfinished after this time, the owner must have died.
 STUCK_S = 2.0
 
 #: Whether this system supports anonymous memory files.
-AVAILABLE = hasattr(os, "memfd_create")
+AVAILABLE = memory_files.AVAILABLE
 
 
 class Location(NamedTuple):
@@ -97,13 +91,7 @@ class SharedVector:
             ProtocolError: if it does not exist, is too short, or could shrink.
         """
         length = HEADER_BYTES + size * dtype.itemsize
-        own = _open_sealed(pid, descriptor, length, os.O_RDWR if writes else os.O_RDONLY)
-        try:
-            memory = mmap.mmap(own, length, prot=mmap.PROT_READ | mmap.PROT_WRITE * writes)
-        except OSError as error:
-            raise ProtocolError(f"shared memory {descriptor} of process {pid}: {error.strerror}") from None
-        finally:
-            os.close(own)
+        memory = memory_files.map_sealed(pid, descriptor, length, writes)
         return cls(pid, descriptor, memory, size, dtype, is_own=False)
 
     def close(self) -> None:
@@ -134,7 +122,7 @@ class SharedVector:
                 stuck, since = before, time.monotonic()
             elif time.monotonic() - since > STUCK_S:
                 raise PeerGone(f"the owner of shared memory stopped during its change {before // 2 + 1}")
-            os.sched_yield()
+            give_way()
 
 
 class SharedVectorWriter:
@@ -155,8 +143,7 @@ class SharedVectorWriter:
         self._descriptor = -1
         self._memory: mmap.mmap | None = None
         if AVAILABLE:
-            self._descriptor = os.memfd_create("paramserver", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
-            os.fchmod(self._descriptor, 0o600)
+            self._descriptor = memory_files.create()
         else:
             # This reserves addresses, but no memory yet.
             self._memory = mmap.mmap(-1, self._length)
@@ -168,20 +155,14 @@ class SharedVectorWriter:
         if self._memory is not None:
             self._memory[place : place + len(rest)] = rest
         else:
-            # If there is no memory, `pwrite` raises an error; writing to a mapping would kill the process.
-            while rest:
-                done = os.pwrite(self._descriptor, rest, place)
-                rest, place = rest[done:], place + done
+            memory_files.write(self._descriptor, rest, place)
         self.written += values.size
 
     def finish(self, owner_writes_only: bool = False) -> SharedVector:
         """Return the vector. Elements that were not written are zero."""
         memory = self._memory
         if memory is None:
-            os.posix_fallocate(self._descriptor, 0, self._length)
-            memory = mmap.mmap(self._descriptor, self._length)
-            seals = _SEAL_SHRINK | _SEAL_GROW | (_SEAL_FUTURE_WRITE if owner_writes_only else 0)
-            fcntl.fcntl(self._descriptor, _ADD_SEALS, seals | _SEAL_SEAL)
+            memory = memory_files.seal(self._descriptor, self._length, owner_writes_only)
         descriptor, self._descriptor = self._descriptor, -1
         return SharedVector(os.getpid(), descriptor, memory, self._size, self._dtype, is_own=True)
 
@@ -219,23 +200,3 @@ def read_probe(pid: int, descriptor: int) -> bytes:
         ProtocolError: if this process cannot read it.
     """
     return SharedVector.open(pid, descriptor, PROBE_BYTES, np.dtype(np.uint8)).values.tobytes()
-
-
-def _open_sealed(pid: int, descriptor: int, length: int, mode: int) -> int:
-    """Open another process's vector, and check that it always has at least `length` bytes.
-
-    Raises:
-        ProtocolError: if it does not exist, is too short, or could shrink.
-    """
-    try:
-        own = os.open(f"/proc/{pid}/fd/{descriptor}", mode | os.O_CLOEXEC | os.O_NONBLOCK)
-    except OSError as error:
-        raise PeerGone(f"process {pid} has no shared memory {descriptor}: {error.strerror}") from None
-    try:
-        if fcntl.fcntl(own, _GET_SEALS) & _SEAL_SHRINK and os.fstat(own).st_size >= length:
-            return own
-        reason = "is short or not sealed"
-    except OSError as error:
-        reason = f"cannot be used: {error.strerror}"
-    os.close(own)
-    raise ProtocolError(f"shared memory {descriptor} of process {pid} {reason}")

@@ -6,13 +6,14 @@ The worker connects and sends its token, which tells the server whose connection
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import socket
 
+from paramserver.wire.system.linux.namespaces import namespace
+from paramserver.wire.system.linux.progress import plain_ip, sockets
+from paramserver.wire.system.sockets import disable_pacing, keep_alive
 from paramserver.wire.transport.address import split_address
 from paramserver.wire.transport.connection import Connection
-from paramserver.wire.transport.progress import plain_ip, sockets
 
 #: The first bytes of a token tell the server whose connection it is. The rest, if any, encrypts what follows.
 TOKEN_BYTES = 16
@@ -30,11 +31,10 @@ def identity_of(connected: socket.socket, is_server: bool) -> str:
     It consists of the network namespace and the addresses of worker and server. No other connection has the same ones.
     If a proxy forwards the connection, the identifiers differ. The identifier is empty if the addresses are unknown.
     """
-    if connected.family not in (socket.AF_INET, socket.AF_INET6):
+    if connected.family not in (socket.AF_INET, socket.AF_INET6) or not (network := namespace("net")):
         return ""
     try:
         ends = [connected.getsockname(), connected.getpeername()]
-        network = os.readlink("/proc/self/ns/net")
     except OSError:
         return ""
     return " ".join((network, *map(_address, reversed(ends) if is_server else ends)))
@@ -101,19 +101,4 @@ def prepare(connection: socket.socket) -> None:
     """Set a connection to be non-blocking, to send small messages at once and to notice a dead peer."""
     connection.setblocking(False)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    # These options have other names, or do not exist, on other systems.
-    for name, value in (("TCP_USER_TIMEOUT", DEAD_MS), ("TCP_KEEPIDLE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 2)):
-        if hasattr(socket, name):
-            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
-
-
-def disable_pacing(connection: socket.socket) -> None:
-    """Set a connection within one machine to send without pacing.
-
-    The system may use BBR (Cardwell et al., "BBR: Congestion-Based Congestion Control", 2016), which spreads packets
-    over time. Within a machine no packets are lost. Reno, which every Linux has, sends as fast as the peer receives.
-    """
-    if hasattr(socket, "TCP_CONGESTION") and connection.getsockname()[0] == connection.getpeername()[0]:
-        with contextlib.suppress(OSError):
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
+    keep_alive(connection, DEAD_MS)

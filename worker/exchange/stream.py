@@ -17,6 +17,8 @@ import grpc
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError
 from paramserver.wire.statistics.message_size import check_size
+from paramserver.wire.system.cores import give_way
+from paramserver.wire.system.linux.progress import limit_unsent
 from paramserver.wire.system.logs import warn_once
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport import shared_memory as sharing
@@ -34,7 +36,6 @@ from paramserver.wire.transport.framing import (
     whole,
 )
 from paramserver.wire.transport.grpc_channels import PINGS, open_async_channel
-from paramserver.wire.transport.progress import limit_unsent
 from paramserver.wire.transport.shared_memory import SharedVector, make_probe
 from paramserver.wire.transport.tcp import connect, explain_fallback, identity_of
 
@@ -338,7 +339,7 @@ class Stream:
         began = now = time.monotonic()
         while self._data_channel is not None and not self._arrived and now >= self._polls_from:
             self._data_channel.read()
-            os.sched_yield()
+            give_way()
             before, now = now, time.monotonic()
             if not self._arrived and (now - before > YIELD_S or now - began > SPIN_S):
                 self._polls_from = now + PAUSE_S

@@ -1,6 +1,7 @@
 """The calls from a worker to its computing processes, and how they are serialised.
 
 They use pickle, over a socket pair that only parent and child have. An array in shared memory travels as its address.
+On a system without shared memory, every array is copied.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class Setup(NamedTuple):
 
 
 class Call(NamedTuple):
-    """A method of `GradientComputation`, or "gradient" for `shard_gradient`."""
+    """A method of `GradientComputation`, or "gradient" or "copied_gradient" for `shard_gradient`."""
 
     method: str
     arguments: tuple[Any, ...]
@@ -51,7 +52,7 @@ class Reply(NamedTuple):
 
 def dumps(value: object) -> bytes:
     """Serialise a call, together with the places of all shared vectors that still exist."""
-    vectors, file = mapped_vectors(), io.BytesIO()
+    vectors, file = [vector for vector in mapped_vectors() if vector.location.descriptor >= 0], io.BytesIO()
     pickle.dump({vector.location for vector in vectors}, file)
     _Pickler(file, vectors).dump(value)
     return file.getvalue()

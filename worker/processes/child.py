@@ -10,16 +10,18 @@ from dataclasses import replace
 from multiprocessing.connection import Connection
 from typing import Any
 
+import numpy as np
+
 from paramserver.models.loading.error_text import explain, withheld
 from paramserver.models.loading.user_code import only_the_main_thread_starts
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import errors
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.job.schema import Job
+from paramserver.wire.system.linux.malloc import keep_freed_memory, release_free_memory
 from paramserver.wire.system.logs import log_to_stderr
 from paramserver.wire.system.signals import exit_now
 from paramserver.wire.tensors.layout import Array, pack
-from paramserver.wire.transport.malloc import keep_freed_memory, release_free_memory
 from paramserver.worker import user_warnings
 from paramserver.worker.blas_threads import single_threaded_blas
 from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient, without_exit
@@ -74,6 +76,10 @@ class Callee:
             self._is_prepared = True
         if call.method == "gradient":
             return _packed_gradient(computation, *call.arguments)
+        if call.method == "copied_gradient":
+            theta, shard, step, forms = call.arguments
+            out = {name: np.empty(*form) for name, form in forms.items()}
+            return _packed_gradient(computation, theta, shard, step, out), out
         if call.method == "shard_stats":
             message, moments = computation.shard_stats(*call.arguments)
             return message.SerializeToString(), moments

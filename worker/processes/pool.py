@@ -18,15 +18,15 @@ from typing import Any
 
 from paramserver.models.loading.access import Access
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ModelError, RequestError
+from paramserver.wire.errors import ModelError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.moments import Moments
-from paramserver.wire.system import parent_death
+from paramserver.wire.system.linux.malloc import WITHOUT_GAPS
 from paramserver.wire.system.logs import log_format
+from paramserver.wire.system.processes import start_module
 from paramserver.wire.tensors.embeddings import Keys, Table
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport import shared_memory
-from paramserver.wire.transport.malloc import WITHOUT_GAPS
 from paramserver.worker import user_warnings
 from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.processes.calls import Call, Reply, Setup, dumps
@@ -55,15 +55,14 @@ class ComputingProcess:
     def _start(self) -> None:
         own, other = socket.socketpair()
         with other:
-            module = "paramserver.worker.processes.child", str(other.fileno()), log_format()
-            self.process = subprocess.Popen(
-                [sys.executable, "-P", str(parent_death.__file__), str(os.getpid()), *module],
+            self.process = start_module(
+                "paramserver.worker.processes.child",
+                str(other.fileno()),
+                log_format(),
                 stdin=subprocess.DEVNULL,
                 pass_fds=[other.fileno()],
                 # The process ends by SIGKILL, which would lose what the model has printed into a buffer.
                 env=WITHOUT_GAPS | os.environ | {"LOCAL_RANK": str(self.number), "PYTHONUNBUFFERED": "1"},
-                # Ctrl-C is for the worker.
-                start_new_session=True,
             )
         self._connection = Connection(own.detach())
         self._setup: Setup | None = None
@@ -130,17 +129,11 @@ class ComputingProcess:
 
 
 class ProcessRunner(Runner):
-    """Runs the user's code in `processes` child processes. A thread waits for each.
-
-    Raises:
-        RequestError: if this system cannot share memory between processes.
-    """
+    """Runs the user's code in `processes` child processes. A thread waits for each."""
 
     has_children = True
 
     def __init__(self, processes: int) -> None:
-        if not shared_memory.AVAILABLE:
-            raise RequestError(f"--processes {processes} needs shared memory (memfd_create); start separate workers")
         super().__init__(ThreadPoolExecutor(processes, "compute"))
         self.processes = processes
         self.children = [ComputingProcess(number) for number in range(processes)]
@@ -180,10 +173,21 @@ class ProcessRunner(Runner):
     async def gradient(
         self, computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, out: dict[str, Array]
     ) -> Gradient:
-        """Compute a gradient in the shard's process, which writes it to `out`. Both θ and `out` are shared memory."""
+        """Compute a gradient in the shard's process, and write it to `out`.
+
+        Both θ and `out` are shared memory if the system has it. Otherwise they are copied through the socket.
+        """
         assert isinstance(computation, _RemoteComputation)
         what = f"step {step} of shard {shard}"
-        gradient: Gradient = await self.in_thread(computation.call, shard, what, "gradient", theta, shard, step, out)
+        gradient: Gradient
+        if shared_memory.AVAILABLE:
+            gradient = await self.in_thread(computation.call, shard, what, "gradient", theta, shard, step, out)
+        else:
+            forms = {name: (values.shape, values.dtype) for name, values in out.items()}
+            arguments = "copied_gradient", theta, shard, step, forms
+            gradient, copies = await self.in_thread(computation.call, shard, what, *arguments)
+            for name, values in copies.items():
+                out[name][...] = values
         return gradient
 
 

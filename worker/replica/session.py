@@ -17,6 +17,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.moments import Moments
+from paramserver.wire.system.sockets import new_event_loop
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.transport.features import FEATURES, LOOP
 from paramserver.worker.compute import Gradient, GradientComputation
@@ -65,7 +66,7 @@ class ReplicaSession(WorkerSession):
 
     def start(self, locate: Callable[[], Sequence[str]], patience_s: float) -> None:
         """Connect in the background; the arguments are those of `reconnect.work`."""
-        self._task = asyncio.new_event_loop().create_task(work(locate, self, patience_s))
+        self._task = new_event_loop().create_task(work(locate, self, patience_s))
         self._thread.start()
 
     def stop(self) -> None:

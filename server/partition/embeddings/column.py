@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from paramserver.wire.system.memory import anonymous, grown, prefer_huge_pages
 from paramserver.wire.tensors.layout import Array
 
 #: From this size on, huge pages pay off: random reads miss the address cache (TLB) less often.
@@ -17,7 +18,7 @@ HUGE_BYTES = 4 << 20
 class Column:
     """Values of one dtype for each row of a table, shape (rows, *shape), in anonymous memory.
 
-    When the column grows, the kernel remaps its pages, so no value is copied. It allocates a page when it is first
+    When the column grows, Linux remaps its pages, so no value is copied. A page is allocated when it is first
     written, so reserved rows cost nothing. `values` is a view that the next `reserve` replaces.
     """
 
@@ -25,7 +26,7 @@ class Column:
         self._dtype = dtype
         self._shape = shape
         self._row_bytes = dtype.itemsize * math.prod(shape)
-        self._memory = mmap.mmap(-1, max(mmap.PAGESIZE, self._row_bytes), flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+        self._memory = anonymous(max(mmap.PAGESIZE, self._row_bytes))
         self.values: Array = np.empty(0, dtype)
         #: The same rows as opaque cells.
         self._cells = self.values
@@ -38,9 +39,9 @@ class Column:
         # The memory cannot be resized while views refer to it.
         self.values = self._cells = np.empty(0, self._dtype)
         pages = -(-rows * 3 // 2 * self._row_bytes // mmap.PAGESIZE)
-        self._memory.resize(pages * mmap.PAGESIZE)
-        if len(self._memory) >= HUGE_BYTES and hasattr(mmap, "MADV_HUGEPAGE"):
-            self._memory.madvise(mmap.MADV_HUGEPAGE)
+        self._memory = grown(self._memory, pages * mmap.PAGESIZE)
+        if len(self._memory) >= HUGE_BYTES:
+            prefer_huge_pages(self._memory)
         self._map()
 
     def take(self, places: Array) -> Array:

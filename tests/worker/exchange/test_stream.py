@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import socket
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
@@ -179,7 +178,7 @@ def test_a_worker_polls_for_a_moment_and_not_again_at_once(
         polls += 1
         now += turn_s
 
-    monkeypatch.setattr(worker_stream, "os", SimpleNamespace(sched_yield=give_way, getpid=os.getpid))
+    monkeypatch.setattr(worker_stream, "give_way", give_way)
 
     async def talk(stream: Stream, server: Server) -> None:
         nonlocal now, polls
@@ -211,7 +210,7 @@ def test_a_worker_polls_for_a_moment_and_not_again_at_once(
 @pytest.mark.parametrize("spins", [False, True])
 def test_a_worker_that_computes_meanwhile_does_not_poll(monkeypatch: pytest.MonkeyPatch, spins: bool) -> None:
     polls: list[int] = []
-    monkeypatch.setattr(worker_stream, "os", SimpleNamespace(sched_yield=lambda: polls.append(1), getpid=os.getpid))
+    monkeypatch.setattr(worker_stream, "give_way", lambda: polls.append(1))
 
     async def talk(stream: Stream, _server: Server) -> None:
         computed: asyncio.Future[None] = asyncio.get_running_loop().create_future()

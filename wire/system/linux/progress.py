@@ -18,7 +18,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 #: Heartbeats and pings are not a transfer. They stay below this many bytes, plus this many per second.
 _IDLE_BYTES, _IDLE_BYTES_PER_S = 512, 100
@@ -33,7 +33,7 @@ _TCP_INFO = struct.Struct("=52xI64xQQ88xI")
 #: each counts as this many bytes.
 _OUT_OF_ORDER_BYTES = 200
 
-_libc = ctypes.CDLL(None)
+_libc: Any = ctypes.CDLL(None) if sys.platform == "linux" else None
 
 
 class End(NamedTuple):
@@ -46,9 +46,11 @@ class End(NamedTuple):
 
 def sockets(ports: Container[int], is_remote: bool = True) -> Iterator[End]:
     """Yield the sockets of this process whose remote end, or else local end, has one of these ports."""
+    if sys.platform != "linux":
+        return
     numbers: list[str] = []
     with suppress(OSError):
-        numbers = os.listdir("/proc/self/fd") if sys.platform == "linux" else []
+        numbers = os.listdir("/proc/self/fd")
     read_name = _libc.getpeername if is_remote else _libc.getsockname
     name, size = ctypes.create_string_buffer(128), ctypes.c_uint()
     for descriptor in map(int, numbers):

@@ -11,7 +11,7 @@ import pytest
 #: Says how far the heap reaches with three large blocks, without them, and after giving back, in MiB; touches nothing.
 PROGRAM = """
 import ctypes
-from paramserver.wire.transport.malloc import release_free_memory, keep_freed_memory
+from paramserver.wire.system.linux.malloc import release_free_memory, keep_freed_memory
 
 libc = ctypes.CDLL(None)
 libc.malloc.restype = libc.sbrk.restype = ctypes.c_void_p
@@ -41,7 +41,7 @@ def test_more_than_two_gigabytes_are_kept_until_they_are_given_back() -> None:
 #: Frees a block of 64 MiB below another one. Says how many MiB leave the process in each of two calls.
 GAPS = """
 import ctypes
-from paramserver.wire.transport.malloc import keep_freed_memory, release_gaps
+from paramserver.wire.system.linux.malloc import keep_freed_memory, release_gaps
 
 def resident():
     with open("/proc/self/status") as status:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ctypes
+import sys
+from typing import Any
 
 _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -2, -3, -8
 #: An unlimited threshold. The largest number that fits the argument, 2 GiB, would be too small for a θ of that size.
@@ -12,7 +14,7 @@ _NEVER = -1
 #: which causes the gaps that `release_gaps` describes. It can only be turned off before the process starts.
 WITHOUT_GAPS = {"GLIBC_TUNABLES": "glibc.malloc.tcache_count=0"}
 
-_libc = ctypes.CDLL(None)
+_libc: Any = ctypes.CDLL(None) if sys.platform == "linux" else None
 #: The end of the heap when `release_gaps` last looked; None unless freed memory is kept.
 _heap_end: int | None = None
 

@@ -1,0 +1,1 @@
+"""Training on an imitation of macOS, and on Python for Windows under Wine."""

@@ -1,0 +1,48 @@
+"""The memory of this machine, and mappings of it."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import sys
+
+
+def physical_bytes() -> int:
+    """Return the size of this machine's memory."""
+    if sys.platform == "win32":
+        import psutil
+
+        return psutil.virtual_memory().total
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+
+
+def anonymous(length: int) -> mmap.mmap:
+    """Return private memory that is filled with zeros. A page is allocated when it is first written."""
+    if sys.platform == "win32":
+        return mmap.mmap(-1, length)
+    return mmap.mmap(-1, length, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+
+
+def grown(memory: mmap.mmap, length: int) -> mmap.mmap:
+    """Return longer memory with the content of `anonymous` memory, to which no view may refer any more.
+
+    Linux remaps the pages. The other systems copy them.
+    """
+    if sys.platform == "linux":
+        memory.resize(length)
+        return memory
+    longer = anonymous(length)
+    longer.write(memory)
+    return longer
+
+
+def prefer_huge_pages(memory: mmap.mmap) -> None:
+    """Ask for huge pages, if the system has them."""
+    if hasattr(mmap, "MADV_HUGEPAGE"):
+        memory.madvise(mmap.MADV_HUGEPAGE)
+
+
+def drop_pages(mapping: mmap.mmap) -> None:
+    """Release the pages of a read-only mapping of a file. They are read again when they are needed."""
+    if sys.platform != "win32":
+        mapping.madvise(mmap.MADV_DONTNEED)

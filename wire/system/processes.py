@@ -1,0 +1,99 @@
+"""Starts and ends child processes that cannot outlive their parent."""
+
+from __future__ import annotations
+
+import getpass
+import os
+import selectors
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Any, NoReturn
+
+from paramserver.wire.system import parent_death
+
+if sys.platform == "win32":
+    from paramserver.wire.system import windows_processes
+
+#: Options of `Popen` for a child that Ctrl-C in the terminal does not reach.
+OWN_SESSION: dict[str, Any]
+if sys.platform == "win32":
+    OWN_SESSION = {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
+else:
+    OWN_SESSION = {"start_new_session": True}
+
+
+def start_module(module: str, *arguments: str, **options: Any) -> subprocess.Popen[bytes]:
+    """Run a Python module in a child that Ctrl-C does not reach. The options are those of `Popen`.
+
+    The child is killed when this process ends; on Linux, when the calling thread ends. On every system, `terminate`
+    raises SIGTERM in it, and a negative `returncode` means that it was killed.
+    """
+    command = [sys.executable, "-P", str(parent_death.__file__), str(os.getpid()), module, *arguments]
+    if sys.platform == "win32":
+        return windows_processes.Child(command, handles_sigterm=True, **OWN_SESSION, **options)
+    return subprocess.Popen(command, **OWN_SESSION, **options)
+
+
+def start_command(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
+    """Like `start_module`, for any command. On Windows, `terminate` kills it."""
+    if sys.platform == "win32":
+        return windows_processes.Child(command, handles_sigterm=False, **OWN_SESSION, **options)
+    return start_module("--", *command, **options)
+
+
+def end_family(child: subprocess.Popen[bytes], kills: bool) -> None:
+    """Send SIGTERM or SIGKILL to a child of `start_command`, and to the processes that it has started."""
+    if sys.platform == "win32":
+        child.kill()
+    else:
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(child.pid, signal.SIGKILL if kills else signal.SIGTERM)
+
+
+def kill(pid: int) -> None:
+    """End a process at once, as `kill -9` does."""
+    # On Windows, the number becomes the exit status.
+    os.kill(pid, 9)
+
+
+def pipe_selector() -> selectors.BaseSelector:
+    """Return a selector that can wait for output in the pipes of children."""
+    if sys.platform == "win32":
+        return windows_processes.PipeSelector()
+    return selectors.DefaultSelector()
+
+
+def start_again() -> NoReturn:
+    """Replace this process with a new start of the same command. On Windows, this process waits for the new one."""
+    if sys.platform == "win32":
+        windows_processes.exit_as(subprocess.call([sys.executable, *sys.orig_argv[1:]]))
+    else:
+        os.execv(sys.executable, sys.orig_argv)
+
+
+@cache
+def started_at() -> float:
+    """Return when this process started, in seconds since 1970."""
+    if sys.platform == "linux":
+        # psutil can be wrong by a second here. Field 22 of proc(5); the name of the program may contain spaces.
+        ticks = int(Path("/proc/self/stat").read_text(encoding="utf-8").rpartition(")")[2].split()[19])
+        return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
+    import psutil
+
+    return psutil.Process().create_time()
+
+
+def user_name() -> str:
+    """Return the name of the user who runs this process."""
+    with suppress(KeyError, OSError, ImportError):
+        return getpass.getuser()
+    if sys.platform == "win32":
+        return "unknown"
+    # Containers may run as a user without a name.
+    return str(os.getuid())
