@@ -23,7 +23,7 @@ from paramserver.wire.system.temporary import TemporaryFolder
 WARM_UP = 0.2
 #: A trial has at least this number of steps.
 FEW_STEPS = 3
-#: A trial on a server may take this much longer than planned to finish `FEW_STEPS` over a slow network.
+#: A trial with workers may take this much longer than planned to finish `FEW_STEPS`, as on a slow network.
 LONGEST_S = 60.0
 
 
@@ -70,8 +70,7 @@ def in_this_process(job: Job, seconds: float, is_enough: Callable[[list[Point]],
             points += update.points
             if points:
                 clocks.append((time.process_time(), time.monotonic()))
-            is_long = len(points) >= FEW_STEPS and points[-1].seconds >= seconds
-            if update.state == "train" and (is_long or is_enough(points)):
+            if update.state == "train" and (_is_long(points, seconds) or is_enough(points)):
                 client.stop("the trial is over")
         status = update.status
         if status.state == "failed":
@@ -88,6 +87,10 @@ def in_this_process(job: Job, seconds: float, is_enough: Callable[[list[Point]],
     )
 
 
+def _is_long(points: Sequence[Point], seconds: float) -> bool:
+    return len(points) >= FEW_STEPS and points[-1].seconds >= seconds
+
+
 def _running(clocks: Sequence[tuple[float, float]]) -> float:
     """Return CPU time as a share of wall-clock time, given readings of (CPU time, wall-clock time)."""
     (first_cpu, first), (last_cpu, last) = clocks[0], clocks[-1]
@@ -101,17 +104,23 @@ def with_workers(job: Job, workers: int, seconds: float, transport: str = "auto"
         JobFailed: if the job fails.
     """
     began = time.monotonic()
-    limited = changed(job, {"stop.max_seconds": seconds, "server.durability": "none"})
-    points, _, _ = run_locally(limited, workers, transport, job.folder)
+    limited = changed(job, {"stop.max_seconds": seconds + LONGEST_S, "server.durability": "none"})
+    points, _, _ = run_locally(limited, workers, transport, job.folder, lambda points: _is_long(points, seconds))
     if not points:
-        raise JobFailed(f"{workers} workers finished no step in {seconds:.3g} s")
+        raise JobFailed(f"{workers} workers finished no step in {seconds + LONGEST_S:.3g} s")
     return Trial(points, time.monotonic() - began - points[-1].seconds)
 
 
 def run_locally(
-    job: Job, workers: int, transport: str = "auto", base: Path | None = None
+    job: Job,
+    workers: int,
+    transport: str = "auto",
+    base: Path | None = None,
+    is_enough: Callable[[list[Point]], bool] = lambda _: False,
 ) -> tuple[list[Point], int, int]:
-    """Run a job on local processes. Return its history, and the tensor bytes that the server received and sent.
+    """Run a job on local processes, to its end or until `is_enough`.
+
+    Returns its history, and the tensor bytes that the server received and sent.
 
     Raises:
         JobFailed: if the job fails.
@@ -129,6 +138,8 @@ def run_locally(
             client.submit(job)
             for update in client.watch(cluster.check):
                 points += update.points
+                if is_enough(points):
+                    break
             if update.status.state == "failed":
                 raise JobFailed(update.status.reason)
     return points, update.status.bytes_received, update.status.bytes_sent
@@ -178,7 +189,7 @@ def on_server(job: Job, workers: int, seconds: float, server: str) -> Trial:
             began = time.monotonic()
             for update in client.watch():
                 points += update.points
-                if len(points) >= FEW_STEPS and points[-1].seconds >= seconds:
+                if _is_long(points, seconds):
                     break
         finally:
             with suppress(ParamserverError):
