@@ -8,7 +8,7 @@ import signal
 from collections.abc import Iterator
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
 from tests.processes import forked
@@ -17,7 +17,9 @@ pytest_plugins = ["tests.scripted_control"]
 
 # A busy machine must not fail a property; how long the whole may take is pytest's business. What CI says of a commit
 # it says again; elsewhere every run looks at other examples.
-settings.register_profile("steady", deadline=None, derandomize="CI" in os.environ)
+settings.register_profile(
+    "steady", deadline=None, derandomize="CI" in os.environ, suppress_health_check=[HealthCheck.too_slow]
+)
 settings.load_profile("steady")
 
 # Tests neither use nor make the key of the user who runs them.

@@ -35,6 +35,7 @@ from paramserver.worker.identity import Identity
 from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
 from tests.conformance.models import ACCESS
+from tests.processes.cluster import reserve_port
 
 #: Nothing in these tests takes this long unless it hangs.
 DEADLINE_S = 60.0
@@ -73,12 +74,13 @@ class Server:
         self.place = place
         self._folder = folder
         self._lives = 0
-        self._port = 0
+        #: Set by `OneLoop.train`, which reserves it for all lives.
+        self.port = 0
         self._peers: list[str] = []
 
     @property
     def address(self) -> str:
-        return f"127.0.0.1:{self._port}"
+        return f"127.0.0.1:{self.port}"
 
     @property
     def state(self) -> Path:
@@ -91,7 +93,7 @@ class Server:
         self._server = grpc.aio.server(options=OPTIONS)
         self._data_port = DataPort("127.0.0.1", 0)
         add_services(self._server, self.jobs, self._data_port)
-        self._port = add_port(self._server, self.address)
+        add_port(self._server, self.address)
         await self._server.start()
         self._leading = asyncio.create_task(self.jobs.lead()) if isinstance(self.jobs, JobManager) else None
 
@@ -160,6 +162,12 @@ class OneLoop:
 
     async def train(self, job: Job, workers: list[Identity]) -> Outcome:
         """Run a job to its end."""
+        with contextlib.ExitStack() as reserved:
+            for server in self.servers:
+                server.port = reserved.enter_context(reserve_port()).getsockname()[1]
+            return await self._train(job, workers)
+
+    async def _train(self, job: Job, workers: list[Identity]) -> Outcome:
         for server in reversed(self.servers):
             await server.start([peer.address for peer in self.servers[1:]] if server is self.servers[0] else [])
         try:
@@ -178,6 +186,8 @@ class OneLoop:
 
     def _submit_and_watch(self, job: Job) -> Outcome:
         with Client(self.servers[0].address) as client:
+            # This thread cannot be cancelled, so it must not wait for longer than the test.
+            client.absent_s = DEADLINE_S
             client.submit(job, "job")
             validations = tuple((v.step, v.version, v.scores) for update in client.watch() for v in update.validations)
             status = client.status()

@@ -19,6 +19,7 @@ from paramserver.client.local.process import LocalProcess
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.user_code import load_object
 from tests.processes.cluster import until
+from tests.processes.gate import Gate, slow_model
 
 METHODS = Path(__file__).parents[2] / "examples/methods"
 StalenessAware: Any = load_object("staleness_aware.py:StalenessAware", Access.unrestricted(METHODS), ps.ModelError)
@@ -123,7 +124,12 @@ class Momentum:
         return theta - step.learning_rate * state["velocity"]
 
 
-def test_a_killed_server_continues_with_the_state_of_the_optimizer(tmp_path: Path) -> None:
+def test_a_killed_server_continues_with_the_state_of_the_optimizer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]), prepend=os.pathsep)
+    (tmp_path / "slow.py").write_text(slow_model(0))
+    gate = Gate(tmp_path)
     clusters: list[ps.LocalCluster] = []
     killed_at: list[int] = []
 
@@ -131,11 +137,13 @@ def test_a_killed_server_continues_with_the_state_of_the_optimizer(tmp_path: Pat
         if update.step > 50 and not killed_at:
             killed_at.append(update.step)
             os.kill(clusters[0].pids()["server"], signal.SIGKILL)
+            gate.open()
 
-    settings = LINE | {"learning_rate": 0.01, "steps": 800}
-    undisturbed = ps.train("linear_regression", (X, Y), workers=0, momentum=0.9, **settings)
+    settings = LINE | {"learning_rate": 0.01, "steps": 800, "base": tmp_path}
+    undisturbed = ps.train("slow.py:Slow", (X, Y), workers=0, momentum=0.9, **settings)
     settings |= {"optimizer": Momentum, "snapshot_every_s": 0.1, "run": tmp_path / "run"}
-    own = ps.train("linear_regression", (X, Y), workers=2, on_start=clusters.append, progress=kill, **settings)
+    gate.hold(799)
+    own = ps.train("slow.py:Slow", (X, Y), workers=2, on_start=clusters.append, progress=kill, **settings)
     assert killed_at[0] < 800
     assert own.theta_sha256 == undisturbed.theta_sha256
 

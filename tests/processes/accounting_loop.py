@@ -17,6 +17,7 @@ import numpy as np
 from paramserver import Worker
 from paramserver.wire.errors import ParamserverError
 from tests.processes.accounting_worker import SHARDS, STEPS, Journal
+from tests.processes.gate import Gate
 
 
 class Sums:
@@ -41,6 +42,7 @@ def main(addresses: str, name: str, path: str) -> None:
     journal, chance = Journal(path), random.Random(os.urandom(8))
     with Worker(addresses, name=name, base=Path(__file__).parent) as worker:
         for step in worker.steps():
+            Gate(Path()).wait(step.number)
             value = chance.randrange(1, 2**40)
             gradient = np.zeros(SHARDS * STEPS)
             gradient[step.shard * STEPS + step.number] = value

@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import random
 import sys
+from pathlib import Path
 
 import grpc
 import numpy as np
@@ -18,6 +19,7 @@ import numpy as np
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.grpc_channels import open_channel
+from tests.processes.gate import Gate
 
 STEPS = 60
 SHARDS = 4
@@ -76,6 +78,7 @@ def stream(address: str, name: str, journal: Journal) -> None:
                         tensors = [pb.Tensor(name="sum", shape=[size])]
                         send(np.zeros(size).tobytes(), initial=pb.Initial(shard=0, term=a.term, tensors=tensors))
                     else:
+                        Gate(Path()).wait(a.step)
                         value = chance.randrange(1, 2**40)
                         gradient = np.zeros(size)
                         gradient[a.shard * STEPS + a.step] = value

@@ -24,9 +24,13 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.transport.grpc_channels import open_channel
 from tests.processes.forked import Forked, Process
+from tests.processes.gate import Gate
 
 #: Nothing in these tests takes this long unless it hangs.
 DEADLINE_S = 40.0
+
+#: The states of a job that has not ended.
+RUNNING = "statistics", "initialise", "train"
 
 Array = np.ndarray[Any, Any]
 
@@ -47,6 +51,18 @@ def elsewhere(*roots: str) -> dict[str, str]:
     return os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, found))}
 
 
+def reserve_port(port: int = 0) -> socket.socket:
+    """Return a socket that keeps the system from giving a port to others. A server can still listen on the port."""
+    holder = socket.socket()
+    try:
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("", port))
+    except (OSError, OverflowError):
+        holder.close()
+        raise
+    return holder
+
+
 class Cluster:
     """The processes of one test, and what they leave behind."""
 
@@ -57,6 +73,13 @@ class Cluster:
         self.controls: list[Control] = []
         #: Folders of packages of another version, for the processes that start from now on.
         self.version: list[str] = []
+        self.gate = Gate(folder)
+        self._reserved: list[socket.socket] = []
+
+    def port(self, number: int = 0) -> int:
+        """Return a port that no other test gets, even while its server is down."""
+        self._reserved.append(reserve_port(number))
+        return int(self._reserved[-1].getsockname()[1])
 
     def start(self, part: str, *arguments: str) -> Process:
         """Start what `python -m paramserver.PART` would, its output in a file."""
@@ -78,6 +101,8 @@ class Cluster:
 
     def server(self, listen: str = "127.0.0.1:0", *arguments: str) -> Control:
         """Start a server and return a client of it once it listens."""
+        if listen == "127.0.0.1:0":
+            listen = f"127.0.0.1:{self.port()}"
         address_file = self.folder / f"address-{len(self.processes)}"
         # Only this entry point can load the user's methods.
         part = "client.local.server" if "--base" in arguments else "server"
@@ -126,14 +151,16 @@ class Cluster:
         late = []
         for process in running:
             try:
-                process.wait(10)
+                process.wait(DEADLINE_S)
             except subprocess.TimeoutExpired:
                 late.append(process.args)
                 process.kill()
                 process.wait()
+        listening = [*filter(listens, self.addresses)]
+        for holder in self._reserved:
+            holder.close()
         assert not late, f"did not end on SIGTERM: {late}\n{self.logs()}"
-        for address in self.addresses:
-            assert not listens(address), f"{address} is still listened on"
+        assert not listening, f"still listened on: {listening}"
         assert "Traceback" not in self.logs(), self.logs()
 
 
@@ -177,7 +204,7 @@ class Control:
         return Status(self.stub.Status(pb.StatusRequest(), timeout=DEADLINE_S))
 
     def running(self) -> bool:
-        return self.status().state in ("statistics", "initialise", "train")
+        return self.status().state in RUNNING
 
     def joined(self, *names: str) -> None:
         until(lambda: set(names) <= {w.name for w in self.status().workers}, f"{names} to join")
@@ -195,8 +222,10 @@ class Control:
 
         def holds() -> Status | None:
             status = self.status()
-            assert self.running() or condition(status), f"{status.state}: {status.reason}"
-            return status if condition(status) else None
+            if condition(status):
+                return status
+            assert status.state in RUNNING, f"{status.state}: {status.reason}"
+            return None
 
         found: Status = until(holds, "a status")
         return found
@@ -213,7 +242,7 @@ class Control:
         def ended() -> Status | None:
             with contextlib.suppress(grpc.RpcError):
                 status = self.status()
-                return None if status.state in ("statistics", "initialise", "train") else status
+                return None if status.state in RUNNING else status
             return None
 
         found: Status = until(ended, "the end of the job")

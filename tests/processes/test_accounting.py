@@ -19,7 +19,7 @@ import pytest
 
 from paramserver import Client
 from tests.processes.accounting_worker import SHARDS, STEPS
-from tests.processes.cluster import Array, Cluster
+from tests.processes.cluster import Array, Cluster, until
 from tests.processes.test_partitions import Servers
 from tests.processes.test_recovery_processes import kill, start
 
@@ -133,12 +133,15 @@ def test_so_it_is_over_several_servers_and_by_the_worker_library(cluster: Cluste
     job = tables("log")
     job["task"]["use"], job["data"]["source"] = "accounting_loop.py:Sums", "accounting_loop.py:rows"
     job["server"]["partitions"] = count
+    cluster.gate.hold(STEPS - 1)
     coordinator.submit(job, "j")
     # Before that nothing was promised, and the job might begin anew.
     coordinator.when(lambda s: "snapshot of version" in s.durability)
     pulled: list[dict[int, float]] = []
-    victims: list[int | str] = [*range(count), *workers.processes, 0, count - 1]
+    victims: list[int | str] = [*range(count), *workers.processes, count - 1]
     chance.shuffle(victims)
+    # The job cannot end before the first kill, so there is a log to replay.
+    victims.insert(0, 0)
     for at, victim in zip(sorted(chance.sample(range(20, SHARDS * STEPS - 40), len(victims))), victims, strict=True):
         coordinator = servers.coordinator
         coordinator.when(lambda s, v=at: s.version > v)
@@ -146,6 +149,7 @@ def test_so_it_is_over_several_servers_and_by_the_worker_library(cluster: Cluste
             pulled.append(nonzero(coordinator.theta()["sum"]))
         if isinstance(victim, int):
             servers.kill(victim)
+            cluster.gate.hold(STEPS)
         else:
             workers.replace(victim)
     last = servers.coordinator.finish_at_last()
@@ -171,9 +175,12 @@ def test_the_accounting_can_fail(cluster: Cluster) -> None:
     job["server"]["snapshot_every_s"] = 3600.0
     control = start(cluster)
     workers = Accountants(cluster, control.address)
+    cluster.gate.hold(STEPS - 1)
     control.submit(job, "j")
     control.when(lambda s: s.version > 40)
+    until(lambda: workers.said()[1], "an acknowledgement")
     kill(control.process)
+    cluster.gate.open()
     control = start(cluster, control.address)
     assert control.finish().state == "done"
     workers.end()

@@ -13,8 +13,8 @@ import pytest
 
 from paramserver.server.controller.recovery import newest_common
 from paramserver.server.storage.state_directory import StateDirectory
-from tests.processes.cluster import Cluster
-from tests.processes.test_partitions import Servers, partitioned, slow_job, undisturbed
+from tests.processes.cluster import Cluster, until
+from tests.processes.test_partitions import Servers, has_snapshot, partitioned, slow_job, undisturbed
 
 PAGE = Path(__file__).parents[2] / "docs" / "backup.md"
 NEWEST_SNAPSHOT, PAUSE_AND_COPY = re.findall(r"```sh\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
@@ -64,16 +64,17 @@ def test_every_backup_taken_during_training_can_be_restored(
     expected = undisturbed(cluster, tables) if mode == "sync" else None
     servers = Servers(cluster, count, keep=True)
     servers.workers("a")
+    cluster.gate.hold(4)
     servers.coordinator.submit(partitioned(tables, count))
-    servers.coordinator.when(lambda status: min(status.clock, default=0) >= 10)
     backups: list[Path] = []
-    step = 0
-    while step < STEPS - 20:
-        target = cluster.folder / f"backup-{len(backups)}"
-        if back_up(cluster.folder, recipe, servers, target):
-            backups.append(target)
-        status = servers.coordinator.when(lambda status, last=step: min(status.clock, default=0) > last)  # type: ignore[misc]
-        step = min(status.clock)
+    for step in range(4, STEPS - 20, 4):
+        servers.coordinator.when(lambda status, last=step: min(status.clock, default=0) >= last)  # type: ignore[misc]
+        until(lambda: has_snapshot(servers.coordinator), "a snapshot on all servers")
+        # The servers replace their files during the next steps, while the recipe runs.
+        cluster.gate.hold(step + 4)
+        backups.append(cluster.folder / f"backup-{step}")
+        until(lambda: back_up(cluster.folder, recipe, servers, backups[-1]), "a complete backup")
+    cluster.gate.open()
     assert servers.coordinator.finish().state == "done"
     assert expected is None or servers.coordinator.bits() == expected
     versions = [restorable_version(backup) for backup in backups]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import socket
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -18,16 +17,9 @@ import paramserver as ps
 from paramserver.wire.security.keys import KEY_VARIABLE
 from tests.processes.cluster import DEADLINE_S, Cluster, until
 from tests.processes.forked import Process
+from tests.processes.gate import slow_model
 
-SLOW = """
-import time
-from paramserver.tabular.models.linear import LinearRegression
-
-class Slow(LinearRegression):
-    def loss_and_grad(self, params, batch):
-        time.sleep(0.005)
-        return super().loss_and_grad(params, batch)
-"""
+SLOW = slow_model(0.005)
 
 PICKY = """
 import os
@@ -74,11 +66,11 @@ def write_job(folder: Path, use: str = "slow.py:Slow") -> Path:
     return folder / "job.toml"
 
 
-def free_master_port() -> int:
+def master_port(cluster: Cluster) -> int:
+    """Reserve both ports that a run derives from MASTER_PORT."""
     while True:
-        with socket.create_server(("", 0)) as free, suppress(OSError, OverflowError):
-            socket.create_server(("", free.getsockname()[1] + 2)).close()
-            return int(free.getsockname()[1])
+        with suppress(OSError, OverflowError):
+            return cluster.port(cluster.port() + 2) - 2
 
 
 def trains(client: ps.Client, step: int) -> bool:
@@ -90,6 +82,7 @@ def test_copies_that_are_killed_and_started_again_end_with_the_same_bits(cluster
     calm = ps.train(ps.Job.from_toml(write_job(cluster.folder, "linear_regression")), workers=0)
     write_job(cluster.folder)
     run = cluster.folder / "run"
+    cluster.gate.hold(399)
     copies = [start(number) for number in range(3)]
     until((run / KEY).exists, "the key")
     assert (run / KEY).stat().st_mode & 0o777 == 0o600
@@ -100,6 +93,7 @@ def test_copies_that_are_killed_and_started_again_end_with_the_same_bits(cluster
             copies[number].kill()
             copies[number].wait(DEADLINE_S)
             copies[number] = start(number)
+    cluster.gate.open()
     assert [copy.wait(DEADLINE_S) for copy in copies] == [0, 0, 0], cluster.logs()
     result = json.loads((run / "result.json").read_text())
     assert (result["status"], result["theta_sha256"]) == ("done", calm.theta_sha256)
@@ -143,7 +137,7 @@ def test_a_run_refuses_the_key_of_its_user_and_is_reached_through_its_address_fi
     write_job(cluster.folder).write_text(JOB.format(use="slow.py:Slow").replace("400", "40000"))
     monkeypatch.setenv("WORLD_SIZE", "2")
     if not has_shared_disk:
-        monkeypatch.setenv("MASTER_PORT", str(free_master_port()))
+        monkeypatch.setenv("MASTER_PORT", str(master_port(cluster)))
         monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
     ranks = []
     for rank in "01":

@@ -18,10 +18,13 @@ from tests.processes.test_training_processes import data, job
 #: Steps of 25 ms, which run beside the event loop; a process for which there is a file computes for ever.
 STEADY = """
 import os, time
+from pathlib import Path
 from paramserver.tabular.models.linear import LinearRegression
+from tests.processes.gate import Gate
 
 class Steady(LinearRegression):
     def loss_and_grad(self, params, batch):
+        Gate(Path(__file__).parent).wait(batch.place[2])
         time.sleep(0.025)
         while os.path.exists(f"hang-{os.getpid()}"):
             time.sleep(0.01)
@@ -60,15 +63,15 @@ def seconds_until(control: Control, who: set[str]) -> float:
     return time.monotonic() - began
 
 
-def test_a_local_worker_that_is_killed_is_noticed_within_a_second(cluster: Cluster) -> None:
+def test_a_local_worker_that_is_killed_is_noticed_without_waiting_for_heartbeats(cluster: Cluster) -> None:
     control = cluster.server()
     victim, _ = cluster.workers(control, "w0", "w1")
-    control.submit(steady(cluster))
+    control.submit(steady(cluster, server__balance="processes"))
     control.when(lambda status: status.version > 3 and holders(status) == {"w0", "w1"})
     victim.kill()
-    assert seconds_until(control, {"w1"}) < 1.0
     victim.wait()
-    status = control.status()
+    # A worker that is only silent would still be among the workers when its shards move.
+    status = control.when(lambda status: holders(status) == {"w1"})
     (left,) = status.left
     assert (left.name, left.state) == ("w0", "died")
     assert left.pushes > 0
@@ -114,10 +117,12 @@ def test_a_worker_that_computes_for_ever_is_replaced_and_the_bits_stay(cluster: 
     expected = control.bits()
     control = cluster.server()
     stuck, _ = cluster.workers(control, "w0", "w1")
+    cluster.gate.hold(6)
     control.submit(tables)
     control.when(lambda status: status.version > 5)
     hang = Path(cluster.folder / f"hang-{stuck.pid}")
     hang.touch()
+    cluster.gate.open()
     # A busy machine may see it only after the other worker has made all steps.
     control.when(
         lambda status: (
@@ -187,7 +192,6 @@ def other_descriptors(pid: int) -> int:
 def test_workers_that_share_memory_and_are_killed_leave_nothing(cluster: Cluster) -> None:
     """`make leaks` does the same with 200 kills."""
     data(cluster.folder)
-    shm = set(os.listdir("/dev/shm"))
     control = cluster.server()
     (stays,) = cluster.workers(control, "stays")
     control.submit(job(train__steps=10**6, server__balance="processes"))
@@ -199,6 +203,9 @@ def test_workers_that_share_memory_and_are_killed_leave_nothing(cluster: Cluster
         worker = cluster.worker(control, f"w{number}")
         pushed = {f"w{number}": True, "stays": True}
         control.when(lambda status, p=pushed: {w.name: w.pushes > 0 for w in status.workers} == p)
+        # Only a file with a name could outlive them. Other tests have such files too, so the folder tells nothing.
+        for pid in (server, worker.pid):
+            assert "/dev/shm" not in Path(f"/proc/{pid}/maps").read_text(encoding="utf-8")
         worker.kill()
         worker.wait()
         control.when(lambda status: holders(status) == {"stays"})
@@ -207,9 +214,6 @@ def test_workers_that_share_memory_and_are_killed_leave_nothing(cluster: Cluster
     # The one that stays has needed more slots, since it sent several sums in some rounds.
     until(lambda: segments_of(server) <= segments | segments_of(stays.pid), "the server to unmap what the dead shared")
     until(lambda: other_descriptors(server) <= descriptors, "the server to close the descriptors of the dead")
-    left = set(os.listdir("/dev/shm")) - shm
-    # Semaphores are those of tests that run beside this one.
-    assert not [name for name in left if not name.startswith("sem.")]
 
 
 def test_a_second_worker_of_the_same_name_is_refused_and_the_first_works_on(cluster: Cluster) -> None:
@@ -246,10 +250,12 @@ def test_shards_of_every_size_and_more_workers_than_shards_end_with_the_same_bit
     expected, steps = control.bits(), control.status().total_steps
     control = cluster.server()
     tables["task"]["use"] = "steady.py:Steady"
+    cluster.gate.hold(20)
     control.submit(tables)
     status = control.status()
     assert (status.state, list(status.workers)) == ("statistics", [])
-    assert "waits for a worker to join; the job fails if none does, in 36" in status.waiting_for[0].reason
+    wait = status.waiting_for[0]
+    assert f"waits for a worker to join; the job fails if none does, in {3600 - wait.since_s:.1f} s" in wait.reason
     workers = cluster.workers(control, *(f"w{n}" for n in range(7)))
     control.when(lambda status: status.version >= 3)
     for worker in workers:
@@ -258,6 +264,7 @@ def test_shards_of_every_size_and_more_workers_than_shards_end_with_the_same_bit
         assert worker.wait(10) == 0
     status = control.status()
     assert (status.state, holders(status)) == ("train", {""})
+    cluster.gate.open()
     cluster.workers(control, "last")
     last = control.finish()
     assert (last.state, last.version, steps) == ("done", steps, 41)

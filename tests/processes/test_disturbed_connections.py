@@ -85,11 +85,13 @@ def test_damaged_packets_cost_a_connection_each_and_leave_the_bits(
     tables = job(task__use="slow.py:Slow", train__steps=50)
     control.train(tables)
     expected = control.bits()
+    cluster.gate.hold(15)
     control.submit(tables)
     faults = [("change", True), ("change", False), ("lose", True), ("lose", False)]
     for number, (fault, to_server) in enumerate(faults, start=1):
         control.when(lambda status, version=10 * number: status.version >= version)
         proxy.damage(fault, to_server)
+        cluster.gate.hold(10 * number + 15)
         until(lambda count=number: proxy.data_channels == 1 + count, f"a new connection after {fault}")
     last = control.finish()
     assert (last.state, control.bits()) == ("done", expected), last.reason
@@ -116,12 +118,15 @@ def test_a_client_whose_connection_was_forgotten_connects_again(proxy: Proxy, mo
 
 def test_a_client_follows_its_job_though_a_packet_is_changed(cluster: Cluster, control: Control, proxy: Proxy) -> None:
     cluster.workers(control, "near")
+    cluster.gate.hold(99)
     control.submit(job(task__use="slow.py:Slow", train__steps=100))
     with Client(proxy.address, timeout_s=30) as client:
         states = []
         for update in client.watch():
             if len(states) == 1:
                 proxy.damage("change", to_server=False, carries_tensors=False)
+            elif len(states) > 1 and not proxy.is_about_to_damage:
+                cluster.gate.hold(100)
             states.append(update.status.state)
     assert states[-1] == "done"
     assert not proxy.is_about_to_damage

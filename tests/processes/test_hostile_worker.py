@@ -11,6 +11,7 @@ import grpc
 import numpy as np
 import pytest
 
+from paramserver.client.connection.status import Status
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.features import PROTOCOL
 from tests.processes.cluster import Array, Cluster, Control, until
@@ -546,12 +547,16 @@ def test_silence_is_noticed_again_after_everybody_was_silent(
     join("a")
     worker = join("b")
     control.submit(job() | {"server": {"lease_s": 0.2}})
+
+    def woken() -> Status | None:
+        # The lease may end again before the next look, so b keeps sending.
+        worker.send(heartbeat=pb.Heartbeat())
+        status = control.status()
+        return status if {w.state for w in status.workers} != {"silent"} else None
+
     for _ in range(2):
         until(lambda: {w.state for w in control.status().workers} == {"silent"}, "silence")
-        worker.send(heartbeat=pb.Heartbeat())
-        status = until(
-            lambda: (s := control.status()) and {w.state for w in s.workers} != {"silent"} and s, "b to wake"
-        )
+        status = until(woken, "b to wake")
         assert {s.worker for s in status.shards} == {"b"}
 
 

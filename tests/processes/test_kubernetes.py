@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import re
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -39,8 +38,7 @@ def test_the_commands_of_the_pods_train_the_job(cluster: Cluster, monkeypatch: p
         (mount / "..data" / name).write_text(content, encoding="utf-8")
         (mount / name).symlink_to(Path("..data", name))
     calm = ps.train(ps.Job.from_toml(mount / "job.toml"), workers=0)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = cluster.port()
     text = "---\n".join((EXAMPLE / name).read_text(encoding="utf-8") for name in ("server.yaml", "workers.yaml"))
     places = {"training:50051": "127.0.0.1:50051", "50051": port, "/job/files": mount, "/job/runs": cluster.folder}
     for place, here in places.items():

@@ -34,6 +34,7 @@ def test_a_killed_server_goes_on_where_it_was_seen_last(cluster: Cluster, mode: 
     tables = logged_job(cluster, train__mode=mode)
     control = start(cluster)
     cluster.workers(control, "w0", "w1")
+    cluster.gate.hold(STEPS - 1)
     control.submit(tables, "j")
     for version in (100, 300):
         control.when(lambda s, v=version: s.version > v)
@@ -41,6 +42,7 @@ def test_a_killed_server_goes_on_where_it_was_seen_last(cluster: Cluster, mode: 
         kill(control.process)
         control = start(cluster, control.address)
         assert control.status().version >= acknowledged
+    cluster.gate.open()
     last = control.finish()
     assert last.state == "done"
     assert last.version == 4 * STEPS
@@ -88,10 +90,12 @@ def test_a_full_disk_stops_training_and_free_space_lets_it_go_on(cluster: Cluste
     tables = logged_job(cluster)
     control = start(cluster)
     cluster.workers(control, "w0", "w1")
+    cluster.gate.hold(40)
     control.submit(tables, "j")
     control.when(lambda s: s.version > 10)
     # No file of the server may grow any more: what a full disk looks like, without filling one.
     resource_limit(control.process.pid, 100)
+    cluster.gate.hold(STEPS - 1)
     status = control.when(lambda s: "training waits" in s.durability)
     assert status.disk_error
     assert status.disk_error in status.durability
@@ -107,6 +111,7 @@ def test_a_full_disk_stops_training_and_free_space_lets_it_go_on(cluster: Cluste
     kill(control.process)
     control = start(cluster, control.address)
     assert control.status().version >= acknowledged
+    cluster.gate.open()
     last = control.finish()
     assert (last.state, last.version) == ("done", 4 * STEPS)
 

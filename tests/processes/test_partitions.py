@@ -15,6 +15,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.features import PROTOCOL
 from tests.processes.cluster import Array, Cluster, Control, until
 from tests.processes.forked import Process
+from tests.processes.gate import slow_model
 from tests.processes.raw_worker import RawWorker
 from tests.processes.test_training_processes import data, job
 
@@ -76,16 +77,7 @@ def partitioned(tables: dict[str, Any], count: int) -> dict[str, Any]:
 
 
 #: Steps take long enough for a test to act in the middle of a run; θ is 10 elements in two tensors.
-SLOW = """
-import time
-import numpy as np
-from paramserver.tabular.models.linear import LinearRegression
-
-class Slow(LinearRegression):
-    def loss_and_grad(self, params, batch):
-        time.sleep(0.002)
-        return super().loss_and_grad(params, batch)
-"""
+SLOW = slow_model(0.002)
 
 STEPS = 120
 
@@ -123,6 +115,7 @@ def test_servers_and_workers_that_are_killed_end_with_the_same_bits(cluster: Clu
     expected = undisturbed(cluster, tables)
     servers = Servers(cluster, 3, keep=True)
     workers = dict(zip("ab", servers.workers(*"ab"), strict=True))
+    cluster.gate.hold(STEPS - 1)
     servers.coordinator.submit(partitioned(tables, 3))
     victims: tuple[int | str, ...] = (2, "a", 0, "b", 1)
     for number, victim in enumerate(victims, start=1):
@@ -135,6 +128,7 @@ def test_servers_and_workers_that_are_killed_end_with_the_same_bits(cluster: Clu
             workers[victim].kill()
             workers[victim].wait()
             workers[victim] = servers.worker(victim)
+    cluster.gate.open()
     last = servers.coordinator.finish_at_last()
     assert (last.state, last.version) == ("done", STEPS), last.reason
     with Client(servers.coordinator.address) as client:
@@ -184,6 +178,8 @@ def test_messages_between_servers_and_to_workers_go_beside_grpc(cluster: Cluster
     servers = Servers(cluster, 2)
     servers.workers("streaming", transport="stream")
     servers.workers("old", transport="grpc")
+    # A worker has joined before it moves to its data channels.
+    until(lambda: all(f"messages for {each.address} use port" in cluster.logs() for each in servers.controls), "both")
     said = cluster.logs()
     assert f"messages to partition 1 at {servers.controls[1].address} use port" in said
     for control in servers.controls:
@@ -191,7 +187,7 @@ def test_messages_between_servers_and_to_workers_go_beside_grpc(cluster: Cluster
 
 
 def test_a_job_of_which_nothing_is_kept_fails_with_a_server(cluster: Cluster) -> None:
-    tables = slow_job(cluster)
+    tables = slow_job(cluster, train__steps=10**6)
     servers = Servers(cluster, 2)
     servers.workers("a")
     servers.coordinator.submit(partitioned(tables, 2))

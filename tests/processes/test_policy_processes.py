@@ -12,20 +12,13 @@ import numpy as np
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
 from tests.processes.cluster import Array, Cluster, Control, until
+from tests.processes.gate import slow_model
 
 ROWS, SHARDS = 96, 4
 SOLUTION = (2.0, -1.0)
 
 #: Steps take long enough for a test to act in the middle of a run.
-SLOW = """
-import time
-from paramserver.tabular.models.linear import LinearRegression
-
-class Slow(LinearRegression):
-    def loss_and_grad(self, params, batch):
-        time.sleep(0.003)
-        return super().loss_and_grad(params, batch)
-"""
+SLOW = slow_model(0.003)
 
 
 def job(folder: Path, train: dict[str, Any], task: str = "linear_regression", **tables: Any) -> dict[str, Any]:
@@ -56,12 +49,16 @@ def start_workers(cluster: Cluster, control: Control, count: int) -> list[Any]:
 def test_a_backup_worker_goes_on_without_a_frozen_worker_and_the_late_one_finds_its_way_back(cluster: Cluster) -> None:
     control = cluster.server()
     workers = start_workers(cluster, control, SHARDS)
+    cluster.gate.hold(100)
     control.submit(job(cluster.folder, {"backup_workers": 1, "steps": 300}, "slow.py:Slow", server={"lease_s": 60.0}))
     control.when(lambda status: status.version >= 10)
     workers[1].send_signal(signal.SIGSTOP)
     frozen_at = control.status().version
+    cluster.gate.hold(299)
     control.when(lambda status: status.version >= frozen_at + 30)
     workers[1].send_signal(signal.SIGCONT)
+    control.when(lambda status: status.rejected["superseded"] > 0)
+    cluster.gate.open()
     last = control.finish()
     assert last.state == "done", last.reason
     assert (last.version, list(last.clock)) == (300, [300] * SHARDS)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import random
+import re
 import resource
 import signal
 from pathlib import Path
@@ -14,22 +15,16 @@ import pytest
 from safetensors.numpy import load_file
 
 from paramserver import Client, Point, RequestError
+from paramserver.client.connection.status import Status
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.layout import theta_sha256
 from tests.processes.cluster import DEADLINE_S, Cluster, Control
 from tests.processes.forked import Process
+from tests.processes.gate import slow_model
 from tests.processes.test_training_processes import data, job
 
 #: Steps take long enough for a test to act in the middle of a run.
-SLOW = """
-import time
-from paramserver.tabular.models.linear import LinearRegression
-
-class Slow(LinearRegression):
-    def loss_and_grad(self, params, batch):
-        time.sleep(0.002)
-        return super().loss_and_grad(params, batch)
-"""
+SLOW = slow_model(0.002)
 
 STEPS = 160
 
@@ -50,6 +45,11 @@ def kill(process: Process) -> None:
     process.wait()
 
 
+def saved_version(status: Status) -> int:
+    found = re.search(r"snapshot of version (\d+)", status.durability)
+    return int(found[1]) if found else 0
+
+
 def undisturbed(cluster: Cluster, tables: dict[str, Any]) -> bytes:
     """Return the bits of the run in which nothing happens, by one worker, from a server that keeps nothing."""
     control = cluster.server()
@@ -66,14 +66,17 @@ def test_a_server_that_is_killed_again_and_again_ends_with_the_same_bits(cluster
     expected = undisturbed(cluster, tables)
     control = start(cluster)
     cluster.workers(control, "w0", "w1", "w2")
+    cluster.gate.hold(STEPS - 1)
     control.submit(tables, "j")
-    versions = []
     for version in (0, 50, 100):
-        versions.append(control.when(lambda s, v=version: s.state == "train" and s.version > v).version)
+        control.when(lambda s, v=version: s.state == "train" and s.version > v)
+        if version == 100:
+            control.when(lambda s: saved_version(s) > 40)
         kill(control.process)
         control = start(cluster, control.address)
-    # It went on, not began anew: what was kept is at most a few snapshots behind.
+    # It went on, not began anew: what was saved is still there.
     assert control.status().version > 40
+    cluster.gate.open()
     assert control.finish().state == "done"
     assert control.bits() == expected
 
@@ -84,6 +87,7 @@ def test_servers_and_workers_that_are_killed_at_random_end_with_the_same_bits(cl
     chance = random.Random(5)
     control = start(cluster)
     processes = dict(zip("abc", cluster.workers(control, *"abc"), strict=True))
+    cluster.gate.hold(STEPS - 1)
     control.submit(tables, "j")
     for version in range(15, STEPS, 15):
         control.when(lambda s, v=version: s.version > v)
@@ -94,6 +98,7 @@ def test_servers_and_workers_that_are_killed_at_random_end_with_the_same_bits(cl
         else:
             kill(processes[victim])
             processes[victim] = cluster.worker(control, victim)
+    cluster.gate.open()
     assert control.finish().state == "done"
     assert control.bits() == expected
 
@@ -118,6 +123,7 @@ def test_a_switched_policy_outlives_the_server_and_the_job_is_still_the_one_subm
     tables = slow_job(cluster, server__snapshot_every_s=3600.0)
     control = start(cluster)
     cluster.workers(control, "w0")
+    cluster.gate.hold(STEPS - 1)
     control.submit(tables, "j")
     control.when(lambda s: s.version > 20)
     control.stub.SetPolicy(pb.SetPolicyRequest(mode="async"), timeout=DEADLINE_S)
@@ -128,6 +134,7 @@ def test_a_switched_policy_outlives_the_server_and_the_job_is_still_the_one_subm
     assert json.loads(status.job_json)["train"]["mode"] == "async"
     # The same submission, which a client may repeat after a lost answer.
     control.submit(tables, "j")
+    cluster.gate.open()
     assert control.finish().state == "done"
 
 
@@ -167,6 +174,7 @@ def test_a_watcher_sees_every_point_once_and_the_true_end(cluster: Cluster) -> N
     tables = slow_job(cluster)
     control = start(cluster)
     cluster.workers(control, "w0", "w1")
+    cluster.gate.hold(STEPS - 1)
     control.submit(tables, "j")
     points: list[Point] = []
     kills = [40, 100]
@@ -177,6 +185,8 @@ def test_a_watcher_sees_every_point_once_and_the_true_end(cluster: Cluster) -> N
                 kills.pop(0)
                 kill(control.process)
                 control = start(cluster, control.address)
+                if not kills:
+                    cluster.gate.open()
         theta, _ = client.pull()
     assert not kills
     assert [point.step for point in points] == list(range(1, STEPS + 1))
@@ -191,7 +201,7 @@ def newest(cluster: Cluster) -> Path:
 
 
 def test_a_checkpoint_is_on_the_disk_when_the_client_is_told(cluster: Cluster) -> None:
-    tables = slow_job(cluster, server__snapshot_every_s=3600.0)
+    tables = slow_job(cluster, train__steps=10**6, server__snapshot_every_s=3600.0)
     control = start(cluster)
     cluster.workers(control, "w0")
     control.submit(tables, "j")
@@ -246,10 +256,12 @@ def test_a_full_disk_does_not_end_training_and_is_told(cluster: Cluster) -> None
     tables = slow_job(cluster)
     control = start(cluster)
     cluster.workers(control, "w0")
+    cluster.gate.hold(40)
     control.submit(tables, "j")
     control.when(lambda s: s.version > 10)
     # No file of the server may grow any more: what a full disk looks like, without filling one.
     resource_limit(control.process.pid, 100)
+    cluster.gate.hold(STEPS - 1)
     status = control.when(lambda s: "failed" in s.durability)
     assert "File too large" in status.durability
     with Client(control.address) as client, pytest.raises(RequestError, match="File too large"):
@@ -259,6 +271,7 @@ def test_a_full_disk_does_not_end_training_and_is_told(cluster: Cluster) -> None
     os.kill(control.process.pid, signal.SIGKILL)
     control.process.wait()
     control = start(cluster, control.address)
+    cluster.gate.open()
     assert control.finish().state == "done"
 
 

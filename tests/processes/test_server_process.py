@@ -163,6 +163,7 @@ def test_worker_and_client_find_a_server_that_moves(cluster: Cluster) -> None:
         updates = client.watch()
         next(updates)
         control.process.kill()
+        control.process.wait()
         moved = cluster.server("127.0.0.2:0", "--state", state)
         where.write_text(moved.address)
         assert moved.address == f"127.0.0.2:{port}", "a server with a state directory keeps its port"
@@ -186,8 +187,8 @@ def test_the_address_file_of_a_killed_server_is_gone_before_the_next_one_is_read
 
 def test_a_client_that_waits_for_a_frozen_server_gives_up(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its call has no deadline, because a healthy server may write a snapshot first."""
-    # As in earnest, but a hundred times as fast.
-    options = [(name, value // 100 if value >= 5000 else value) for name, value in retry._OPTIONS]
+    # As in earnest, but twenty times as fast.
+    options = [(name, value // 20 if value >= 5000 else value) for name, value in retry._OPTIONS]
     monkeypatch.setattr(retry, "_OPTIONS", options)
     control = cluster.server()
     with Client(control.address, timeout_s=3.0) as client:

@@ -178,7 +178,9 @@ def test_a_listener_on_the_way_sees_no_parameters(
     (cluster.folder / "marked.py").write_text(MARKED.replace("0.123456789", repr(mark)), encoding="utf-8")
     cluster.worker(control, "w0", "--transport", transport)
     with Listener(np.full(16, mark, np.float32).tobytes()) as listener:
-        control.train(job(task__use="marked.py:Marked", train__steps=5, train__dtype="float32"))
+        control.submit(job(task__use="marked.py:Marked", train__steps=10**6, train__dtype="float32"))
+        # The kernel drops packets that the listener is too slow for, so it may need more steps.
+        control.when(lambda status: status.version >= 5 and (listener.found or key != INSECURE))
     assert listener.found == (key == INSECURE)
 
 

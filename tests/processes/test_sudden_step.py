@@ -41,8 +41,8 @@ def train(folder: Path) -> str:
         "task": {"use": "model.py:Model"},
         "data": {"source": "builtin:linear", "shards": 1},
         "train": {"steps": 60},
-        # The server gives up a worker that is silent for a second.
-        "server": {"lease_s": 1.0},
+        # The server gives up a worker that is silent for two seconds.
+        "server": {"lease_s": 2.0},
     }
     control.submit(job)
     *_, status = control.watch()

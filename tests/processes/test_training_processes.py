@@ -12,6 +12,7 @@ import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.processes.cluster import Array, Cluster
+from tests.processes.gate import slow_model
 from tests.shard_rows import rows_of_shard
 
 ROWS, FEATURES = 103, 3
@@ -33,15 +34,7 @@ class Wide:
 """
 
 #: Steps take long enough for a test to act in the middle of a run.
-SLOW = """
-import time
-from paramserver.tabular.models.linear import LinearRegression
-
-class Slow(LinearRegression):
-    def loss_and_grad(self, params, batch):
-        time.sleep(0.003)
-        return super().loss_and_grad(params, batch)
-"""
+SLOW = slow_model(0.003)
 
 
 def data(folder: Path) -> tuple[Array, Array]:
@@ -102,7 +95,8 @@ def test_async_reaches_the_loss(cluster: Cluster) -> None:
 def slow_job(cluster: Cluster, **changes: Any) -> dict[str, Any]:
     data(cluster.folder)
     (cluster.folder / "slow.py").write_text(SLOW, encoding="utf-8")
-    return job(task__use="slow.py:Slow", server__lease_s=0.6, train__steps=120, **changes)
+    # Otherwise a worker that is slow for a moment would lose its shards to the others.
+    return job(task__use="slow.py:Slow", server__balance="processes", train__steps=120, **changes)
 
 
 def undisturbed(cluster: Cluster, tables: dict[str, Any]) -> bytes:
@@ -120,6 +114,7 @@ def test_kill_9_of_one_of_four_workers_leaves_the_same_bits(cluster: Cluster) ->
     expected = undisturbed(cluster, tables)
     control = cluster.server()
     victim, *_ = cluster.workers(control, "w0", "w1", "w2", "w3")
+    cluster.gate.hold(119)
     control.submit(tables)
     held = {s.worker for s in control.when(lambda status: status.version >= 20).shards}
     assert held == {"w0", "w1", "w2", "w3"}
@@ -127,6 +122,7 @@ def test_kill_9_of_one_of_four_workers_leaves_the_same_bits(cluster: Cluster) ->
     victim.wait()
     after = control.when(lambda status: all(s.worker not in ("", "w0") for s in status.shards))
     assert after.version < 120, "the kill came too late to prove anything"
+    cluster.gate.open()
     assert control.finish().state == "done"
     assert control.bits() == expected
 
@@ -134,23 +130,26 @@ def test_kill_9_of_one_of_four_workers_leaves_the_same_bits(cluster: Cluster) ->
 def test_a_frozen_worker_is_replaced_and_fenced_when_it_wakes(cluster: Cluster) -> None:
     tables = slow_job(cluster)
     tables["train"]["steps"] = 250
-    # Otherwise it may be overtaken as a slow worker before its lease ends.
-    tables.setdefault("server", {})["balance"] = "processes"
+    tables["server"]["lease_s"] = 0.6
     expected = undisturbed(cluster, tables)
     control = cluster.server()
     frozen, _ = cluster.workers(control, "w0", "w1")
+    cluster.gate.hold(40)
     control.submit(tables)
-    control.when(lambda status: status.version >= 20)
+    control.when(lambda status: status.version >= 20 and {s.worker for s in status.shards} == {"w0", "w1"})
     os.kill(frozen.pid, signal.SIGSTOP)
     status = control.when(lambda status: all(s.worker == "w1" for s in status.shards))
     assert {w.name: w.state for w in status.workers}["w0"] == "silent"
-    assert status.version < 200
+    rejected = sum(status.rejected.values())
     os.kill(frozen.pid, signal.SIGCONT)
-    # It gets work again with its first sign of life, and is told that what it had computed came too late.
-    control.when(lambda status: {s.worker for s in status.shards} == {"w0", "w1"})
-    status = control.when(lambda status: sum(status.rejected.values()) >= 1)
+    # It is told that what it had computed came too late, and gets work again with its first sign of life.
+    cluster.gate.hold(41)
+    control.when(lambda status: sum(status.rejected.values()) > rejected)
+    cluster.gate.hold(249)
+    status = control.when(lambda status: {s.worker for s in status.shards} == {"w0", "w1"})
     # A sum of which only a part was counted is refused as stale.
     assert set(status.rejected) <= {"fenced", "duplicate", "stale"}
+    cluster.gate.open()
     assert control.finish().state == "done"
     assert control.bits() == expected
 
@@ -160,10 +159,14 @@ def test_a_late_joiner_gets_shards_and_the_bits_stay(cluster: Cluster) -> None:
     expected = undisturbed(cluster, tables)
     control = cluster.server()
     cluster.workers(control, "w0")
+    cluster.gate.hold(20)
     control.submit(tables)
-    cluster.worker(control, "late")
+    control.when(lambda status: status.version > 0)
+    cluster.workers(control, "late")
+    cluster.gate.hold(119)
     status = control.when(lambda status: [s.worker for s in status.shards].count("late") == 2)
     assert status.version < 120
+    cluster.gate.open()
     last = control.finish()
     assert {w.name: w.pushes > 0 for w in last.workers} == {"w0": True, "late": True}
     assert control.bits() == expected
@@ -264,11 +267,13 @@ def test_workers_leave_on_sigterm_and_their_shards_move_at_once(cluster: Cluster
     tables["server"]["lease_s"] = 60.0
     control = cluster.server()
     leaver, _ = cluster.workers(control, "w0", "w1")
+    cluster.gate.hold(119)
     control.submit(tables)
     control.when(lambda status: status.version >= 10)
     leaver.terminate()
     assert leaver.wait(10) == 0
     control.when(lambda status: all(s.worker == "w1" for s in status.shards))
+    cluster.gate.open()
     assert control.finish().state == "done"
 
 

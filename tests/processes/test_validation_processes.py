@@ -9,9 +9,20 @@ from pathlib import Path
 import pytest
 
 import paramserver as ps
+from tests.processes.gate import Gate
 
+MODEL = """
+from pathlib import Path
+from paramserver.tabular.models.mlp import Mlp
+from tests.processes.gate import Gate
+
+class Gated(Mlp):
+    def loss_and_grad(self, params, batch, out=None):
+        Gate(Path(__file__).parent).wait(batch.place[2])
+        return super().loss_and_grad(params, batch, out)
+"""
 JOB = {
-    "task": {"use": "mlp", "options": {"hidden": [8]}},
+    "task": {"use": "gated.py:Gated", "options": {"hidden": [8]}},
     "data": {"source": "builtin:digits/train", "validation": "builtin:digits/test", "batch_size": 128},
     "train": {"epochs": 30},
     "optimizer": {"name": "sgd", "learning_rate": 1.0},
@@ -27,8 +38,12 @@ def facts(result: ps.Result) -> tuple[object, ...]:
 
 
 @pytest.mark.parametrize("servers", [pytest.param(1, marks=pytest.mark.long), 2])
-def test_kills_change_neither_the_scores_nor_the_best_parameters(tmp_path: Path, servers: int) -> None:
-    job = ps.Job.from_dict(JOB)
+def test_kills_change_neither_the_scores_nor_the_best_parameters(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, servers: int
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]), prepend=os.pathsep)
+    (tmp_path / "gated.py").write_text(MODEL)
+    job = ps.Job.from_dict(JOB).in_folder(tmp_path)
     calm = ps.train(job, workers=0, run=tmp_path / "calm")
     assert calm.best is not None
     assert calm.best.epoch < calm.validations[-1].epoch
@@ -36,11 +51,17 @@ def test_kills_change_neither_the_scores_nor_the_best_parameters(tmp_path: Path,
     # Some die before the best parameters are known, and the servers also after.
     due = {2: "worker-0", 4: "server", calm.best.epoch + 2: "server", calm.best.epoch + 4: "worker-1"}
 
+    gate, epoch_steps = Gate(tmp_path), calm.validations[0].step
+    gate.hold((min(due) + 1) * epoch_steps)
+
     def kill(update: ps.Update) -> None:
-        for epoch in [each for each in due if update.validations and update.validations[-1].epoch >= each]:
-            victim = due.pop(epoch)
-            pids = [pid for name, pid in clusters[0].pids().items() if name.startswith(victim)]
+        if not due or update.step <= min(due) * epoch_steps:
+            return
+        # An update may still arrive from a server that is dead, and not restarted yet.
+        if pids := [pid for name, pid in clusters[0].pids().items() if name.startswith(due[min(due)])]:
             os.kill(pids[-1], signal.SIGKILL)
+            del due[min(due)]
+            gate.hold((min(due, default=calm.steps) + 1) * epoch_steps)
 
     found = ps.train(job, workers=3, servers=servers, run=tmp_path / "run", progress=kill, on_start=clusters.append)
     assert not due

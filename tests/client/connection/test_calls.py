@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -49,10 +50,13 @@ def test_one_thread_watches_over_all_replies_of_a_call(monkeypatch: pytest.Monke
     assert not started[0].is_alive()
 
 
-def test_who_takes_long_to_use_a_reply_does_not_end_the_call() -> None:
+def test_who_takes_long_to_use_a_reply_does_not_end_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 0.0
+    monkeypatch.setattr(retry, "time", SimpleNamespace(monotonic=lambda: now))
     call = Counting(2)
     received = replies(call, 0.02, "unix:none")
     next(received)
+    now += 100
     assert not call.cancelled.wait(0.1)
     assert next(received) == 0
     received.close()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -48,6 +47,24 @@ def chunks(flat: np.ndarray, layout: Layout, size: int) -> Iterator[pb.PullRespo
         )
 
 
+class Clock:
+    """Time that passes only in the pauses between attempts, so that a busy machine exceeds no timeout."""
+
+    now = 0.0
+
+    def monotonic(self) -> float:
+        return self.now
+
+    def sleep(self, seconds: float) -> None:
+        self.now += seconds
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    monkeypatch.setattr("paramserver.client.connection.retry.time", found := Clock())
+    return found
+
+
 def test_a_submission_is_repeated_under_the_same_id(control: Control, job: Job) -> None:
     service, address = control
     service.script["Submit"] = [
@@ -78,11 +95,10 @@ def test_an_answer_that_is_an_error_is_not_repeated(
     assert len(service.requests) == 1
 
 
-def test_a_server_that_is_not_there_is_unreachable_within_the_deadline() -> None:
-    start = time.monotonic()
+def test_a_server_that_is_not_there_is_unreachable_within_the_deadline(clock: Clock) -> None:
     with Client("127.0.0.1:1", timeout_s=0.3) as client, pytest.raises(Unreachable, match=r"127\.0\.0\.1:1"):
         client.status()
-    assert 0.25 < time.monotonic() - start < 2
+    assert clock.now == pytest.approx(0.3, abs=0.002)
 
 
 def test_a_unix_socket_that_is_not_there_is_unreachable_too(tmp_path: Any) -> None:
@@ -164,6 +180,7 @@ def test_a_watch_outlasts_broken_streams_and_gives_each_point_once(control: Cont
     assert len(checks) == 6  # after each of four updates of the running job, and at each of two breaks
 
 
+@pytest.mark.usefixtures("clock")
 def test_a_server_that_has_the_job_may_be_away_for_longer_than_one_that_never_answered(control: Control) -> None:
     service, address = control
 
@@ -182,6 +199,7 @@ def test_a_server_that_has_the_job_may_be_away_for_longer_than_one_that_never_an
 
 @pytest.mark.parametrize("is_followed", [False, True])
 @pytest.mark.parametrize("method", ["Watch", "Pull", "Timeline"])
+@pytest.mark.usefixtures("clock")
 def test_a_known_server_is_waited_for_and_the_wait_is_logged_once(
     control: Control, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, method: str, is_followed: bool
 ) -> None:
@@ -197,11 +215,13 @@ def test_a_known_server_is_waited_for_and_the_wait_is_logged_once(
     # The pauses between these attempts take longer than the 0.3 s of the client.
     service.script[method] = [*[fails(grpc.StatusCode.UNAVAILABLE, "gone")] * 4, answers[method]]
     service.script["Status"] = [lambda *_: pb.StatusResponse(job_json=make_job().to_json())]
-    with Client(address, timeout_s=0.3) as client:
+    with Client(address, timeout_s=60) as client:
         if is_followed:
             client.follow("j1")
         else:
             client.status()
+        # Only now, because gRPC measures the deadline of a status in real time.
+        client._timeout_s = 0.3
         list(getattr(client, method.lower())())
     waiting, back = caplog.messages
     assert waiting == f"no server answers at {address}; waiting up to 10 minutes for it"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -54,7 +55,9 @@ def test_a_copy_that_fails_once_does_not_end_the_snapshots(tmp_path: Path, monke
         has_memory = False
         await until(lambda: "failed" in training.checkpointer.describe())
         said = training.checkpointer.describe()
-        assert said.startswith("snapshots have failed for 0 s: no snapshot: MemoryError: Unable to allocate 191. MiB")
+        assert re.match(
+            r"snapshots have failed for \d+ s: no snapshot: MemoryError: Unable to allocate 191\. MiB", said
+        )
         assert "the newest is of version" in said
         with pytest.raises(StateError, match="Unable to allocate"):
             await training.checkpointer.save()

@@ -30,6 +30,7 @@ from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import to_word
+from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.identity import Identity
 from paramserver.worker.session import WorkerSession
 from tests.server.severalservers import LocalStream
@@ -92,13 +93,18 @@ async def until(condition: Callable[[], Any]) -> None:
 
 
 @asynccontextmanager
-async def serving(folder: Path) -> AsyncIterator[JobManager]:
-    """Serve with one worker."""
+async def serving(folder: Path, may_end: asyncio.Event | None = None) -> AsyncIterator[JobManager]:
+    """Serve with one worker, which waits for `may_end` before it computes step 20 or a later one."""
+
+    async def compute(computation: GradientComputation, theta: Any, shard: int, step: int, out: Any) -> Gradient:
+        if may_end is not None and step >= 20:
+            await may_end.wait()
+        return await session.runner.gradient(computation, theta, shard, step, out)
+
     directory = StateDirectory(folder)
     jobs = JobManager(directory)
-    working = asyncio.create_task(
-        WorkerSession(Identity("w"), access=Access.unrestricted()).follow(LocalStream(jobs, "in process", False))
-    )
+    session = WorkerSession(Identity("w"), Access.unrestricted(), compute)
+    working = asyncio.create_task(session.follow(LocalStream(jobs, "in process", False)))
     try:
         yield jobs
     finally:
@@ -160,9 +166,10 @@ def test_a_change_that_is_not_on_disk_is_an_error(tmp_path: Path, disk: Disk, du
 
 def test_the_result_of_a_job_is_told_even_if_the_disk_is_full(tmp_path: Path, disk: Disk) -> None:
     async def scenario() -> None:
-        async with serving(tmp_path / "state") as jobs:
+        async with serving(tmp_path / "state", may_end := asyncio.Event()) as jobs:
             await started(jobs, endless(train__steps=40), version=1)
             disk.is_full = True
+            may_end.set()
             last = [reply async for reply in ControlService(jobs).Watch(pb.WatchRequest(), Context())][-1]  # type: ignore[arg-type]
             assert last.status.state == pb.JOB_STATE_DONE
             assert "No space left on device" in last.status.durability
@@ -208,10 +215,11 @@ def test_a_job_that_was_refused_leaves_the_last_one_as_it_was(
     steps = 40
 
     async def scenario() -> None:
-        async with serving(tmp_path / "state") as jobs:
+        async with serving(tmp_path / "state", may_end := asyncio.Event()) as jobs:
             await started(jobs, endless(train__steps=steps), version=1)
             # The last snapshot may fail too. It is still taken when there is room.
             disk.is_full = is_full_at_the_end
+            may_end.set()
             await until(lambda: jobs.run is not None and jobs.run.engine.ended)
             await jobs.until_idle()
             disk.is_full = True
@@ -234,10 +242,11 @@ def test_a_client_hears_of_every_step_though_another_run_continues_its_job(tmp_p
     """With several servers, the job continues in a new run after one of them was lost."""
 
     async def scenario() -> None:
-        async with serving(tmp_path / "state") as jobs:
+        async with serving(tmp_path / "state", may_end := asyncio.Event()) as jobs:
             await started(jobs, endless(train__steps=40), version=5)
             assert jobs.run is not None
             before = Controller(jobs.run.snapshot(), {}, time.monotonic, 0, load=load_nothing)
+            may_end.set()
             await until(lambda: jobs.run is not None and jobs.run.engine.ended)
             after, jobs.run = jobs.run, before
             watching = ControlService(jobs).Watch(pb.WatchRequest(job_id="one"), Context())  # type: ignore[arg-type]
@@ -260,10 +269,11 @@ def test_no_job_takes_the_place_of_a_result_that_could_not_be_saved(tmp_path: Pa
     """A new job needs less room than a result."""
 
     async def scenario() -> None:
-        async with serving(tmp_path / "state") as jobs:
+        async with serving(tmp_path / "state", may_end := asyncio.Event()) as jobs:
             await started(jobs, endless(train__steps=40), version=1)
             disk.free = disk.sizes[0] + 100
             assert disk.sizes[-1] > disk.free
+            may_end.set()
             await until(lambda: jobs.run is not None and jobs.run.engine.ended)
             with pytest.raises(StateError, match=r"job one .* takes no other job.*No space left on device"):
                 await jobs.submit("two", endless())

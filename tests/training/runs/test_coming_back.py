@@ -71,6 +71,7 @@ def test_an_outage_that_is_too_long_says_how_to_continue_and_the_run_does(
     with pytest.raises(Unreachable, match=r"when the server is back: then run the same command again$"):
         train(job, server=address, run=run)
     assert json.loads((run / "result.json").read_text())["status"] == "interrupted"
+    monkeypatch.undo()
     service.script.update(Resume=[continues], Watch=[answers("done", steps=STEPS)], Pull=[has_no_parameters])
     assert train(job, server=address, run=run).steps == STEPS
     assert asked(service, pb.SubmitRequest) == 1

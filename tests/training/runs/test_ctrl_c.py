@@ -21,7 +21,9 @@ class Mean:
     def loss_and_grad(self, params, batch):
         if Mean.is_slow:
             print("sleeps", flush=True)
-            time.sleep(100)
+            # A signal that comes just before a sleep is handled only after it.
+            for _ in range(10_000):
+                time.sleep(0.01)
         error = params["m"] - batch.y
         return np.mean(error**2), {"m": 2 * error.mean(keepdims=True)}
     def predict(self, params, batch):

@@ -16,16 +16,9 @@ from paramserver.client.local.cluster import LocalCluster
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from tests.chaos.faults import Chaos, run_chaos
+from tests.processes.gate import Gate, slow_model
 
-SLOW = """
-import time
-from paramserver.tabular.models.linear import LinearRegression
-
-class Slow(LinearRegression):
-    def loss_and_grad(self, params, batch):
-        time.sleep(0.002)
-        return super().loss_and_grad(params, batch)
-"""
+SLOW = slow_model(0.002)
 
 STEPS = 150
 
@@ -113,8 +106,25 @@ def test_a_server_that_dies_is_started_again_and_a_job_that_keeps_nothing_fails(
 
 def test_chaos_passes_and_tells_what_it_did(tmp_path: Path, job: Job) -> None:
     told: list[str] = []
+    gate = Gate(tmp_path)
+
+    def hold_second_run(update: Update) -> None:
+        if update.state == "done" and not told:
+            gate.hold(STEPS - 10)
+        elif sum("kill -9" in line for line in told) == 4:
+            gate.hold(STEPS)
+
     # One worker, whose messages all go through the proxy.
-    verdict = run_chaos(job, kills=4, seed=3, run=tmp_path / "run", base=tmp_path, workers=1, on_event=told.append)
+    verdict = run_chaos(
+        job,
+        kills=4,
+        seed=3,
+        run=tmp_path / "run",
+        base=tmp_path,
+        workers=1,
+        progress=hold_second_run,
+        on_event=told.append,
+    )
     assert verdict.passed, verdict
     assert verdict.theta_sha256 == verdict.undisturbed_sha256 != ""
     assert sum(verdict.kills.values()) == 4
