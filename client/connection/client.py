@@ -6,6 +6,7 @@ import getpass
 import math
 import os
 import socket
+import threading
 import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -44,6 +45,9 @@ _POLL_S = 0.1
 
 #: `watch` opens a new stream after this time without an update, to find out whether the server is still up.
 _SILENCE_S = 60.0
+
+#: How long an interrupted client waits for its connection to close.
+_CLOSE_S = 1.0
 
 #: Final states of a job.
 ENDED = frozenset({"done", "failed", "stopped"})
@@ -198,8 +202,14 @@ class Client(AbstractContextManager["Client"]):
         self._sent: dict[str, Job] = {}
         self._connect()
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is None or issubclass(kind, Exception):
+            self.close()
+            return
+        # A signal can interrupt gRPC while it holds a lock or starts a thread. Its channel then never closes.
+        closing = threading.Thread(target=self.close, name="close", daemon=True)
+        closing.start()
+        closing.join(_CLOSE_S)
 
     def close(self) -> None:
         """Close the connection. Running calls end."""

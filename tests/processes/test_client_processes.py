@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from tests.interruptions import PACE
+from tests.processes import forked
 from tests.processes.cluster import DEADLINE_S, Cluster, elsewhere, until
 
 STEPS = 400
@@ -147,3 +148,25 @@ def test_programs_that_were_started_to_outlive_their_terminal_do(cluster: Cluste
     assert client.wait(DEADLINE_S) == 0, cluster.logs()
     assert found(cluster.folder / "run")["status"] == "done"
     assert [process.poll() for process in stay] == [None] * len(stay)
+
+
+#: Sends itself SIGHUP at the moment when gRPC has taken a lock, and is not yet inside the block that releases it.
+UNLUCKY = """
+import signal, sys
+from paramserver.client.cli.app import main
+
+def interrupt(frame, event, _function):
+    if event == "c_return" and frame.f_code.co_name == "__enter__" and frame.f_back.f_code.co_name == "_next":
+        signal.raise_signal(signal.SIGHUP)
+
+sys.setprofile(interrupt)
+main()
+"""
+
+
+def test_a_client_ends_though_the_signal_comes_while_grpc_holds_a_lock(cluster: Cluster) -> None:
+    write_job(cluster)
+    command = [sys.executable, "-c", UNLUCKY, "train", "job.toml", "--server", cluster.server().address, "--run", "run"]
+    ended = forked.run(command, cwd=cluster.folder, env=elsewhere(), capture_output=True, timeout=DEADLINE_S)
+    assert ended.returncode == 128 + signal.SIGHUP, ended.stderr
+    assert found(cluster.folder / "run")["status"] == "interrupted"
