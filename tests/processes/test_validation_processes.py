@@ -23,7 +23,12 @@ class Gated(Mlp):
 """
 JOB = {
     "task": {"use": "gated.py:Gated", "options": {"hidden": [8]}},
-    "data": {"source": "builtin:digits/train", "validation": "builtin:digits/test", "batch_size": 128},
+    "data": {
+        "source": "builtin:digits/train",
+        "validation": "builtin:digits/test",
+        "batch_size": 128,
+        "standardize": True,
+    },
     "train": {"epochs": 30},
     "optimizer": {"name": "sgd", "learning_rate": 1.0},
     "stop": {"early_stopping": 6},
@@ -46,10 +51,11 @@ def test_kills_change_neither_the_scores_nor_the_best_parameters(
     job = ps.Job.from_dict(JOB).in_folder(tmp_path)
     calm = ps.train(job, workers=0, run=tmp_path / "calm")
     assert calm.best is not None
-    assert calm.best.epoch < calm.validations[-1].epoch
+    best = round(calm.best.epoch)
+    assert 4 < best == calm.validations[-1].epoch - 6
     clusters: list[ps.LocalCluster] = []
     # Some die before the best parameters are known, and the servers also after.
-    due = {2: "worker-0", 4: "server", calm.best.epoch + 2: "server", calm.best.epoch + 4: "worker-1"}
+    due = {2: "worker-0", 4: "server", best + 2: "server", best + 4: "worker-1"}
 
     gate, epoch_steps = Gate(tmp_path), calm.validations[0].step
     gate.hold((min(due) + 1) * epoch_steps)
