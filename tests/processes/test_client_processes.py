@@ -150,13 +150,13 @@ def test_programs_that_were_started_to_outlive_their_terminal_do(cluster: Cluste
     assert [process.poll() for process in stay] == [None] * len(stay)
 
 
-#: Sends itself SIGHUP at the moment when gRPC has taken a lock, and is not yet inside the block that releases it.
+#: Sends itself SIGHUP at the moment when gRPC has begun a call, but not yet started the thread that serves it.
 UNLUCKY = """
 import signal, sys
 from paramserver.client.cli.app import main
 
 def interrupt(frame, event, _function):
-    if event == "c_return" and frame.f_code.co_name == "__enter__" and frame.f_back.f_code.co_name == "_next":
+    if event == "call" and frame.f_code.co_name == "_run_channel_spin_thread":
         signal.raise_signal(signal.SIGHUP)
 
 sys.setprofile(interrupt)
@@ -164,7 +164,7 @@ main()
 """
 
 
-def test_a_client_ends_though_the_signal_comes_while_grpc_holds_a_lock(cluster: Cluster) -> None:
+def test_a_client_ends_though_the_signal_comes_inside_grpc(cluster: Cluster) -> None:
     write_job(cluster)
     command = [sys.executable, "-c", UNLUCKY, "train", "job.toml", "--server", cluster.server().address, "--run", "run"]
     ended = forked.run(command, cwd=cluster.folder, env=elsewhere(), capture_output=True, timeout=DEADLINE_S)

@@ -64,6 +64,11 @@ def test_the_command_says_how_to_train_and_checks_it(job_file: Path, capsys: pyt
     assert min(found["measured_step_s"].values()) > 0
 
 
+def test_a_trial_that_is_shorter_than_a_step_still_measures_some(job_file: Path) -> None:
+    job = changed(ps.Job.from_toml(job_file), {"train.steps": 10**6})
+    assert len(trials.with_workers(job, 1, seconds=1e-6).points) >= trials.FEW_STEPS
+
+
 def test_slow_workers_are_not_chosen(job_file: Path, slow_workers: list[tuple[int, str]]) -> None:
     plan = ps.plan(ps.Job.from_toml(job_file), workers=2)
     assert slow_workers == [(1, "auto"), (2, "auto"), (2, "auto")]
