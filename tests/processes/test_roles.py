@@ -8,9 +8,9 @@ import re
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import grpc
 import pytest
@@ -19,13 +19,15 @@ from grpc_reflection.v1alpha import reflection_pb2
 
 from paramserver import Client, LocalCluster
 from paramserver.client.launch.launcher import Launcher
+from paramserver.client.replica import Replica, loop_job
 from paramserver.server.rpc.permissions import PERMISSIONS, check_role
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.v1.paramserver_pb2_grpc import KeyServiceStub
+from paramserver.v1.paramserver_pb2_grpc import KeyServiceStub, LoopServiceStub
 from paramserver.wire.errors import NotAllowed, RequestError
 from paramserver.wire.security import certificates, keys
 from paramserver.wire.security.certificates import FOREVER, TLS_NAME, Certificate
 from paramserver.wire.security.named_keys import ROLES, new_named_key, read_named_key
+from paramserver.wire.tensors.layout import Layout
 from paramserver.wire.transport.grpc_channels import open_channel
 from tests.processes.cluster import DEADLINE_S, Cluster, Control, until
 from tests.processes.test_strangers import MARKED
@@ -211,6 +213,39 @@ def test_a_revoked_key_gets_no_more_of_a_pull_that_it_has_begun(cluster: Cluster
         revoke(control, "alice")
         with pytest.raises(grpc.RpcError, match="was revoked"):
             list(pull)
+
+
+class _State:
+    def digest(self) -> bytes:
+        return b"digest"
+
+    def save(self, file: BinaryIO) -> None:
+        file.write(b"state of alice")
+
+    def load(self, _file: BinaryIO) -> None:
+        raise AssertionError("no other state exists")
+
+
+def test_a_member_runs_a_loop_that_another_member_can_neither_join_nor_read(cluster: Cluster) -> None:
+    (control,) = start_servers(cluster, 1)
+    alice, bob = add(control, "alice", "member"), add(control, "bob", "member")
+    layout = Layout([("w", (3,))], "float32")
+    loop = loop_job({"script": "train.py"}, layout, shards=1, save_every_s=60.0)
+    with ExitStack() as stack:
+        with using(alice):
+            stack.callback((own := Replica(control.address, loop, layout)).leave)
+            own.enter()
+            own.checkpoint(_State(), is_last=True)
+            stub = LoopServiceStub(stack.enter_context(open_channel(control.address)))  # type: ignore[no-untyped-call]
+            assert [reply.payload for reply in stub.LoadState(pb.LoadStateRequest())] == [b"state of alice"]
+        with using(bob), open_channel(control.address) as channel:
+            for method in ("SaveState", "LoadState"):
+                code, details = call(channel, f"/paramserver.v1.LoopService/{method}")
+                assert code is DENIED
+                assert "belongs to the key alice, and yours is bob" in details
+            stack.callback((other := Replica(control.address, loop, layout)).leave)
+            with pytest.raises(NotAllowed, match="belongs to the key alice"):
+                other.enter()
 
 
 def test_a_wrong_role_is_not_retried_and_is_logged_once(cluster: Cluster) -> None:
