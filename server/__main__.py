@@ -5,17 +5,18 @@ from __future__ import annotations
 import argparse
 import asyncio
 import logging
-import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from threadpoolctl import threadpool_limits
 
 from paramserver.server.app import serve
+from paramserver.server.controller.job_list import MOST_FINISHED
+from paramserver.server.storage.state_directory import KEPT_JOBS
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.job.methods import Loader, load_nothing
-from paramserver.wire.security.keys import ensure_key, use_no_key
-from paramserver.wire.system.logs import log_to_stderr
+from paramserver.wire.security.keys import ensure_server_key, use_no_key
+from paramserver.wire.system.logs import add_log_format, log_to_stderr, report_error
 from paramserver.wire.system.signals import exit_now
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.address import DEFAULT_SERVER
@@ -52,6 +53,13 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
         "--state", type=Path, metavar="DIR", help="save jobs in this directory, and continue them after a restart"
     )
     parser.add_argument(
+        "--keep-jobs",
+        type=_parse_count,
+        default=KEPT_JOBS,
+        metavar="N",
+        help="keep the results of this many earlier jobs in --state (default: %(default)s)",
+    )
+    parser.add_argument(
         "--partition",
         type=_parse_partition,
         default=Place(),
@@ -72,6 +80,13 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
         metavar="PORT",
         help="port for the faster connection that workers use for tensors (default: any free port)",
     )
+    parser.add_argument(
+        "--metrics",
+        default="",
+        metavar="HOST:PORT",
+        help="serve /metrics for Prometheus and /health at this address, over plain HTTP and without a key",
+    )
+    add_log_format(parser)
     if loader is not None:
         parser.add_argument(
             "--base",
@@ -98,14 +113,14 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
         if not arguments.base.is_dir():
             parser.error(f"--base {arguments.base}: no such directory")
         load = loader(arguments.base.absolute(), arguments.unrestricted)
-    log_to_stderr()
+    log_to_stderr(arguments.log_format)
     keep_freed_memory()
     try:
         if arguments.insecure:
             use_no_key()
             log.warning("--insecure: anyone who can reach the port can read the parameters and run code on the workers")
         else:
-            ensure_key()
+            ensure_server_key()
         # The server runs its own threads. Extra threads in numerical libraries would only slow it down.
         with threadpool_limits(limits=1):
             asyncio.run(
@@ -118,12 +133,20 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
                     arguments.data_port,
                     arguments.advertise,
                     load,
+                    arguments.keep_jobs,
+                    arguments.metrics,
                 )
             )
     except ParamserverError as error:
-        print(f"error: {error}", file=sys.stderr)
+        report_error(str(error))
         return exit_status(error)
     return 0
+
+
+def _parse_count(text: str) -> int:
+    if not (text.isdecimal() and 1 <= int(text) <= MOST_FINISHED):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to {MOST_FINISHED}")
+    return int(text)
 
 
 def _parse_port(text: str) -> int:

@@ -238,7 +238,8 @@ class Servers:
         jobs.sessions.clear()
         if isinstance(jobs, JobManager) and jobs._checkpointer is not None:
             # A dead server takes no more snapshots.
-            jobs._checkpointer._timer.cancel()
+            jobs._checkpointer._cancel_timers()
+            jobs._checkpointer._take = lambda: None  # type: ignore[assignment,method-assign,return-value]
             jobs._checkpointer = None
         if directory is not None:
             # What it was about to write stays unwritten.
@@ -292,7 +293,7 @@ class Servers:
         """Train to the end; each deed is done once θ has reached its version."""
         while not self.coordinator.followers.is_open:
             await asyncio.sleep(0.001)
-        await self.coordinator.submit("job", job)
+        await self.coordinator.queue.submit("job", job)
         self.workers = {name: asyncio.create_task(self.work(name, c)) for name, c in computes.items()}
         due = sorted(deeds)
         while due or not self._ended():
