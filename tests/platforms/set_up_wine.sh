@@ -4,6 +4,7 @@
 #     tests/platforms/set_up_wine.sh DIR     # in the root of the repository
 #     DIR/python -c 'import numpy'           # runs that Python
 #     DIR/wine PROGRAM.exe                   # runs any Windows program
+#     DIR/start                              # keeps Wine running between programs
 #     DIR/stop                               # ends all Windows processes of DIR
 #
 # It needs Linux on x86-64, micromamba, and Debian's packages wine, wine64 and binutils-mingw-w64-x86-64.
@@ -45,6 +46,7 @@ write_program() {
 # Python does not start under Wine 8 if its output is a file of Linux, so the output passes through pipes.
 write_program wine "exec ${wine@Q} \"\$@\" > >(cat) 2> >(cat >&2)"
 write_program python "exec ${dir@Q}/wine ${dir@Q}/cpython/python.exe \"\$@\""
+write_program start "wineserver --persistent; ${wine@Q} wineboot"
 write_program stop "wineserver --kill; wineserver --wait"
 
 "$dir/wine" winecfg -v win10 >/dev/null 2>&1

@@ -1,0 +1,123 @@
+"""Checks that run in the Python of another system: `python checks.py NAME`, in a folder that also has gated.py."""
+
+import os
+import sys
+import threading
+import time
+from pathlib import Path
+
+import numpy as np
+
+import paramserver as ps
+from paramserver.client.local.cluster import LocalCluster
+from paramserver.server.storage.run_state import stored_jobs
+from paramserver.wire.system.processes import kill
+
+DEADLINE_S = 300.0
+
+
+def until(condition):
+    deadline = time.monotonic() + DEADLINE_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def train(**settings):
+    x = np.random.default_rng(0).normal(size=(200, 3))
+    return ps.train("gated.py:Line", (x, x @ [1.0, 2.0, 3.0]), steps=60, shards=2, progress=False, **settings)
+
+
+def survives(victims):
+    """Kill processes in the middle of a job, which must end with the same bits as in this process."""
+
+    def strike(cluster):
+        until(Path("waiting").exists)
+        pids = cluster.pids()
+        for name in victims:
+            kill(pids[name])
+        until(lambda: all(cluster.pids().get(name) != pids[name] for name in victims))
+        Path("closed").unlink()
+
+    def on_start(cluster):
+        threading.Thread(target=strike, args=(cluster,), daemon=True).start()
+
+    expected = train(workers=0).theta_sha256
+    Path("closed").touch()
+    result = train(workers=len(victims), run="run", durability="log", on_start=on_start)
+    assert result.theta_sha256 == expected
+    restarts = Path("run/logs/supervisor.log").read_text(encoding="utf-8")
+    assert all(f"{name} was killed by signal 9" in restarts for name in victims), restarts
+
+
+def killed_worker():
+    survives(["worker-0"])
+
+
+def killed_server():
+    survives(["server"])
+
+
+def killed_server_and_worker():
+    survives(["server", "worker-0"])
+
+
+def last_snapshot():
+    """Stop a server long before its next snapshot is due."""
+    job = ps.Job.from_dict(
+        {
+            "task": {"use": "gated.py:Line"},
+            "data": {"source": "builtin:linear", "shards": 1},
+            "train": {"steps": 60},
+            "server": {"snapshot_every_s": 86_400},
+        }
+    )
+    Path("closed").touch()
+    with LocalCluster(1, state=Path("state").absolute()) as cluster, ps.Client(cluster.address) as client:
+        client.submit(job)
+        until(lambda: client.status().finished_steps == 10)
+    assert max(steps for _, steps in stored_jobs(Path("state"))) == 10
+
+
+def growing_table():
+    rows = (f"u{number},i{number % 700},{number % 5 + 1}" for number in range(3000))
+    Path("ratings.csv").write_text("\n".join(["user,item,rating", *rows]), encoding="utf-8")
+    result = ps.train("matrix_factorization", "ratings.csv", label="rating", steps=20, workers=0, progress=False)
+    print(result.theta_sha256)
+
+
+def killed_parent():
+    """Print the ids of a server and of a launched command, and die once both are running."""
+    from paramserver.client.launch.copies import Copies
+
+    with LocalCluster(0) as cluster:
+        command = [sys.executable, "-c", "import os, time; print(os.getpid(), flush=True); time.sleep(3600)"]
+        copies, log = Copies(command, Path(), {}, 1, lambda *_: None), Path("process-0.log")
+
+        def lines():
+            copies.check(0.01)
+            return log.read_text(encoding="utf-8").split("\n")[:-1] if log.exists() else []
+
+        copies.start(0)
+        until(lines)
+        kill(int(lines()[0]))
+        until(lambda: len(lines()) == 3)
+        assert lines()[1] == "process 0 was killed by signal 9"
+        print(cluster.pids()["server"], lines()[2], flush=True)
+        kill(os.getpid())
+
+
+def have_ended():
+    import psutil
+
+    def has_ended(pid):
+        try:
+            return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+        except psutil.NoSuchProcess:
+            return True
+
+    until(lambda: all(has_ended(int(pid)) for pid in sys.argv[2:]))
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[1]]()
