@@ -109,6 +109,21 @@ class History:
         start = bisect.bisect_right(self.validations, version, key=lambda each: each.version)
         return self.validations[start : start + POINTS_PER_REPLY]
 
+    def curve(self, most: int) -> tuple[list[int], list[float]]:
+        """Return at most `most` steps, each with the mean loss since the one before."""
+        count = len(self._steps)
+        width = _stride(count, most)
+        starts = np.arange(0, count, width)
+        ends = np.minimum(starts + width, count)
+        with np.errstate(all="ignore"):
+            means = np.add.reduceat(np.array(self._columns["loss"]), starts) / (ends - starts)
+        return [self._steps[end - 1] for end in ends.tolist()], means.tolist()
+
+    def some_validations(self, most: int) -> list[pb.Validation]:
+        """Return at most `most` evenly spaced validations, including the last one."""
+        width = _stride(len(self.validations), most)
+        return self.validations[width - 1 : -1 : width] + self.validations[-1:]
+
     def after(self, step: int) -> list[pb.Point]:
         """Return the points of the steps after `step`, at most `POINTS_PER_REPLY`."""
         start = bisect.bisect_right(self._steps, step)
@@ -117,6 +132,11 @@ class History:
             pb.Point(step=step, version=version, loss=loss, samples=samples, seconds=seconds)
             for step, version, loss, samples, seconds in points
         ]
+
+
+def _stride(count: int, most: int) -> int:
+    """Return the size of at most `most` groups. It is a power of two, so that the groups stay as a history grows."""
+    return 1 << (max(0, count - 1) // most).bit_length()
 
 
 def spread(steps: Array, count: int) -> list[int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from itertools import islice
 from typing import NamedTuple
 
 from paramserver.server.engine import events as ev
@@ -68,6 +69,15 @@ class Timeline:
                 self._spans.append(Span(worker, *steps[0], since, now, lost=True))
         self._busy.clear()
 
-    def since(self, start: float) -> list[Span]:
-        """Return the spans ordered by end time, with times relative to `start`."""
-        return [each._replace(start=each.start - start, end=each.end - start) for each in self._spans]
+    def since(self, start: float, most: int = KEPT) -> list[Span]:
+        """Return the newest `most` spans ordered by end time, with times relative to `start`."""
+        newest = reversed([*islice(reversed(self._spans), most)])
+        return [
+            Span(name, shard, step, began - start, end - start, lost) for name, shard, step, began, end, lost in newest
+        ]
+
+    def unfinished(self, start: float, now: float) -> list[Span]:
+        """Return the step that each busy worker is computing, with times relative to `start`."""
+        return [
+            Span(name, *steps[0], since - start, now - start) for name, (since, steps) in self._busy.items() if steps
+        ]

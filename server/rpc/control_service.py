@@ -15,6 +15,7 @@ from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.rpc.caller import LONGEST_USER, AbortOnError, Context, caller, meter_of
 from paramserver.server.rpc.permissions import check_owner, identity_of
 from paramserver.server.rpc.status import SharedStatus, add_data, describe, describe_waiting, list_jobs
+from paramserver.server.rpc.timeline import describe_timeline
 from paramserver.server.storage.snapshot import Snapshot as JobSnapshot
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
 from paramserver.v1 import paramserver_pb2 as pb
@@ -138,7 +139,7 @@ class ControlService(rpc.ControlServiceServicer):
         async with AbortOnError(context):
             if self._jobs.job_list.is_waiting(job_id := self._id_of(request.job_id)):
                 return describe_waiting(self._jobs, job_id)
-            return describe(self._jobs, await self._jobs.find(job_id) if job_id else None)
+            return describe(self._jobs, await self._jobs.find(job_id) if job_id else None, not request.without_data)
 
     async def Watch(self, request: pb.WatchRequest, context: Context) -> AsyncIterator[pb.WatchResponse]:
         """Stream the status and the new points until the job has ended."""
@@ -255,13 +256,7 @@ class ControlService(rpc.ControlServiceServicer):
         """Return which worker computed which step, and when."""
         async with AbortOnError(context):
             run = await self._jobs.find(self._id_of(request.job_id))
-        numbers: dict[str, int] = {}
-        spans = []
-        for span in run.timeline.since(run.engine.train_started):
-            number = numbers.setdefault(span.worker, len(numbers))
-            spans.append(pb.Span(worker=number, shard=span.shard, step=span.step, start=span.start, end=span.end))
-            spans[-1].lost = span.lost
-        return pb.TimelineResponse(spans=spans, workers=numbers)
+        return describe_timeline(run, request)
 
 
 def _caller(context: Context, user: str) -> Caller:

@@ -881,10 +881,12 @@ class SnapshotChunk(_message.Message):
     def __init__(self, partition: _Optional[int] = ..., sha256: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class StatusRequest(_message.Message):
-    __slots__ = ("job_id",)
+    __slots__ = ("job_id", "without_data")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    WITHOUT_DATA_FIELD_NUMBER: _ClassVar[int]
     job_id: str
-    def __init__(self, job_id: _Optional[str] = ...) -> None: ...
+    without_data: bool
+    def __init__(self, job_id: _Optional[str] = ..., without_data: bool = ...) -> None: ...
 
 class StatusResponse(_message.Message):
     __slots__ = ("job_id", "job_json", "state", "reason", "cause", "refusals", "fallbacks", "version", "clock", "total_steps", "workers", "shards", "waiting_for", "staleness", "rejected", "bytes_received", "bytes_sent", "loss", "seconds", "samples", "stats", "moments", "durability", "left", "table_rows", "removed_rows", "partitions", "failure", "steps_per_epoch", "validation", "best", "submitted_by", "bytes_shared", "snapshot_bytes", "lacks_state", "bottleneck", "name", "key", "waiting_jobs", "snapshot_age_s", "disk_error")
@@ -1247,18 +1249,32 @@ class SnapshotResponse(_message.Message):
     def __init__(self, version: _Optional[int] = ..., theta_sha256: _Optional[str] = ..., file: _Optional[str] = ...) -> None: ...
 
 class TimelineRequest(_message.Message):
-    __slots__ = ("job_id",)
+    __slots__ = ("job_id", "max_spans", "max_points")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    MAX_SPANS_FIELD_NUMBER: _ClassVar[int]
+    MAX_POINTS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
-    def __init__(self, job_id: _Optional[str] = ...) -> None: ...
+    max_spans: int
+    max_points: int
+    def __init__(self, job_id: _Optional[str] = ..., max_spans: _Optional[int] = ..., max_points: _Optional[int] = ...) -> None: ...
 
 class TimelineResponse(_message.Message):
-    __slots__ = ("spans", "workers")
+    __slots__ = ("spans", "workers", "job_id", "unfinished", "steps", "losses", "validations")
     SPANS_FIELD_NUMBER: _ClassVar[int]
     WORKERS_FIELD_NUMBER: _ClassVar[int]
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    UNFINISHED_FIELD_NUMBER: _ClassVar[int]
+    STEPS_FIELD_NUMBER: _ClassVar[int]
+    LOSSES_FIELD_NUMBER: _ClassVar[int]
+    VALIDATIONS_FIELD_NUMBER: _ClassVar[int]
     spans: _containers.RepeatedCompositeFieldContainer[Span]
     workers: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, spans: _Optional[_Iterable[_Union[Span, _Mapping]]] = ..., workers: _Optional[_Iterable[str]] = ...) -> None: ...
+    job_id: str
+    unfinished: _containers.RepeatedCompositeFieldContainer[Span]
+    steps: _containers.RepeatedScalarFieldContainer[int]
+    losses: _containers.RepeatedScalarFieldContainer[float]
+    validations: _containers.RepeatedCompositeFieldContainer[Validation]
+    def __init__(self, spans: _Optional[_Iterable[_Union[Span, _Mapping]]] = ..., workers: _Optional[_Iterable[str]] = ..., job_id: _Optional[str] = ..., unfinished: _Optional[_Iterable[_Union[Span, _Mapping]]] = ..., steps: _Optional[_Iterable[int]] = ..., losses: _Optional[_Iterable[float]] = ..., validations: _Optional[_Iterable[_Union[Validation, _Mapping]]] = ...) -> None: ...
 
 class Span(_message.Message):
     __slots__ = ("worker", "shard", "step", "start", "end", "lost")
