@@ -10,7 +10,7 @@ PROTO := protos/paramserver/v1
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-all oldest accounting simulate long machines compose kubernetes monitoring bench network memory clicks durability peers frameworks experiments chaos kills large-csv leaks soak check lint types proto check-proto clean
+.PHONY: help setup demo test test-all oldest accounting simulate long machines compose kubernetes monitoring browser bench network memory clicks durability peers frameworks experiments chaos kills large-csv leaks soak check lint types proto check-proto clean
 
 help: ## show the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
@@ -59,7 +59,7 @@ long: $(READY) ## the tests that take long: planted errors, every feature over e
 	$(BIN)/python -m pytest $(PARALLEL) -m long
 
 test-all: $(READY) ## `test` and `long` in one run
-	$(BIN)/python -m pytest $(PARALLEL) -m 'not (machines or compose or kubernetes or monitoring)'
+	$(BIN)/python -m pytest $(PARALLEL) -m 'not (machines or compose or kubernetes or monitoring or browser)'
 
 machines: $(READY) ## the same bits on 1 to 3 machines, with every codec and three kinds of kill (some minutes)
 	$(BIN)/python -m pytest -m machines tests/machines
@@ -74,6 +74,9 @@ kubernetes: $(READY) ## examples/kubernetes with evictions and mistakes; needs a
 
 monitoring: $(READY) ## the metrics and the alerts in a real Prometheus; needs prometheus and promtool (under a minute)
 	$(BIN)/python -m pytest -m monitoring tests/monitoring
+
+browser: $(READY) ## the dashboard in a real browser, with five staged faults; needs Chromium (two minutes)
+	$(BIN)/python -m pytest -m browser tests/browser
 
 bench: $(READY) ## time rounds beside other programs, for docs/performance.md (under ten minutes on an idle machine)
 	$(BIN)/python -m benchmarks --write

@@ -83,8 +83,33 @@ services:
       server: { condition: service_healthy }
     volumes: [*owner, "key:/job/key:ro", *folder, "./runs:/job/runs"]
 
+  # docker compose up --detach dashboard, then open http://127.0.0.1:8050/
+  dashboard:
+    <<: *paramserver
+    profiles: [dashboard]
+    attach: false
+    command: [paramserver, dashboard, --server, "server:50051", --listen, "0.0.0.0:8050"]
+    restart: unless-stopped
+    depends_on:
+      viewer-key: { condition: service_completed_successfully }
+    ports: ["127.0.0.1:8050:8050"]
+    volumes: [*owner, "viewer-key:/job/key:ro"]
+
+  # Makes a key with which the dashboard can only read, and exits.
+  viewer-key:
+    <<: *paramserver
+    profiles: [dashboard]
+    attach: false
+    command: [paramserver, key, add, dashboard, --role, viewer, --replace, --file, state/key, --server, "server:50051"]
+    restart: "no"
+    depends_on:
+      server: { condition: service_healthy }
+    volumes: [*owner, "key:/job/key:ro", "viewer-key:/job/state"]
+
 volumes:
   # What lets these processes, and no others, connect to each other.
   key:
   # Snapshots: a restarted server continues its job.
   state:
+  # The dashboard's key.
+  viewer-key:

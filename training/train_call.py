@@ -14,6 +14,7 @@ from typing import Any, Literal, Unpack
 
 from paramserver.client.connection.client import Client
 from paramserver.client.connection.status import Status
+from paramserver.client.dashboard.process import check_can_show, dashboard_of
 from paramserver.client.local.cluster import LocalCluster, check_counts, check_transport
 from paramserver.client.local.process import MAX_RESTARTS
 from paramserver.client.local.ray_cluster import RayCluster
@@ -67,6 +68,7 @@ def train(
     restarts: int = MAX_RESTARTS,
     transport: str = "auto",
     job_name: str = "",
+    dashboard: bool = False,
     on_start: Callable[[LocalCluster], object] | None = None,
     **settings: Unpack[Settings],
 ) -> Result:
@@ -105,6 +107,8 @@ def train(
         restarts: how many times each local process is restarted if it dies. A server continues from its last snapshot.
         transport: how local workers exchange tensors with the server, see `LocalCluster`. Ignored with `server`.
         job_name: with `server`, the name under which it lists the job; by default that of the model.
+        dashboard: show the run in the browser. The link is logged, and works until the run ends. The model then trains
+            in worker processes. This needs the extra `dashboard`.
         on_start: called with the local processes once they run, for example to get their address or process ids.
         settings: see the list below. The optimizer is given by its name, as in `optimizer="adam"`. Without settings,
             linear models and `mlp` get standardised features, and an optimizer and learning rate that suit them.
@@ -120,10 +124,12 @@ def train(
         from paramserver.training.pytorch.on_server import train_module
 
         processes: dict[str, Any] = {"workers": workers, "servers": servers, "server": server, "restarts": restarts}
-        processes |= {"transport": transport, "job_name": job_name, "on_start": on_start}
+        processes |= {"transport": transport, "job_name": job_name, "on_start": on_start, "dashboard": dashboard}
         start = partial(train, options=options, base=base, progress=progress, **processes)
         data = data if labels is None else (data, labels)
         return train_module(start, model, data, validation=validation, test=test, run=run, **settings)
+    if dashboard:
+        check_can_show(workers if server is None else None)
     if workers == 0 and server is None:
         servers = 1
     check_counts(workers or 1, 1 if servers is None else servers)
@@ -139,11 +145,15 @@ def train(
         if (result := finished_result(directory, arguments)) is not None:
             return result
         if server is not None:
-            with _server_run(arguments, directory, server, job_name) as on_server, Client(server) as client:
+            with (
+                _server_run(arguments, directory, server, job_name) as on_server,
+                Client(server) as client,
+                dashboard_of(server) if dashboard else nullcontext(),
+            ):
                 return on_server.train(client, show)
         job = arguments.in_this_process()
         check_model(job, access)
-        if workers is None and needs_workers(job, access.base):
+        if workers is None and (dashboard or needs_workers(job, access.base)):
             workers = default_workers(job)
         if not workers:
             if (result := _train_in_process(arguments, job, directory, show, workers is None)) is not None:
@@ -152,7 +162,7 @@ def train(
             workers = default_workers(job)
         warn_of_idle_workers(job, workers)
         with TrainingRun(_in_files(arguments, directory, workers), directory, access) as training:
-            return training.here(workers, show, restarts, transport, on_start)
+            return training.here(workers, show, restarts, transport, on_start, dashboard)
 
 
 # `help(train)` lists the settings too.

@@ -12,6 +12,7 @@ from typing import Annotated, Any, NoReturn
 import typer
 from typer.core import TyperGroup
 
+from paramserver.client.cli.dashboard_command import dashboard
 from paramserver.client.cli.key_command import key_app
 from paramserver.client.cli.launch_command import launch
 from paramserver.client.cli.local_commands import demo, run, serve, train, work
@@ -77,6 +78,7 @@ app.command()(jobs)
 app.command(context_settings={"allow_interspersed_args": False})(launch)
 app.command("set")(set_policy)
 app.command()(plan)
+app.command()(dashboard)
 app.add_typer(key_app, name="key")
 
 

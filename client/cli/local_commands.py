@@ -97,6 +97,9 @@ def train(
         ),
     ] = False,
     transport: Transport = "auto",
+    dashboard: Annotated[
+        bool, typer.Option("--dashboard", help="Print a link to a live page, which shows the run until it ends.")
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Train a job on this machine, or on a running server. After an interruption, the same command continues."""
@@ -113,6 +116,8 @@ def train(
             "--transport is for workers on this machine; for a running server, start its workers with: "
             f"paramserver work --server {server} --transport {transport}"
         )
+    if detach and dashboard:
+        raise RequestError("--dashboard ends with this command, so with --detach use `paramserver dashboard` instead")
     if (detach or name) and not server:
         option = "--detach" if detach else "--name"
         raise RequestError(f"{option} needs --server: without it, the run has a server of its own, which ends with it")
@@ -132,7 +137,9 @@ def train(
             # A live view would overwrite the prompt of a debugger.
             with progress_on_stderr(server, is_live=workers != 0) as progress:
                 if job is None:
-                    result = resume_run(directory, workers, progress, transport=transport, servers=servers)
+                    result = resume_run(
+                        directory, workers, progress, transport=transport, servers=servers, dashboard=dashboard
+                    )
                 else:
                     result = train_job(
                         job,
@@ -143,6 +150,7 @@ def train(
                         progress=progress,
                         transport=transport,
                         job_name=name,
+                        dashboard=dashboard,
                     )
         except JobFailed:
             # The file is missing if the disk is full.

@@ -34,7 +34,7 @@ from paramserver.wire.errors import Busy, JobLost, NotReady, ProtocolError, Requ
 from paramserver.wire.job.names import is_same_user
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import own_certificate
-from paramserver.wire.security.printable import make_printable
+from paramserver.wire.security.printable import make_printable, printable
 from paramserver.wire.tensors.embeddings import tables_from_proto
 from paramserver.wire.tensors.layout import Array, Layout, read_values
 from paramserver.wire.transport.address import Server, addresses_of, check_name, port_of
@@ -537,6 +537,21 @@ class Client(AbstractContextManager["Client"]):
         return [
             Span(names[each.worker], each.shard, each.step, each.start, each.end, each.lost) for each in reply.spans
         ]
+
+    def overview(self, max_spans: int, max_points: int) -> tuple[Status, pb.TimelineResponse]:
+        """Return the status without the dataset statistics, and the newest spans and the loss curve of its job.
+
+        This costs the server little, so you can call it every second. The timeline is empty if there is no job.
+        """
+        brief = pb.StatusRequest(without_data=True)
+        status = self._retry().call(lambda left_s: self._control.Status(brief, timeout=left_s))
+        request, timeline = pb.TimelineRequest(max_spans=max_spans, max_points=max_points), pb.TimelineResponse()
+        with suppress(NotReady):
+            timeline = self._retry().call(lambda left_s: self._control.Timeline(request, timeout=left_s))
+        make_printable(status)
+        timeline.workers[:] = map(printable, timeline.workers)
+        # The next job may have started between the two calls.
+        return Status(status), timeline if timeline.job_id == status.job_id else pb.TimelineResponse()
 
     def stop(self, reason: str = "", *, interrupt: bool = False) -> int:
         """Stop the job, whether it is running or waiting, and return the version of its parameters.

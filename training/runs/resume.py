@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from paramserver.client.dashboard.process import check_can_show
 from paramserver.client.local.cluster import check_counts, check_transport
 from paramserver.client.local.process import MAX_RESTARTS
 from paramserver.models.loading.access import Access
@@ -29,6 +30,7 @@ def resume(
     restarts: int = MAX_RESTARTS,
     transport: str = "auto",
     servers: int | None = None,
+    dashboard: bool = False,
 ) -> Result:
     """Continue a run with the model and the data in its directory, and return the result.
 
@@ -42,6 +44,7 @@ def resume(
         restarts: see `train`.
         transport: see `train`.
         servers: number of server processes; by default the same number as before.
+        dashboard: see `train`.
 
     Raises:
         RequestError: if the directory does not contain a run that you started on this machine, or is damaged.
@@ -55,6 +58,9 @@ def resume(
     if job.task.use.startswith(PREFIX) or job.data.source.startswith(PREFIX):
         raise RequestError(f"the model or the data of the run in {run} could not be saved with it. {_SAME_COMMAND}")
     count = origin.workers if workers is None else workers
+    if dashboard:
+        check_can_show(workers)
+        count = count or 1
     # Training in this process has one server, so several need a worker process.
     servers = servers if servers is not None else job.server.partitions if count else 1
     check_counts(count or int(servers == 1), servers)
@@ -68,7 +74,7 @@ def resume(
         if not count:
             with training.in_this_process(job) as client:
                 return training.run(client, show)
-        return training.here(count, show, restarts, transport)
+        return training.here(count, show, restarts, transport, dashboard=dashboard)
 
 
 def _own_record(run: Path) -> Record:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Generator, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
 from paramserver.client.connection.client import ENDED, Client, Point, Update
 from paramserver.client.connection.status import Status
+from paramserver.client.dashboard.process import dashboard_of
 from paramserver.client.evaluate import evaluate, open_test, returns_best
 from paramserver.client.local.cluster import START_S, LocalCluster
 from paramserver.client.local.in_process import InProcessClient
@@ -182,6 +183,7 @@ class TrainingRun:
         restarts: int = MAX_RESTARTS,
         transport: str = "auto",
         on_start: Callable[[LocalCluster], object] | None = None,
+        dashboard: bool = False,
     ) -> Result:
         """Run with local processes, which are restarted if they die."""
         # Without a state directory, the job ends with its server.
@@ -192,9 +194,10 @@ class TrainingRun:
             with cluster, Client(cluster.address, START_S, cluster.check) as client:
                 if on_start is not None:
                     on_start(cluster)
-                # Otherwise, the first worker to join would read the data of all shards.
-                cluster.wait_for_workers(client)
-                return self.run(client, progress)
+                with dashboard_of(cluster.address) if dashboard else nullcontext():
+                    # Otherwise, the first worker to join would read the data of all shards.
+                    cluster.wait_for_workers(client)
+                    return self.run(client, progress)
 
     @contextmanager
     def _naming_full_disk(self) -> Iterator[None]:

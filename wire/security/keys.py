@@ -66,6 +66,11 @@ def use_key_for(server: str, key: str) -> None:
         _of_servers.pop(server, None)
 
 
+def run_key_for(server: str) -> str:
+    """Return the key that `use_key_for` has set for a server; empty if there is none."""
+    return _encode(_of_servers[server]) if server in _of_servers else ""
+
+
 def key_beside(address_file: Path) -> Path:
     """Return the file in which a run keeps the key for the server in an address file."""
     return address_file.with_name(f"{address_file.name}.key")

@@ -1,0 +1,249 @@
+"""Says in plain words what is wrong with a job, and what helps. Each rule is one function.
+
+This module reads no clock and calls no server.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from statistics import median, median_low
+from typing import Literal, NamedTuple
+
+from paramserver.client.connection.client import ENDED
+from paramserver.client.dashboard.view import Pace, View
+from paramserver.client.dashboard.words import counted, listed, rounded, time_span
+from paramserver.client.progress.status import idle_workers, is_loop, mode, step
+from paramserver.server.engine.times import HOLDS_UP
+
+#: A worker is slow if a gradient takes it this many times as long as the others, and this much longer.
+SLOW_FACTOR, SLOW_S = 2.0, 0.005
+
+#: A shard may be without a worker for this time, for example while it moves to another one.
+WITHOUT_WORKER_S = 2.0
+
+#: A step is overdue if it takes this many times as long as usual, and at least this long.
+OVERDUE_FACTOR, OVERDUE_S = 10, 10.0
+
+#: How long the page mentions the death of a worker.
+DIED_S = 60.0
+
+#: The loss is compared between groups of at least this many points.
+LEAST_POINTS = 5
+
+Level = Literal["fault", "warning", "note", "good"]
+
+
+class Finding(NamedTuple):
+    """One fact about the server or its job."""
+
+    level: Level
+    headline: str
+    evidence: str = ""
+    remedy: str = ""
+    #: The names of the workers that are the cause.
+    workers: Sequence[str] = ()
+
+
+def diagnose(view: View) -> list[Finding]:
+    """Return at least one finding, the most important first."""
+    if view.error:
+        return [_away(view)]
+    if view.answered_at is None:
+        return [Finding("note", f"Connecting to the server at {view.server}")]
+    found = [*_failure(view), *_disk(view), *_servers(view)]
+    if view.status.job_id and view.status.state not in ENDED:
+        found += [*_no_workers(view), *_divergence(view), *_absent_workers(view), *_slow_workers(view), *_deaths(view)]
+    notes = [view.news, *view.status.refusals, *view.status.fallbacks, idle_workers(view.status)]
+    return [*(found or [_normal(view)]), *(Finding("note", _sentence(note)) for note in notes if note)]
+
+
+def _away(view: View) -> Finding:
+    last = (
+        ""
+        if view.answered_at is None
+        else f" This page shows its state of {time_span(view.now - view.answered_at)} ago."
+    )
+    remedy = "Check that the server runs, and that the address and the key are right. This page keeps trying."
+    return Finding("fault", f"The server at {view.server} does not answer", _sentence(view.error) + last, remedy)
+
+
+def _failure(view: View) -> Iterator[Finding]:
+    status = view.status
+    if status.state == "failed" and status.failure == "not_finite" and status.version:
+        remedy = "Lower the learning rate, and submit the job again."
+        yield Finding("fault", "The loss has diverged, and the job has failed", _sentence(status.reason), remedy)
+    elif status.state == "failed":
+        yield Finding("fault", "The job has failed", _sentence(status.reason))
+
+
+def _disk(view: View) -> Iterator[Finding]:
+    if not (error := view.status.disk_error):
+        return
+    effect = "A crash would lose all steps since the last snapshot."
+    if any("disk" in wait.reason and not wait.worker for wait in view.status.waiting_for):
+        effect = "Training waits for the disk."
+    if "No space left" in error or "quota exceeded" in error:
+        headline, remedy = "The server's disk is full", "Free some space on the disk of the server's state directory."
+    else:
+        headline, remedy = "The server cannot write to its disk", "Check the server's state directory and its disk."
+    yield Finding("fault", headline, f"{effect} {_sentence(error)}", f"{remedy} The server then saves again by itself.")
+
+
+def _servers(view: View) -> Iterator[Finding]:
+    if missing := [each for each in view.status.partitions if not each.ready]:
+        names = listed([each.address or "the coordinator" for each in missing])
+        remedy = "Start every server with its state directory."
+        yield Finding("fault", f"A part of the parameters is missing: {names}", _sentence(missing[0].state), remedy)
+
+
+def _no_workers(view: View) -> Iterator[Finding]:
+    status = view.status
+    command = f"launch --server {view.server} SCRIPT" if is_loop(status) else f"work --server {view.server}"
+    if not status.workers:
+        gone = (
+            f"{counted(len(status.left), 'worker')} left or died. The last was {status.left[-1].name}."
+            if status.left
+            else ""
+        )
+        evidence = gone or "The job is ready, but no worker has joined the server."
+        yield Finding("fault", "No workers: the job cannot train", evidence, f"Start one: paramserver {command}")
+        return
+    unheld = {each.shard for each in status.shards if not each.worker}
+    for wait in status.waiting_for:
+        if wait.shard in unheld and wait.since_s >= WITHOUT_WORKER_S:
+            remedy = f"Start a worker that can read this shard: paramserver {command}"
+            yield Finding("fault", f"No worker takes shard {wait.shard}", _sentence(wait.reason), remedy)
+            return
+
+
+def _divergence(view: View) -> Iterator[Finding]:
+    if (rise := loss_rise(view.timeline.losses)) is not None:
+        evidence = f"It has risen from {rounded(rise[0], 3)} to {rounded(rise[1], 3)}, so the model is getting worse."
+        remedy = "Stop the job, lower the learning rate, and submit it again."
+        yield Finding("fault", "The loss is diverging", evidence, remedy)
+
+
+def loss_rise(losses: Sequence[float]) -> tuple[float, float] | None:
+    """Return the lowest and the present level of a loss that diverges; None if it does not.
+
+    Noise must not count. So the loss must have doubled, have lost half of its progress, and mostly stay above every
+    value of its best period.
+    """
+    losses = [each for each in losses if math.isfinite(each)]
+    size = max(LEAST_POINTS, len(losses) // 20)
+    earlier = [losses[start : start + size] for start in range(0, len(losses) - 2 * size + 1, size)]
+    if not earlier:
+        return None
+    best, last = min(earlier, key=max), losses[-size:]
+    lowest, present = median_low(best), median_low(last)
+    has_risen = present - lowest > max(abs(lowest), (losses[0] - lowest) / 2) and sorted(last)[size // 4] > max(best)
+    return (lowest, present) if has_risen else None
+
+
+def _absent_workers(view: View) -> Iterator[Finding]:
+    """Name workers that have failed, are silent, or seem to hang."""
+    paces = view.paces
+    if failed := [each.worker for each in paces if each.worker.state == "failed"]:
+        names = [each.name for each in failed]
+        remedy = "Check the data, the code and the options of the worker, then restart it."
+        yield Finding("warning", f"Cannot run this job: {listed(names)}", _sentence(failed[0].failure), remedy, names)
+    if hanging := [each.worker for each in paces if _hangs(each)]:
+        names, first = [each.name for each in hanging], hanging[0]
+        evidence = f"{first.name} has worked on {first.work or 'one step'} for {time_span(first.activity_s)}."
+        if first.state != "ready":
+            evidence = f"The server has taken the shards away from {first.name}, which is {first.state}."
+        remedy = "Check whether its machine is frozen, out of memory or cut off from the network."
+        yield Finding("warning", f"No result from {listed(names)}", evidence, remedy, names)
+
+
+def _hangs(pace: Pace) -> bool:
+    worker = pace.worker
+    limit_s = max(OVERDUE_S, OVERDUE_FACTOR * pace.gradient_s * len(worker.shards))
+    is_overdue = pace.gradient_s > 0 and worker.work.startswith("step") and worker.activity_s > limit_s
+    return is_overdue or worker.state in ("silent", "stuck")
+
+
+def _slow_workers(view: View) -> Iterator[Finding]:
+    """Compare each worker with a usual one, and blame computing or transfer, whichever adds more time."""
+    paces = [each for each in view.paces if each.gradient_s > 0 and each.worker.state in ("ready", "slow")]
+    if not paces:
+        return
+    # The usual worker is one of the faster ones, so that slow workers are found even if they are the majority.
+    usual = sorted(paces, key=lambda each: each.gradient_s)[(len(paces) - 1) // 4]
+    is_async = mode(view.status) == "async"
+
+    def is_slow(pace: Pace) -> bool:
+        takes_longer = pace.gradient_s >= max(SLOW_FACTOR * usual.gradient_s, usual.gradient_s + SLOW_S)
+        # A smaller machine with a smaller share of the work holds nobody up.
+        matters = is_async or _waiting([usual]) - _waiting([pace]) >= HOLDS_UP
+        return pace is not usual and (pace.worker.state == "slow" or (takes_longer and matters))
+
+    def is_link(pace: Pace) -> bool:
+        return pace.transfer_s - usual.transfer_s > pace.computing_s - usual.computing_s
+
+    slow = [*filter(is_slow, paces)]
+    others = [each for each in paces if not is_slow(each)]
+    for by_link in dict.fromkeys(map(is_link, slow)):
+        group = [each for each in slow if is_link(each) == by_link]
+        first, names = group[0], [each.worker.name for each in group]
+        effect = "" if is_async else f" The others wait for {_waiting(others):.0%} of their time."
+        if first.worker.state == "slow":
+            effect = " The server trains without it for now."
+        several = "s" * (len(group) > 1)
+        if by_link:
+            headline = f"Slow network link{several}: {listed(names)}"
+            times = f"{time_span(first.transfer_s)} to transfer a gradient and the parameters"
+            evidence = f"{names[0]} needs {times}, the others {time_span(usual.transfer_s)}.{effect}"
+            remedy = "Check the network between that machine and the server, or turn on compression (wire.push)."
+        else:
+            headline = f"Slow worker{several}: {listed(names)}"
+            times = f"{time_span(first.computing_s)} to compute a gradient"
+            evidence = f"{names[0]} needs {times}, the others {time_span(usual.computing_s)}.{effect}"
+            remedy = "Check what else runs on that machine, or stop the worker. The others take over its shards."
+            if 0 in first.worker.shards and view.status.HasField("validation"):
+                evidence += " Its time includes the validation."
+        yield Finding("warning", headline, evidence, remedy, names)
+
+
+def _waiting(paces: Sequence[Pace]) -> float:
+    return median(each.seconds.waiting / each.seconds.total for each in paces)
+
+
+def _deaths(view: View) -> Iterator[Finding]:
+    present = {each.name for each in view.status.workers}
+    dead = [each for each in view.status.left if each.state == "died" and each.activity_s < DIED_S]
+    if present and (names := [each.name for each in reversed(dead) if each.name not in present]):
+        evidence = f"The last one was lost {time_span(dead[-1].activity_s)} ago."
+        yield Finding("warning", f"Died: {listed(names)}", evidence, "Read the worker's log, and start it again.")
+
+
+def _normal(view: View) -> Finding:
+    status = view.status
+    match status.state:
+        case "train":
+            evidence = ""
+            if rate := view.steps_per_s:
+                evidence = f"{rounded(rate)} steps per second on {counted(len(status.workers), 'worker')}."
+            if rate and status.total_steps:
+                evidence += f" The last step is due in about {time_span((status.total_steps - step(status)) / rate)}."
+            return Finding("good", "Training runs normally", evidence)
+        case "statistics":
+            return Finding("note", "The workers are reading the data")
+        case "initialise":
+            return Finding("note", "A worker is computing the first parameters")
+        case "done":
+            return Finding("good", f"The job is done after {time_span(status.seconds)}", _sentence(status.reason))
+        case "stopped":
+            return Finding("note", "The job was stopped", _sentence(status.reason))
+        case "following":
+            remedy = "Start the dashboard with the address of the coordinator."
+            return Finding("note", "This server holds only a part of the parameters", remedy=remedy)
+    remedy = f"Submit one: paramserver train JOB.toml --server {view.server}"
+    return Finding("note", "The server has no job", f"Connected: {counted(len(status.workers), 'worker')}.", remedy)
+
+
+def _sentence(text: str) -> str:
+    """Return a message of the server as a sentence. A first letter such as θ keeps its case."""
+    first = text[:1].upper() if text[:1].isascii() else text[:1]
+    return f"{first}{text[1:].rstrip('.')}." if text else ""

@@ -1,0 +1,89 @@
+"""The Bokeh document of one open page."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from importlib.resources import files
+from typing import Any, cast
+
+from bokeh.document import Document
+from bokeh.models import BasicTickFormatter, ColumnDataSource, CustomJS, InlineStyleSheet, NumeralTickFormatter
+from bokeh.models.widgets.markups import Div
+from bokeh.plotting import figure
+
+from paramserver.client.dashboard import panels
+from paramserver.client.dashboard.curve import curve
+from paramserver.client.dashboard.diagnosis import diagnose
+from paramserver.client.dashboard.view import View
+from paramserver.client.dashboard.workers_panel import workers
+
+#: A page looks for a new view this often.
+REFRESH_MS = 200
+
+_FILES = files("paramserver.client.dashboard")
+_TEMPLATE, _STYLE = (_FILES.joinpath(name).read_text(encoding="utf-8") for name in ("page.html", "panels.css"))
+
+#: As in page.html. People with any kind of colour blindness can tell the first two apart (Okabe and Ito, 2008).
+_BLUE, _VERMILION, _MUTED, _RULE = "#0072b2", "#d55e00", "#55606e", "#e3e7ed"
+
+
+class Page:
+    """Fills a document, and keeps it up to date with the view that `newest` returns."""
+
+    def __init__(self, document: Document, newest: Callable[[], View]) -> None:
+        self._newest = newest
+        self._shown: View | None = None
+        style = InlineStyleSheet(css=_STYLE)
+        self._panels = {
+            # Bokeh would otherwise read dollar signs in a name as a formula.
+            name: Div(name=name, disable_math=True, margin=0, stylesheets=[style], sizing_mode="stretch_width")
+            for name in ("heading", "banner", "legend", "jobs", "workers")
+        }
+        self._panels["workers"].sizing_mode = "stretch_both"
+        self._training, self._validation = (ColumnDataSource({"step": [], "loss": []}) for _ in range(2))
+        # A plot cannot change the kind of its axis, so there is one of each kind.
+        self._linear, self._log = self._plot("linear"), self._plot("log")
+        self._refresh()
+        document.title = "paramserver"
+        # Bokeh takes a text as the blocks of its own template.
+        document.template = cast(Any, _TEMPLATE)
+        document.config.reconnect_session = document.config.notify_connection_status = False
+        document.js_on_event("connection_lost", CustomJS(code="window.dashboardHasEnded()"))
+        document.js_on_event("document_ready", CustomJS(code="window.fitPlots()"))
+        for root in (*self._panels.values(), self._linear, self._log):
+            document.add_root(root)
+        document.add_periodic_callback(self._refresh, REFRESH_MS)
+
+    def _plot(self, axis: Any) -> Any:
+        plot: Any = figure(name=axis, y_axis_type=axis, sizing_mode="stretch_both", tools="", toolbar_location=None)
+        plot.line("step", "loss", source=self._training, color=_BLUE, line_width=3, line_join="round")
+        plot.line("step", "loss", source=self._validation, color=_VERMILION, line_width=3)
+        plot.scatter("step", "loss", source=self._validation, color=_VERMILION, size=9)
+        plot.outline_line_color = plot.xgrid.grid_line_color = None
+        plot.ygrid.grid_line_color = _RULE
+        plot.x_range.range_padding, plot.min_border_right = 0.03, 24
+        plot.axis.axis_line_color = plot.axis.major_tick_line_color = plot.axis.minor_tick_line_color = None
+        plot.axis.major_label_text_color = _MUTED
+        plot.axis.major_label_text_font, plot.axis.major_label_text_font_size = "Inter, system-ui, sans-serif", "1rem"
+        plot.xaxis.ticker.desired_num_ticks = plot.yaxis.ticker.desired_num_ticks = 4
+        plot.xaxis.ticker.min_interval, plot.xaxis.formatter = 1, NumeralTickFormatter(format="0,0")
+        if axis == "linear":
+            plot.yaxis.formatter = BasicTickFormatter(precision=2)
+        return plot
+
+    def _refresh(self) -> None:
+        if (view := self._newest()) is self._shown:
+            return
+        self._shown, findings, losses = view, diagnose(view), curve(view.timeline)
+        texts = {
+            "heading": panels.heading(view),
+            "banner": panels.banner(findings),
+            "legend": panels.loss_legend(view),
+            "jobs": panels.jobs(view),
+            "workers": workers(view, {name for each in findings for name in each.workers}),
+        }
+        for name, text in texts.items():
+            self._panels[name].text = text
+        self._panels["workers"].styles = {"opacity": "0.4" if view.error else "1"}
+        self._linear.visible, self._log.visible = not losses.is_logarithmic, losses.is_logarithmic
+        self._training.data, self._validation.data = dict(losses.training), dict(losses.validation)

@@ -1,0 +1,80 @@
+"""Starts the dashboard of a run as a process of its own. This module does not import Bokeh."""
+
+from __future__ import annotations
+
+import logging
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from importlib.util import find_spec
+
+from paramserver.client.local.cluster import GRACE_S, START_S
+from paramserver.client.local.process import LocalProcess
+from paramserver.wire.errors import RequestError
+from paramserver.wire.security.keys import run_key_for
+from paramserver.wire.system.temporary import TemporaryFolder
+from paramserver.wire.transport.address import Server, addresses_of
+
+log = logging.getLogger(__name__)
+
+_POLL_S = 0.02
+
+
+def check_installed() -> None:
+    """Check that the extra `dashboard` is installed.
+
+    Raises:
+        RequestError: if it is not.
+    """
+    if find_spec("bokeh") is None:
+        raise RequestError("the dashboard needs Bokeh, which is missing: pip install 'paramserver[dashboard]'")
+
+
+def check_can_show(workers: int | None) -> None:
+    """Check that a run with this number of local workers can have a dashboard.
+
+    Raises:
+        RequestError: if it cannot.
+    """
+    check_installed()
+    if workers == 0:
+        raise RequestError(
+            "the dashboard shows a server and its workers, but workers is 0, which trains without them: set workers "
+            "to 1 or more, or leave it out"
+        )
+
+
+@contextmanager
+def dashboard_of(server: Server) -> Iterator[str]:
+    """Run the dashboard of a server on a free port of this machine, and log and yield its link.
+
+    Raises:
+        RequestError: if the dashboard does not start.
+    """
+    # Another process cannot call a function, so it gets the address that this one has now.
+    server = server if isinstance(server, str) else addresses_of(server)[0]
+    folder = TemporaryFolder()
+    file = folder.path / "address"
+    arguments = "dashboard", "--server", server, "--listen", "127.0.0.1:0", "--address-file", str(file)
+    child = LocalProcess("dashboard", folder.path, "paramserver.client.cli", *arguments, key=run_key_for(server))
+    try:
+        deadline = time.monotonic() + START_S
+        while not file.exists():
+            if not child.alive:
+                raise RequestError(child.exit_report())
+            if time.monotonic() > deadline:
+                raise RequestError(f"the dashboard has not started within {START_S:g} s; train without it")
+            time.sleep(_POLL_S)
+        link = f"http://{file.read_text(encoding='utf-8')}/"
+        log.warning("the dashboard is at %s until the run ends", link)
+        yield link
+    finally:
+        child.process.terminate()
+        try:
+            with suppress(subprocess.TimeoutExpired):
+                child.process.wait(GRACE_S)
+        finally:
+            child.process.kill()
+            child.process.wait()
+            folder.remove()

@@ -1,0 +1,144 @@
+"""The workers as HTML: a row for each, with its timeline and its shares of computing, transfer and waiting.
+
+This module reads no clock and calls no server.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from html import escape
+from statistics import median
+from typing import NamedTuple
+
+from paramserver.client.connection.client import ENDED
+from paramserver.client.dashboard.view import Pace, View
+from paramserver.client.dashboard.words import counted, listed, time_span
+from paramserver.server.engine.times import Seconds, bottleneck
+from paramserver.v1 import paramserver_pb2 as pb
+
+#: With more workers than this, only the `SLOWEST` have a row. The others share one, with a thin line for each.
+MOST_ROWS, SLOWEST = 8, 4
+
+#: The timeline has this many units from left to right.
+_WIDTH = 1000
+
+_STATES = {"slow": "left out", "silent": "silent", "stuck": "stuck", "failed": "failed"}
+
+_LEGEND = "".join(f'<span><i class="{name}"></i>{name}</span>' for name in ("computing", "transfer", "waiting"))
+
+
+class Turn(NamedTuple):
+    """A worker was busy with one step of its shards. The times are shares of the timeline, from 0 to 1."""
+
+    start: float
+    end: float
+    lost: bool
+
+
+def turns(timeline: pb.TimelineResponse) -> tuple[dict[str, list[Turn]], float]:
+    """Return the turns of each worker, and the length of the timeline in seconds."""
+    spans = [*timeline.spans, *timeline.unfinished]
+    if not timeline.spans:
+        return {}, 0.0
+    # The server has left out the spans that ended earlier, so the timeline is complete only from here.
+    first = timeline.spans[0]
+    left = first.end if first.step else first.start
+    length = max(each.end for each in spans) - left
+    if not length > 0:
+        return {}, 0.0
+    found: dict[str, list[Turn]] = {}
+    last: dict[int, pb.Span] = {}
+    for span in spans:
+        row, before = found.setdefault(timeline.workers[span.worker], []), last.get(span.worker)
+        continues = before is not None and (before.end, before.step, before.lost) == (span.start, span.step, span.lost)
+        start = row.pop().start if continues else (span.start - left) / length
+        row.append(Turn(start, (span.end - left) / length, span.lost))
+        last[span.worker] = span
+    return found, length
+
+
+def workers(view: View, blamed: Collection[str]) -> str:
+    """Return the panel. The rows of the workers in `blamed` stand out."""
+    caption = f'<div class="caption"><h3>Workers, slowest first</h3><div class="legend">{_LEGEND}</div></div>'
+    paces = view.paces
+    if not paces:
+        return f'<div class="workers">{caption}<p class="empty">No worker is connected.</p></div>'
+    by_name, length_s = turns(view.timeline)
+    count = len(paces) if len(paces) <= MOST_ROWS else SLOWEST
+    rows = [_row([each], by_name, each.worker.name in blamed) for each in paces[:count]]
+    if paces[count:]:
+        rows.append(_row(paces[count:], by_name, is_blamed=False))
+    window = f"the last {time_span(length_s)}" if length_s else "no steps yet"
+    titles = f"<span></span><span>timeline: {window}</span><span>share of time</span><span>per gradient</span>"
+    return (
+        f'<div class="workers">{caption}<div class="row titles">{titles}</div>{"".join(rows)}{_bottleneck(view)}</div>'
+    )
+
+
+def _bottleneck(view: View) -> str:
+    paces = view.paces
+    working = {each.worker.name: each.seconds for each in paces if each.worker.shards}
+    sentence = bottleneck(working)
+    if not sentence or view.status.state in ENDED:
+        return ""
+    if left_out := [each.worker.name for each in paces if each.worker.state == "slow"]:
+        # The worker that has taken over the shards now holds the others up, but it is not the cause.
+        sharing = f"{counted(len(view.status.shards), 'shard')} on {counted(len(working), 'worker')}"
+        sentence = f"computing without {listed(left_out)}, which leaves {sharing}"
+    return f'<p class="bottleneck"><b>The bottleneck is</b> {escape(sentence)}.</p>'
+
+
+def _row(paces: Sequence[Pace], by_name: Mapping[str, Sequence[Turn]], is_blamed: bool) -> str:
+    """Return the row of one worker, or of several."""
+    worker, seconds = paces[0].worker, Seconds()
+    for each in paces:
+        seconds.add(each.seconds)
+    name, kind = worker.name, "blamed" if is_blamed else ""
+    note = _STATES.get(worker.state) or counted(len(worker.shards), "shard")
+    if len(paces) > 1:
+        name, note, kind = f"{len(paces):,} others", "one line each", "several"
+    gradient_s = median(each.gradient_s for each in paces)
+    return (
+        f'<div class="row {kind}"><div class="name" title="{escape(name)}"><b>{escape(name)}</b><small>{note}</small>'
+        f"</div>{_timeline(paces, by_name)}{_shares(seconds)}"
+        f'<span class="pace">{time_span(gradient_s) if gradient_s else "–"}</span></div>'
+    )
+
+
+def _shares(seconds: Seconds) -> str:
+    parts = {"computing": seconds.computing, "transfer": seconds.transfer, "waiting": seconds.waiting}
+    shares = {name: part / seconds.total for name, part in parts.items() if part > 0}
+    bars = (
+        f'<i class="{name}" style="width:{share:.1%}">{f"{share:.0%}" if share >= 0.3 else ""}</i>'
+        for name, share in shares.items()
+    )
+    return f'<div class="shares">{"".join(bars)}</div>'
+
+
+def _timeline(paces: Sequence[Pace], by_name: Mapping[str, Sequence[Turn]]) -> str:
+    """Return a line for each worker. The server times only whole turns, so the worker's averages divide them."""
+    paths: dict[str, list[str]] = {"transfer": [], "computing": [], "lost": []}
+
+    def draw(kind: str, line: int, start: float, end: float) -> None:
+        if end > 0:
+            paths[kind].append(
+                f"M{_WIDTH * max(0, start):.1f} {line}H{_WIDTH * end:.1f}v1H{_WIDTH * max(0, start):.1f}z"
+            )
+
+    for line, pace in enumerate(paces):
+        seconds = pace.seconds
+        busy = (seconds.computing + seconds.transfer) or 1.0
+        for start, end, lost in by_name.get(pace.worker.name, ()):
+            # A narrow gap separates the turns of a worker that never waits.
+            length = max(end - start - 0.004, (end - start) / 2)
+            began = start + length * seconds.receiving / busy
+            computed = start + length * (1 - seconds.sending / busy)
+            if lost:
+                draw("lost", line, start, start + length)
+            else:
+                draw("transfer", line, start, began)
+                draw("computing", line, began, computed)
+                draw("transfer", line, computed, start + length)
+    shapes = "".join(f'<path class="{kind}" d="{"".join(path)}"/>' for kind, path in paths.items())
+    picture = f'<svg viewBox="0 0 {_WIDTH} {len(paces)}" preserveAspectRatio="none">{shapes}</svg>'
+    return f'<div class="timeline">{picture}</div>'

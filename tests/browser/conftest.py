@@ -1,0 +1,31 @@
+"""A real browser, and real processes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from playwright.sync_api import Browser, Page
+
+from benchmarks.browser import chromium, find_chromium
+from tests.processes.cluster import DEADLINE_S
+from tests.processes.conftest import cluster  # noqa: F401
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    if find_chromium() is None:
+        pytest.skip("Chromium is not installed; on Debian: apt-get install chromium")
+    with chromium() as found:
+        yield found
+
+
+@pytest.fixture
+def page(browser: Browser) -> Iterator[Page]:
+    """A tab in which no script may fail."""
+    found, errors = browser.new_page(viewport={"width": 1280, "height": 720}), []
+    found.set_default_timeout(3000 * DEADLINE_S)
+    found.on("pageerror", lambda error: errors.append(error))
+    yield found
+    found.close()
+    assert not errors

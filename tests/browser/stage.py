@@ -1,0 +1,165 @@
+"""Stages faults with real processes. The job is the same in every scene, so only the page gives the cause away."""
+
+from __future__ import annotations
+
+import os
+import resource
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from paramserver.wire.transport.address import split_address
+from tests.processes.cluster import Cluster, Control, elsewhere, until
+from tests.processes.forked import Process
+
+FAULTS = ("slow-worker", "slow-link", "no-workers", "full-disk", "diverging-loss")
+
+#: A gradient and θ have 77 kB each, so the slow link needs 0.4 s for both.
+LINK_BYTES_PER_S = 400_000
+
+
+def job(fault: str = "none", shards: int = 4) -> dict[str, Any]:
+    """Return the job of a scene. It is too long to end by itself."""
+    optimizer = {"name": "sgd", "learning_rate": 0.03}
+    if fault == "diverging-loss":
+        # The rate grows until the loss, which falls at first, rises again.
+        optimizer = {"name": "sgd", "learning_rate": 20.0, "warmup_steps": 1500}
+    data = {"source": "builtin:digits/train", "validation": "builtin:digits/test", "standardize": True}
+    return {
+        "task": {"use": "staged_model.py:Digits"},
+        "data": {**data, "shards": shards, "batch_size": max(2, 64 // shards), "validate_every": 1},
+        "train": {"steps": 20_000},
+        "optimizer": optimizer,
+        "server": {"snapshot_every_s": 2},
+    }
+
+
+def start_worker(cluster: Cluster, server: str, name: str, gradient_s: float, *options: str) -> Process:
+    """Start a worker that needs `gradient_s` for a gradient of `job`."""
+    if not (cluster.folder / "staged_model.py").exists():
+        shutil.copy(Path(__file__).with_name("staged_model.py"), cluster.folder)
+    with patch.dict(os.environ, GRADIENT_S=str(gradient_s), OPENBLAS_NUM_THREADS="1"):
+        return cluster.start("worker", "--server", server, "--name", name, "--base", str(cluster.folder), *options)
+
+
+def start_dashboard(cluster: Cluster, server: str, listen: str = "127.0.0.1:0") -> tuple[str, Process]:
+    """Return the link and the process of a new dashboard."""
+    file = cluster.folder / f"dashboard-{len(cluster.processes)}"
+    options = "--server", server, "--listen", listen, "--address-file", str(file)
+    process = cluster.start("client.cli", "dashboard", *options)
+    until(lambda: file.exists() or process.poll() is not None, "the dashboard's address")
+    assert process.poll() is None, cluster.logs()
+    return f"http://{file.read_text(encoding='utf-8')}/", process
+
+
+def has_namespaces() -> bool:
+    """Return whether this user may mount a small disk for one process."""
+    command = ["unshare", "-rm", "mount", "-t", "tmpfs", "none", tempfile.gettempdir()]
+    return shutil.which("unshare") is not None and not subprocess.run(command, capture_output=True).returncode
+
+
+def _server_on_small_disk(cluster: Cluster, state: Path) -> Control:
+    state.mkdir()
+    file, mount = cluster.folder / "address", 'mount -t tmpfs -o size=4m,mode=700 none "$0" && exec "$@"'
+    server = sys.executable, "-m", "paramserver.server", "--listen", "127.0.0.1:0", "--address-file", str(file)
+    command = ["unshare", "-rm", "sh", "-c", mount, str(state), *server, "--state", str(state)]
+    with (cluster.folder / "server.log").open("wb") as log:
+        cluster.processes.append(subprocess.Popen(command, env=elsewhere(), stdout=log, stderr=log))
+    until(file.exists, "the server's address")
+    cluster.controls.append(Control(file.read_text(encoding="utf-8"), cluster.processes[-1]))
+    return cluster.controls[-1]
+
+
+@contextmanager
+def _full_disk(server: Process, state: Path) -> Iterator[None]:
+    """Keep the server's small disk full. Without namespaces, limit the size of the server's files instead."""
+    if not has_namespaces():
+        resource.prlimit(server.pid, resource.RLIMIT_FSIZE, (50_000, 50_000))
+        yield
+        return
+    ended = threading.Event()
+
+    def fill() -> None:
+        with Path(f"/proc/{server.pid}/root{state}/ballast").open("wb", buffering=0) as file:
+            # The server frees space whenever it deletes an old snapshot.
+            while not ended.wait(0.01):
+                with suppress(OSError):
+                    file.write(bytes(1 << 20))
+
+    thread = threading.Thread(target=fill)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
+
+
+@contextmanager
+def _slow_link(server: str) -> Iterator[str]:
+    """Yield the address of a proxy that forwards `LINK_BYTES_PER_S`."""
+    ends = [socket.create_server(("127.0.0.1", 0))]
+
+    def forward(source: socket.socket, target: socket.socket) -> None:
+        with suppress(OSError):
+            while data := source.recv(1 << 14):
+                time.sleep(len(data) / LINK_BYTES_PER_S)
+                target.sendall(data)
+            target.shutdown(socket.SHUT_WR)
+
+    def accept() -> None:
+        with suppress(OSError):
+            while True:
+                ends.append(near := ends[0].accept()[0])
+                ends.append(far := socket.create_connection(split_address(server)))
+                for pair in ((near, far), (far, near)):
+                    threading.Thread(target=forward, args=pair, daemon=True).start()
+
+    accepting = threading.Thread(target=accept)
+    accepting.start()
+    try:
+        yield f"127.0.0.1:{ends[0].getsockname()[1]}"
+    finally:
+        ends[0].shutdown(socket.SHUT_RDWR)
+        accepting.join()
+        for end in ends:
+            with suppress(OSError), end:
+                end.shutdown(socket.SHUT_RDWR)
+
+
+@contextmanager
+def staged(cluster: Cluster, fault: str, workers: int = 4) -> Iterator[tuple[str, Control]]:
+    """Run a job with a fault, which hits `node-3` if it hits one worker. Yield the dashboard's link and the server."""
+    state = cluster.folder / "state"
+    on_small_disk = fault == "full-disk" and has_namespaces()
+    control = (
+        _server_on_small_disk(cluster, state) if on_small_disk else cluster.server("127.0.0.1:0", "--state", str(state))
+    )
+    link, _ = start_dashboard(cluster, control.address)
+    # Many workers must sleep longer, because they share the cores of this machine.
+    gradient_s = 0.01 * workers
+    names = [f"node-{number + 1}" for number in range(0 if fault == "no-workers" else workers)]
+    with _slow_link(control.address) as proxy:
+        for name in names:
+            if (name, fault) == ("node-3", "slow-link"):
+                start_worker(cluster, proxy, name, gradient_s, "--transport", "grpc")
+            else:
+                factor = 8 if (name, fault) == ("node-3", "slow-worker") else 1
+                start_worker(cluster, control.address, name, factor * gradient_s)
+        control.joined(*names)
+        control.submit(job(fault, workers))
+        if fault != "full-disk":
+            yield link, control
+            return
+        control.when(lambda status: status.version > 0)
+        with _full_disk(control.process, state):
+            yield link, control

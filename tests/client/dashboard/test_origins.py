@@ -1,0 +1,27 @@
+"""Which requests the page answers."""
+
+from __future__ import annotations
+
+import pytest
+
+from paramserver.client.dashboard.origins import refusal
+
+
+@pytest.mark.parametrize(
+    ("host", "origin", "is_allowed"),
+    [
+        ("127.0.0.1:8050", None, True),
+        ("[::1]:8050", "http://[::1]:8050", True),
+        ("LocalHost:9000", "http://localhost:9000", True),
+        ("evil.example:8050", None, False),
+        ("evil.example:8050", "http://evil.example:8050", False),
+        ("127.0.0.1.evil.example", None, False),
+        ("127.0.0.1:8050", "http://evil.example", False),
+        ("127.0.0.1:8050", "http://127.0.0.1:3000", False),
+        ("127.0.0.1:8050", "null", False),
+        ("[", None, False),
+        ("", None, False),
+    ],
+)
+def test_only_the_page_itself_may_ask(host: str, origin: str | None, is_allowed: bool) -> None:
+    assert (not refusal(host, origin, {"localhost"})) == is_allowed

@@ -1,0 +1,70 @@
+"""The HTML of the page, and the numbers that it draws."""
+
+from __future__ import annotations
+
+import math
+import re
+
+import pytest
+
+from paramserver.client.dashboard import panels
+from paramserver.client.dashboard.curve import curve
+from paramserver.client.dashboard.diagnosis import diagnose
+from paramserver.client.dashboard.workers_panel import Turn, turns, workers
+from paramserver.v1 import paramserver_pb2 as pb
+from tests.client.dashboard.scenes import seen, status, worker
+
+HOSTILE = "\"'><script>alert(1)</script>"
+
+
+def test_no_text_of_the_server_becomes_html() -> None:
+    texts = dict.fromkeys(("name", "submitted_by", "reason", "key"), HOSTILE)
+    scores = pb.Validation(metrics=[pb.Metric(name=HOSTILE)])
+    answer = status(
+        worker("a", 1, 0, 9), worker(HOSTILE), disk_error=HOSTILE, fallbacks=[HOSTILE], validation=scores, **texts
+    )
+    view = seen(answer, jobs=[pb.JobSummary(state=pb.JOB_STATE_FAILED, **texts)])
+    findings = diagnose(view)
+    banners = [panels.banner(findings[start:]) for start in range(2)]
+    for html in (panels.heading(view), panels.jobs(view), workers(view, ()), *banners):
+        assert "&lt;script&gt;" in html
+        assert "<script" not in html
+        assert "\"'" not in html
+
+
+def test_a_hundred_workers_fit_and_the_slowest_has_a_row() -> None:
+    view = seen(status(*(worker(f"w{number}", 50 if number == 77 else 9) for number in range(100))))
+    html = workers(view, {"w77"})
+    assert re.findall(r'class="name" title="(.*?)"', html) == ["w77", "w0", "w1", "w2", "96 others"]
+    assert html.count("blamed") == 1
+
+
+def test_the_bottleneck_is_named_only_while_the_job_runs() -> None:
+    assert "The bottleneck is</b> computing" in workers(seen(status(worker("a"))), ())
+    assert "bottleneck" not in workers(seen(status(worker("a"), state=pb.JOB_STATE_DONE)), ())
+
+
+def test_the_shards_of_one_step_make_one_turn_and_the_present_step_is_drawn() -> None:
+    spans = [pb.Span(start=0, end=1), pb.Span(shard=1, start=1, end=2), pb.Span(step=1, start=2, end=3, lost=True)]
+    timeline = pb.TimelineResponse(workers=["a", "b"], spans=spans, unfinished=[pb.Span(worker=1, start=1, end=4)])
+    assert turns(timeline) == ({"a": [Turn(0, 0.5, False), Turn(0.5, 0.75, True)], "b": [Turn(0.25, 1, False)]}, 4)
+
+
+def test_the_running_job_is_shown_between_the_last_and_the_next_ones() -> None:
+    states = [pb.JOB_STATE_DONE] * 5 + [pb.JOB_STATE_TRAIN] + [pb.JOB_STATE_WAITING] * 5
+    jobs = [pb.JobSummary(name=str(number), state=state) for number, state in enumerate(states)]
+    html = panels.jobs(seen(status(), jobs=jobs))
+    assert re.findall("<b>(.*?)</b>", html) == ["4", "5", "6", "7"]
+    assert "5 finished · 5 waiting" in html
+    assert re.findall("<b>(.*?)</b>", panels.jobs(seen(status(), jobs=jobs[:5]))) == ["1", "2", "3", "4"]
+
+
+@pytest.mark.parametrize(
+    ("losses", "steps", "is_logarithmic"),
+    [([2, 1], [0, 1], False), ([2, math.nan, 0.001, math.inf], [0, 2], True), ([2, -1e-3], [0, 1], False)],
+)
+def test_the_curve_has_finite_losses_on_a_suitable_axis(
+    losses: list[float], steps: list[int], is_logarithmic: bool
+) -> None:
+    found = curve(pb.TimelineResponse(steps=range(len(losses)), losses=losses))
+    assert (found.training["step"], found.is_logarithmic) == (steps, is_logarithmic)
