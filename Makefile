@@ -10,7 +10,7 @@ PROTO := protos/paramserver/v1
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-all oldest accounting simulate long machines compose kubernetes monitoring windows bench network memory clicks durability peers frameworks experiments chaos kills large-csv leaks soak check lint types proto check-proto clean
+.PHONY: help setup demo test test-all oldest accounting simulate long machines compose kubernetes monitoring browser windows bench network memory clicks durability peers frameworks experiments chaos kills large-csv leaks soak check lint types proto check-proto clean
 
 help: ## show the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
@@ -59,7 +59,7 @@ long: $(READY) ## the tests that take long: planted errors, every feature over e
 	$(BIN)/python -m pytest $(PARALLEL) -m long
 
 test-all: $(READY) ## `test` and `long` in one run
-	$(BIN)/python -m pytest $(PARALLEL) -m 'not (machines or compose or kubernetes or monitoring or windows)'
+	$(BIN)/python -m pytest $(PARALLEL) -m 'not (machines or compose or kubernetes or monitoring or browser or windows)'
 
 machines: $(READY) ## the same bits on 1 to 3 machines, with every codec and three kinds of kill (some minutes)
 	$(BIN)/python -m pytest -m machines tests/machines
@@ -82,6 +82,9 @@ windows: .venv-windows/.ready ## smoke tests on Python for Windows; needs Wine, 
 .venv-windows/.ready: pyproject.toml tests/platforms/set_up_wine.sh | $(READY)
 	PYTHON=$(BIN)/python tests/platforms/set_up_wine.sh .venv-windows
 	touch .venv-windows/.ready
+
+browser: $(READY) ## the dashboard in a real browser, with five staged faults; needs Chromium (two minutes)
+	$(BIN)/python -m pytest -m browser tests/browser
 
 bench: $(READY) ## time rounds beside other programs, for docs/performance.md (under ten minutes on an idle machine)
 	$(BIN)/python -m benchmarks --write

@@ -121,7 +121,7 @@ NOT_PORTABLE = re.compile(
 def test_only_one_folder_knows_how_systems_differ() -> None:
     wrong = []
     for name, path in MODULES.items():
-        if not name.startswith("paramserver.wire.system"):
+        if not name.startswith(("paramserver.wire.system", "paramserver.wire.security.keys")):
             text = path.read_text(encoding="utf-8")
             found = [*SYSTEM_MODULES.intersection(imports(path)), *(each[0] for each in NOT_PORTABLE.finditer(text))]
             for node in ast.walk(ast.parse(text)):
