@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import socket
 import threading
 import time
@@ -24,6 +23,7 @@ from paramserver.client.dashboard.origins import refusal
 from paramserver.client.dashboard.page import REFRESH_MS, Page
 from paramserver.client.dashboard.poller import Poller
 from paramserver.wire.errors import RequestError
+from paramserver.wire.system.sockets import new_event_loop
 from paramserver.wire.transport.address import fault_of, join_address, split_address
 
 #: Pause between two polls.
@@ -89,7 +89,7 @@ def serve(server: str, listen: str, names: Sequence[str], on_ready: Callable[[st
     # The environment could otherwise tell Bokeh to load its scripts from the internet.
     settings.resources.set_value("server")
     poller, known = Poller(server), {name.lower() for name in ("localhost", socket.gethostname(), host, *names)}
-    loop = asyncio.new_event_loop()
+    loop = new_event_loop()
 
     async def start() -> None:
         application = _Application(poller, known)

@@ -179,16 +179,17 @@ class ProcessRunner(Runner):
         """
         assert isinstance(computation, _RemoteComputation)
         what = f"step {step} of shard {shard}"
-        gradient: Gradient
         if shared_memory.AVAILABLE:
-            gradient = await self.in_thread(computation.call, shard, what, "gradient", theta, shard, step, out)
-        else:
-            forms = {name: (values.shape, values.dtype) for name, values in out.items()}
-            arguments = "copied_gradient", theta, shard, step, forms
-            gradient, copies = await self.in_thread(computation.call, shard, what, *arguments)
-            for name, values in copies.items():
-                out[name][...] = values
-        return gradient
+            gradient: Gradient = await self.in_thread(
+                computation.call, shard, what, "gradient", theta, shard, step, out
+            )
+            return gradient
+        forms = {name: (values.shape, values.dtype) for name, values in out.items()}
+        copied: tuple[Gradient, dict[str, Array]]
+        copied = await self.in_thread(computation.call, shard, what, "copied_gradient", theta, shard, step, forms)
+        for name, values in copied[1].items():
+            out[name][...] = values
+        return copied[0]
 
 
 class _RemoteComputation(GradientComputation):
