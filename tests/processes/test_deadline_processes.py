@@ -110,7 +110,8 @@ def test_a_frozen_worker_is_noticed_after_three_heartbeats_that_fit_its_steps(cl
 
 
 def test_a_worker_that_computes_for_ever_is_replaced_and_the_bits_stay(cluster: Cluster) -> None:
-    tables = steady(cluster, server__stuck_s=0.5, train__steps=60)
+    # Otherwise it may be overtaken as a slow worker before it counts as stuck.
+    tables = steady(cluster, server__stuck_s=0.5, server__balance="processes", train__steps=60)
     control = cluster.server()
     cluster.workers(control, "alone")
     control.train(tables | {"task": {"use": "linear_regression"}})

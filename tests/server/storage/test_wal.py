@@ -426,10 +426,17 @@ class Held(Logged):
 
     def __init__(self, folder: Path, job: Job) -> None:
         super().__init__(folder, job)
-        self.let = threading.Event()
+        self.let, self._is_held = threading.Event(), threading.Event()
+
+    async def until_held(self) -> None:
+        """Wait until the disk has stopped answering, and has finished all that it began before."""
+        while not self._is_held.is_set():
+            await asyncio.sleep(0.001)
+        await self.checkpointer.until_idle()
 
     def sync(self, file: int) -> None:
         if self.run.engine.version >= 4:
+            self._is_held.set()
             self.let.wait(DEADLINE_S)
         os.fsync(file)
 
@@ -475,8 +482,7 @@ def test_work_is_handed_out_ahead_of_the_disk_up_to_the_bound(
 
     async def scenario() -> None:
         running = asyncio.create_task(training.train(at_once, at_once))
-        while not (training.run.engine.version >= 4 and training.log._writing):
-            await asyncio.sleep(0)
+        await training.until_held()
         for _ in range(200):
             await asyncio.sleep(0)
         stopped_at, safe = training.run.engine.version, training.log.durable
@@ -508,8 +514,7 @@ def test_bytes_bound_how_far_training_is_ahead_too(tmp_path: Path, monkeypatch: 
 
     async def scenario() -> None:
         running = asyncio.create_task(training.train(at_once))
-        while not (training.run.engine.version >= 4 and training.log._writing):
-            await asyncio.sleep(0)
+        await training.until_held()
         for _ in range(200):
             await asyncio.sleep(0)
         assert training.run.engine.version == training.log.durable + 2 + 1
