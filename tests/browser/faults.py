@@ -31,6 +31,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         try:
             with staged(cluster, given.fault, given.workers) as (link, _), chromium() as browser:
                 page = browser.new_page()
+                page.set_default_timeout(120_000)
                 page.goto(link)
                 page.locator(".banner").wait_for()
                 page.wait_for_timeout(1000 * given.seconds)
