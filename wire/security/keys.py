@@ -19,6 +19,7 @@ from paramserver.wire.errors import RequestError
 from paramserver.wire.security.certificates import Certificate, Key, certificate_for
 from paramserver.wire.security.named_keys import NamedKey, read_named_key
 from paramserver.wire.system.new_files import PRIVATE, atomically, write_text
+from paramserver.wire.system.owners import is_own_file, key_exposure
 
 log = logging.getLogger(__name__)
 
@@ -80,7 +81,7 @@ def use_key_beside(address_file: Path, server: str) -> None:
     file = key_beside(address_file)
     with suppress(OSError):
         # Another user's key would make this process trust their server.
-        if file.stat().st_uid == os.geteuid():
+        if is_own_file(file):
             _of_servers[server] = _decode(_read(file).strip(), str(file))
 
 
@@ -313,20 +314,14 @@ def _read(path: Path) -> str:
     """
     try:
         with path.open(encoding="ascii", errors="replace") as file:
-            status = os.fstat(file.fileno())
+            exposure = key_exposure(path, file.fileno())
             text = file.read()
     except FileNotFoundError:
         raise
     except OSError as error:
         raise RequestError(f"the key {path} cannot be read: {error.strerror}") from None
-    # The same rule as in ssh, except for root: secrets in containers belong to root, often with mode 644.
-    is_own = status.st_uid == os.geteuid() != 0
-    if status.st_mode & (0o066 if is_own else 0o022):
-        raise RequestError(
-            f"other users can {'change' if status.st_mode & 0o022 else 'read'} the key {path}, which has mode "
-            f"{status.st_mode & 0o777:o}. To prevent this, run `chmod {'600' if is_own else 'go-w'} {path}`. If "
-            "somebody may already have done it, also run `paramserver key --new`"
-        )
+    if exposure:
+        raise RequestError(f"{exposure}. If somebody may already have done it, also run `paramserver key --new`")
     return text
 
 

@@ -9,10 +9,13 @@ from __future__ import annotations
 import logging
 import os
 import secrets
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, cast
+
+from paramserver.wire.system import windows_access
 
 log = logging.getLogger(__name__)
 
@@ -28,6 +31,8 @@ def create(path: Path, mode: int = 0o666) -> BinaryIO:
     """
 
     def opener(name: str, flags: int) -> int:
+        if sys.platform == "win32" and mode == PRIVATE:
+            return windows_access.create_private(name)
         return os.open(name, flags | os.O_NOFOLLOW, mode)
 
     # The mode "x" stands for O_CREAT | O_EXCL.
