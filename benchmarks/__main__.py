@@ -35,7 +35,7 @@ def peer(script: str, size: int, rounds: int) -> float | None:
     if not python.exists():
         return None
     command = [str(python), str(ROOT / "benchmarks/peers" / script), *map(str, (size, WORKERS, rounds))]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
     if done.returncode:
         print(f"note: {script} has no result: {done.stderr.strip().splitlines()[-1:] or 'not installed'}")
         return None

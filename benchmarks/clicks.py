@@ -44,7 +44,10 @@ def write(folder: Path, rows: int) -> None:
     labels = random.random(total) < 1 / (1 + np.exp(-weights[columns].sum(axis=1)))
     names = [f"{column}:1" for column in range(1 + FEATURES * VALUES)]
     for name, start, stop in (("train", 0, rows), ("test", rows, total)):
-        with (folder / f"{name}.svm").open("w") as svmlight, (folder / f"{name}.vw").open("w") as vowpal:
+        with (
+            (folder / f"{name}.svm").open("w", encoding="utf-8") as svmlight,
+            (folder / f"{name}.vw").open("w", encoding="utf-8") as vowpal,
+        ):
             for row, label in zip(columns[start:stop].tolist(), labels[start:stop].tolist(), strict=True):
                 text = " ".join([names[column] for column in row])
                 svmlight.write(f"{int(label)} {text}\n")
@@ -68,7 +71,7 @@ def vowpal_wabbit(folder: Path) -> list[Score]:
     """Train on tenths of the file, each time from the start, in the environment of `make peers`."""
     python = Path(os.environ.get("PEERS_PYTHON", ROOT / ".venv-peers/bin/python"))
     script = ROOT / "benchmarks/peers/vowpal_wabbit.py"
-    done = subprocess.run([python, script, folder], capture_output=True, text=True, check=True)
+    done = subprocess.run([python, script, folder], capture_output=True, encoding="utf-8", check=True)
     return [Score(*each) for each in json.loads(done.stdout.strip().splitlines()[-1])]
 
 

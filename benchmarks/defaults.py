@@ -71,7 +71,9 @@ def small() -> Ways:
     """Return ways to train on a small table, whose training takes some milliseconds."""
     table, folder = clicks(2000, 8), Path(tempfile.mkdtemp())
     table.to_csv(folder / "small.csv", index=False)
-    (folder / "job.toml").write_text('task.use = "logistic_regression"\ndata = { source = "small.csv", label = "y" }')
+    (folder / "job.toml").write_text(
+        'task.use = "logistic_regression"\ndata = { source = "small.csv", label = "y" }', encoding="utf-8"
+    )
 
     def command(*options: str) -> None:
         call = "from paramserver.client.cli import main; main()"

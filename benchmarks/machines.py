@@ -248,7 +248,7 @@ class _Holder:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            text=True,
+            encoding="utf-8",
             start_new_session=True,
         )
         self.pid = self._process.pid
@@ -264,7 +264,7 @@ class _Holder:
 
     def run(self, *commands: str) -> None:
         command = [*self.enter(), "sh", "-c", " && ".join(commands)]
-        done = subprocess.run(command, env={"PATH": _PATH}, capture_output=True, text=True, check=False)
+        done = subprocess.run(command, env={"PATH": _PATH}, capture_output=True, encoding="utf-8", check=False)
         if done.returncode:
             raise Unavailable(f"`{command[-1]}` has failed: {done.stderr.strip()}")
 

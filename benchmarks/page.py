@@ -46,7 +46,7 @@ def environment() -> str:
     model = re.search(r"^model name\s*: *(.*)$", Path("/proc/cpuinfo").read_text(encoding="utf-8"), re.MULTILINE)
     packages = [f"{name} {found}" for name in ("numpy", "grpcio", "protobuf", "numba") if (found := _version(name))]
     command = ["git", "describe", "--always", "--dirty"]
-    commit = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip()
+    commit = subprocess.run(command, cwd=ROOT, capture_output=True, encoding="utf-8", check=False).stdout.strip()
     return (
         f"{os.cpu_count()} cores of {model[1] if model else platform.machine()}, Python {platform.python_version()}, "
         f"{', '.join(packages)}; commit {commit or 'unknown'}, load average {os.getloadavg()[0]:.1f} before."

@@ -58,8 +58,10 @@ class Sample(NamedTuple):
 def measure(pid: int, seconds: float) -> Sample:
     """Read the resources of a process from /proc."""
     proc = Path(f"/proc/{pid}")
-    status = dict(line.split(":", 1) for line in (proc / "status").read_text().splitlines() if ":" in line)
-    segments = (proc / "maps").read_text().count("/memfd:paramserver")
+    status = dict(
+        line.split(":", 1) for line in (proc / "status").read_text(encoding="utf-8").splitlines() if ":" in line
+    )
+    segments = (proc / "maps").read_text(encoding="utf-8").count("/memfd:paramserver")
     descriptors = len(os.listdir(proc / "fd"))
     return Sample(seconds, int(status["RssAnon"].split()[0]) / 1024, descriptors, int(status["Threads"]), segments)
 
@@ -178,7 +180,7 @@ def main() -> int:
         (folder / "wide.py").write_text(TASK, encoding="utf-8")
         (folder / "logs").mkdir()
         # The log of the supervisor has the restarts.
-        sys.stderr = (folder / "said.log").open("w")
+        sys.stderr = (folder / "said.log").open("w", encoding="utf-8")
         with (
             LocalCluster(WORKERS, folder / "logs", folder, folder / "state", 10**6, "mixed") as cluster,
             Client(cluster.address, START_S, cluster.check) as client,

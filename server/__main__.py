@@ -18,6 +18,7 @@ from paramserver.wire.job.methods import Loader, load_nothing
 from paramserver.wire.security.keys import ensure_server_key, use_no_key
 from paramserver.wire.system.logs import add_log_format, log_to_stderr, report_error
 from paramserver.wire.system.signals import exit_now
+from paramserver.wire.system.streams import tolerate_any_encoding
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.address import DEFAULT_SERVER
 from paramserver.wire.transport.malloc import keep_freed_memory
@@ -33,6 +34,7 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
         loader: returns the `Loader` of methods, given the folder of `--base` and whether any code may run. This
             package cannot load code itself.
     """
+    tolerate_any_encoding()
     parser = argparse.ArgumentParser(prog="paramserver serve", description="Store the parameters and update them.")
     parser.add_argument(
         "--listen",

@@ -20,7 +20,7 @@ OPTIONS = "--loss_function logistic --ftrl -b 20 --noconstant --quiet --holdout_
 def main() -> None:
     """Train and print."""
     folder = Path(sys.argv[1])
-    labels = [line.startswith("1") for line in (folder / "test.vw").open()]
+    labels = [line.startswith("1") for line in (folder / "test.vw").open(encoding="utf-8")]
     size, found = (folder / "train.vw").stat().st_size, []
     for tenth in range(1, 11):
         part = folder / "part.vw"
@@ -31,7 +31,7 @@ def main() -> None:
         Workspace(f"{OPTIONS} -d {part} -f {folder}/model").finish()
         seconds = time.perf_counter() - began
         Workspace(f"-d {folder}/test.vw -i {folder}/model -t --quiet -p {folder}/answers --link logistic").finish()
-        answers = [float(line) for line in (folder / "answers").open()]
+        answers = [float(line) for line in (folder / "answers").open(encoding="utf-8")]
         losses = [-math.log(max(p if y else 1 - p, 1e-12)) for p, y in zip(answers, labels, strict=True)]
         found.append([seconds, sum(losses) / len(losses)])
     print(json.dumps(found))

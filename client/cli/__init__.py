@@ -17,8 +17,10 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
         # The import takes a second. Ctrl-C during it must not print a traceback.
         from paramserver.client.cli import app as entry
         from paramserver.wire.system.logs import quiet_grpc
+        from paramserver.wire.system.streams import tolerate_any_encoding
     except KeyboardInterrupt:
         print("interrupted", file=sys.stderr)
         sys.exit(130)
     quiet_grpc()
+    tolerate_any_encoding()
     entry.main(arguments)

@@ -13,6 +13,7 @@ from paramserver.client.cli.output import print_json, print_metrics
 from paramserver.client.cli.server_commands import TIMEOUT_S, AsJson, Timeout, client_of
 from paramserver.wire.errors import RequestError
 from paramserver.wire.system.new_files import atomically
+from paramserver.wire.system.streams import print_data_as_utf8
 from paramserver.wire.transport.address import DEFAULT_SERVER
 
 Base = Annotated[
@@ -59,6 +60,7 @@ def predict(
     # If a prediction has several values, each gets its own cell.
     rows = [[*each] if each.ndim else [each.item()] for each in predicted]
     if out is None:
+        print_data_as_utf8()
         for row in [header, *rows] if probabilities else rows:
             print(*row, sep=",")
         return

@@ -58,6 +58,8 @@ class LocalProcess:
         self, name: str, logs: Path, module: str, *arguments: str, key: str = "", environment: Mapping[str, str] = {}
     ) -> None:
         self.name = name
+        # The log is read as UTF-8, whatever the encoding of the system is.
+        environment = {**environment, "PYTHONIOENCODING": "utf-8:backslashreplace"}
         self._environment = {**environment, RUN_VARIABLE: key} if key else environment
         self._module = module
         #: Command line of the next start.

@@ -299,7 +299,7 @@ class _Server:
         try:
             self._setup.prepare()
             # The lock is held throughout, because a node that Ray has lost may still run its server.
-            with (self._setup.folder / "lock").open("a") as lock:
+            with (self._setup.folder / "lock").open("ab") as lock:
                 if not wait_until(lambda: _try_lock(lock), self._check, LOCK_S * is_restarted):
                     raise RequestError(f"another RayCluster uses {self._setup.folder}; choose a new directory")
                 patience_s = _RESTART_S if is_restarted else START_S

@@ -29,7 +29,7 @@ def main() -> int:
     """Return the exit status of the pod."""
     signals: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
-    with (VOLUME / "lock").open("w") as lock:
+    with (VOLUME / "lock").open("w", encoding="utf-8") as lock:
         # The pod that this one replaces may still be writing its last snapshot.
         fcntl.flock(lock, fcntl.LOCK_EX)
         scale_workers(int(os.environ["WORLD_SIZE"]) - 1)
@@ -74,7 +74,7 @@ def patch(group: str, path: str, **spec: int) -> None:
     """Set fields in the `spec` of an object in this namespace. Print a warning if that fails."""
     try:
         host, port = os.environ["KUBERNETES_SERVICE_HOST"], os.environ["KUBERNETES_SERVICE_PORT"]
-        namespace, token = ((ACCOUNT / file).read_text() for file in ("namespace", "token"))
+        namespace, token = ((ACCOUNT / file).read_text(encoding="utf-8") for file in ("namespace", "token"))
         request = urllib.request.Request(
             f"https://{f'[{host}]' if ':' in host else host}:{port}/apis/{group}/v1/namespaces/{namespace}/{path}",
             json.dumps({"spec": spec}).encode(),

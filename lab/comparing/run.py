@@ -195,7 +195,7 @@ class _Process:
             [sys.executable, "-P", "-m", __name__, str(file)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            text=True,
+            encoding="utf-8",
             env={**os.environ, **ONE_THREAD},
             # Ctrl-C must reach only the parent.
             start_new_session=True,
@@ -227,7 +227,7 @@ class _Process:
 
 def main() -> None:
     """Run one case for each line of the standard input, and print the runs."""
-    answers = os.fdopen(os.dup(1), "w")
+    answers = os.fdopen(os.dup(1), "w", encoding="utf-8")
     # Output of the user's model must not mix with the answers.
     os.dup2(2, 1)
     # Many runs would repeat the same warnings. If a run fails, its result says why.

@@ -40,7 +40,7 @@ def entry(name: str, state: object, make: Callable[[Path], None]) -> Path:
     cache.chmod(0o700)
     folder = cache / f"{file}-{_digest(repr((VERSION, state)))}"
     # The system releases the lock if this process dies. Several files may share a lock.
-    with (cache.parent / f"lock-{file[0]}").open("w") as lock:
+    with (cache.parent / f"lock-{file[0]}").open("wb") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not folder.exists():
             _remove_old(file, cache)

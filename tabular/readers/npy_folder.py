@@ -65,7 +65,7 @@ def save(folder: Path, blocks: Iterable[Rows], describe: Callable[[Rows], ArrayS
     assert first is not None
     source = describe(first)
     about = {each: getattr(source, each) for each in COLUMN_ATTRIBUTES} | {"categories": {**source.categories}}
-    (folder / DESCRIPTION).write_text(json.dumps({"features": source.features, "about": about}))
+    (folder / DESCRIPTION).write_text(json.dumps({"features": source.features, "about": about}), encoding="utf-8")
 
 
 def open_saved(name: str, folder: Path, choice: Choice) -> ArraySource:
@@ -77,7 +77,7 @@ def open_saved(name: str, folder: Path, choice: Choice) -> ArraySource:
         DataError: if it is damaged.
     """
     try:
-        saved = json.loads((folder / DESCRIPTION).read_text())
+        saved = json.loads((folder / DESCRIPTION).read_text(encoding="utf-8"))
         with np.errstate(over="raise"):
             # Other users may have written wrong sizes.
             arrays = {path.stem: np.load(path, mmap_mode="r") for path in folder.glob("*.npy")}

@@ -72,8 +72,10 @@ class _ChangingLine:
         if not has_ended and (is_over or time.monotonic() >= self._next_s):
             self._next_s, self._has_ended = time.monotonic() + _PAUSE_S, is_over
             # A terminal cannot overwrite a line that it has wrapped.
-            text = line(update.status, self._rate.steps_per_s)[: shutil.get_terminal_size().columns - 1]
-            print(f"\r{text}\x1b[K", end="\n" if is_over else "", file=sys.stderr, flush=True)
+            width = shutil.get_terminal_size().columns - 1
+            text = line(update.status, self._rate.steps_per_s)[:width]
+            # Spaces erase the rest of the line: the classic console of Windows would show an escape code as text.
+            print(f"\r{text:{width}}", end="\n" if is_over else "", file=sys.stderr, flush=True)
 
 
 def notebook_progress() -> Callable[[Update], None] | None:

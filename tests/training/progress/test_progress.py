@@ -30,7 +30,7 @@ def test_true_writes_lines_to_a_file_and_overwrites_one_on_a_terminal(
     shown = capsys.readouterr().err
     assert shown.count("\n") == 1
     assert shown.endswith("\n")
-    assert all(len(text) < 40 for text in shown.replace("\x1b[K", "").strip().split("\r"))
+    assert all(len(text) < 40 for text in shown.strip().split("\r"))
 
 
 def test_a_notebook_shows_progress_unless_it_is_false(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,76 @@
+"""The commands work on a console or a pipe that is not UTF-8."""
+
+from __future__ import annotations
+
+import io
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from paramserver.client.cli.app import app
+from paramserver.wire.system.streams import tolerate_any_encoding
+
+
+def output(encoding: str, *arguments: object, status: int = 0) -> bytes:
+    """Return stdout and stderr of `python -m …`, whose streams have this encoding."""
+    command = [sys.executable, "-m", *map(str, arguments)]
+    environment = os.environ | {"PYTHONIOENCODING": encoding}
+    found = subprocess.run(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    assert found.returncode == status, found.stdout
+    return found.stdout.replace(b"\r\n", b"\n")
+
+
+def redirect(monkeypatch: pytest.MonkeyPatch, encoding: str) -> io.BytesIO:
+    written = io.BytesIO()
+    stream = io.TextIOWrapper(written, encoding, write_through=True)
+    monkeypatch.setattr(sys, "stdout", stream)
+    monkeypatch.setattr(sys, "stderr", stream)
+    tolerate_any_encoding()
+    return written
+
+
+@pytest.mark.parametrize(
+    ("encoding", "expected"),
+    [
+        ("ascii", r"theta - \xe9 # \u732b"),
+        ("cp1252", r"theta – é # \u732b"),
+        ("cp437", r"theta - é █ \u732b"),
+        ("utf-8", "θ – é █ 猫"),
+    ],
+)
+def test_only_what_the_encoding_lacks_is_replaced(
+    monkeypatch: pytest.MonkeyPatch, encoding: str, expected: str
+) -> None:
+    written = redirect(monkeypatch, encoding)
+    print("θ – é █ 猫", end="")
+    assert written.getvalue().decode(encoding) == expected
+
+
+@pytest.mark.parametrize("encoding", ["ascii", "cp1252", "cp437"])
+def test_every_help_can_be_printed(monkeypatch: pytest.MonkeyPatch, encoding: str) -> None:
+    written = redirect(monkeypatch, encoding)
+    names = [each.name or each.callback.__name__ for each in app.registered_commands]
+    for name in sorted({*names, "key"} - {"serve", "work"}):
+        app([name, "--help"], prog_name="paramserver", standalone_mode=False)
+        assert f"paramserver {name}" in written.getvalue().decode(encoding)
+    assert b"\\u" not in written.getvalue()
+
+
+@pytest.mark.parametrize("module", ["paramserver.server", "paramserver.worker"])
+def test_servers_and_workers_spell_out_symbols_too(module: str) -> None:
+    assert b"--theta" in output("ascii", module, "--θ", status=2)
+
+
+def test_training_predictions_and_errors_in_cp1252(tmp_path: Path) -> None:
+    rows = "".join(f"{number},{'θ猫'[number >= 8]}\n" for number in range(16))
+    (tmp_path / "a.csv").write_text(f"x,y\n{rows}", encoding="utf-8")
+    job = '[task]\nuse = "logistic_regression"\n[data]\nsource = "a.csv"\nlabel = "y"\n[train]\nsteps = 20\n'
+    (tmp_path / "job.toml").write_text(job, encoding="utf-8")
+    cli, run = ("cp1252", "paramserver.client.cli"), tmp_path / "run"
+    assert b"\ntheta sha256 " in output(*cli, "train", tmp_path / "job.toml", "--run", run, "--workers", 1)
+    # Predictions are data, so nothing is replaced.
+    assert {*output(*cli, "predict", run, tmp_path / "a.csv").decode().split()} == {"θ", "猫"}
+    assert b"theta.toml: no such job file" in output(*cli, "train", "θ.toml", status=2)
