@@ -12,11 +12,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.built_in import READ_ARRAYS
-from paramserver.models.files.locations import is_url
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.error_text import explain
 from paramserver.models.loading.user_code import load_object
 from paramserver.wire.errors import DataError, ParamserverError
+from paramserver.wire.job.file_names import is_url
+from paramserver.wire.job.section import is_own
 
 
 class Examples(ABC):
@@ -67,7 +68,7 @@ def as_given(name: str, access: Access) -> Any:
         found = access.objects[name]
     elif name.startswith("builtin:") or is_url(name):
         return None
-    elif access.data_path(name).exists() or ":" not in name:
+    elif access.data_path(name).exists() or not is_own(name):
         return resolve_name(READ_ARRAYS)(name, access) if name.endswith(".npz") else None
     else:
         found = load_object(name, access, DataError)

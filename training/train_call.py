@@ -38,6 +38,7 @@ from paramserver.wire.errors import DataError, RequestError
 from paramserver.wire.job.methods import resolve
 from paramserver.wire.job.names import check_job_name
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.section import is_own
 from paramserver.wire.system.cores import usable_cores
 from paramserver.wire.system.signals import exit_on_sigterm
 from paramserver.wire.system.temporary import remove_abandoned
@@ -229,7 +230,7 @@ def check_model(job: Job, access: Access) -> None:
     """Load the model and the methods, and look for the test data, to find errors before anything starts."""
     resolve(job, method_loader(access))
     test = job.data.test
-    if test and ":" not in test and not (path := access.data_path(test)).exists():
+    if test and not is_own(test) and not (path := access.data_path(test)).exists():
         raise DataError(f"{path}: no such data file")
     if tables := declared_tables(load_model(job.task.use, job.task.options, access)):
         check_job(job, tables)

@@ -11,15 +11,16 @@ import signal
 from collections.abc import Sequence
 from pathlib import Path
 
-from paramserver.models.files.locations import is_url
 from paramserver.models.loading.access import Access, Trust
 from paramserver.models.loading.user_code import only_the_main_thread_starts
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, exit_status
+from paramserver.wire.job.file_names import is_url
 from paramserver.wire.security.keys import FILE_VARIABLE, use_no_key
 from paramserver.wire.system.cores import automatic_processes
 from paramserver.wire.system.logs import add_log_format, log_to_stderr, report_error
 from paramserver.wire.system.signals import exit_now
+from paramserver.wire.system.streams import tolerate_any_encoding
 from paramserver.wire.transport.address import DEFAULT_SERVER, addresses_of
 from paramserver.wire.transport.malloc import keep_freed_memory
 from paramserver.worker.identity import Identity, new_name
@@ -38,6 +39,7 @@ MOST_PROCESSES = 1024
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a worker until a signal stops it; return the exit status."""
+    tolerate_any_encoding()
     parser = argparse.ArgumentParser(prog="paramserver work", description="Compute gradients for a server.")
     parser.add_argument(
         "--server",

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase
 from glob import glob, has_magic
-from pathlib import Path
-from typing import Any
+from pathlib import Path, PurePath
+from typing import Any, TypeVar
 
 import pyarrow as pa
 from pyarrow import fs
@@ -19,6 +19,9 @@ from pyarrow import fs
 from paramserver.models.files.cache import entry
 from paramserver.models.loading.access import Access
 from paramserver.wire.errors import DataError
+from paramserver.wire.job.file_names import path_in_url
+
+P = TypeVar("P", bound=PurePath)
 
 
 def parts_of(path: Path) -> list[Path]:
@@ -28,23 +31,29 @@ def parts_of(path: Path) -> list[Path]:
         DataError: if there is no file, or the files of a folder have names that do not belong together.
     """
     if path.is_dir():
+        inside = {each: each.relative_to(path).as_posix() for each in _inside(path)}
         # Spark also writes files that contain no data. Their names start with "_" or ".".
-        found = sorted(each for each in _inside(path) if not re.search("/[_.]", f"/{each.relative_to(path)}"))
+        found = in_order(each for each, name in inside.items() if not re.search("/[_.]", f"/{name}"))
         if not found:
             raise DataError(f"{path}: not a file, but an empty folder")
-        if len({re.sub(r"\d+|=[^/]*|\b[0-9a-f]+\b", "", str(each.relative_to(path))) for each in found}) > 1:
-            names = ", ".join(str(each.relative_to(path)) for each in found[:5])
+        if len({re.sub(r"\d+|=[^/]*|\b[0-9a-f]+\b", "", inside[each]) for each in found}) > 1:
+            names = ", ".join(inside[each] for each in found[:5])
             raise DataError(
                 f"{path}: the files of this folder are not numbered parts of one table: {names}. Use a file, or a "
                 f"pattern such as {path}/*{found[0].suffix or '.csv'}"
             )
     elif has_magic(str(path)):
-        found = sorted(each for each in map(Path, glob(str(path))) if not each.is_dir())
+        found = in_order(each for each in map(Path, glob(str(path))) if not each.is_dir())
     else:
         return []
     if not found:
         raise DataError(f"{path}: no such data file")
     return found
+
+
+def in_order(paths: Iterable[P]) -> list[P]:
+    """Sort paths alike on every system. Windows would ignore case, and the rows would get another order."""
+    return sorted(paths, key=lambda path: path.parts)
 
 
 def _inside(folder: Path) -> Iterator[Path]:
@@ -59,11 +68,6 @@ def _inside(folder: Path) -> Iterator[Path]:
         yield from (inside / each for each in folders if (inside / each).is_symlink())
 
 
-def is_url(source: str) -> bool:
-    """Return whether a source is a URL."""
-    return "://" in source
-
-
 def downloaded(url: str, access: Access) -> Path:
     """Return the path of the local copy: a file, or a folder if the URL is a folder or a pattern.
 
@@ -71,12 +75,15 @@ def downloaded(url: str, access: Access) -> Path:
         DataError: if the job may not read the URL, or it cannot be read.
     """
     if url.startswith("file://"):
-        return access.data_path(url.removeprefix("file://"))
+        return access.data_path(path_in_url(url))
     access.check_data_url(url)
     system, path = file_system(url)
 
     def copy(folder: Path) -> None:
         for each in files:
+            if Path(each.base_name).name != each.base_name:
+                # On Windows, the copy of `..\x` would be outside the folder.
+                raise DataError(f"{url}: {each.base_name!r} cannot be the name of a file on this system: rename it")
             fs.copy_files(each.path, str(folder / each.base_name), source_filesystem=system)
 
     try:

@@ -10,7 +10,6 @@ import importlib.util
 import inspect
 import logging
 import os
-import re
 import stat
 import sys
 from collections.abc import Mapping
@@ -20,6 +19,7 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path, PurePosixPath
 from typing import Any, Self
 
+from paramserver.models.loading import path_rules
 from paramserver.models.loading.import_path import beside, call_with, is_installed
 from paramserver.models.loading.imported_files import defined_names
 from paramserver.wire.errors import DataError, RequestError, nearest
@@ -28,10 +28,6 @@ log = logging.getLogger(__name__)
 
 #: The modules of the built-in models. A job may use them even if a file only imports them.
 _MODELS = ("paramserver.tabular.models.", "paramserver.frameworks.")
-
-#: Folders below the base that belong to another Python or to a package manager, or that are hidden, such as .venv.
-#: Names starting with two dots do not count as hidden, because Kubernetes mounts the owner's files through ..data.
-_FOREIGN = re.compile(r"/(lib(64)?/(python|pypy)\d[^/]*|node_modules|\.[^./][^/]*)/")
 
 
 class Trust(Enum):
@@ -60,6 +56,8 @@ class Access:
     objects: Mapping[str, Any] = field(default_factory=dict)
     #: What the messages call this process: a worker or a server.
     process: str = "worker"
+    #: Whether data may be read from every folder and drive.
+    reads_any_file: bool = False
 
     @classmethod
     def unrestricted(cls, base: Path = Path(), objects: Mapping[str, Any] | None = None) -> Self:
@@ -99,12 +97,9 @@ class Access:
         if not self.is_restricted or name.startswith("~/"):
             # Another user's `~name` would tell a client which accounts this machine has.
             name = os.path.expanduser(name)
-        path = self.base / name
-        if self.is_restricted and not self._is_below(path, *self.folders):
-            raise DataError(
-                f"this worker may not read {path}, because it is outside {self.base.resolve()}. To allow it, start the "
-                f"worker with --allow-path {_folder_of(path)}"
-            )
+        path = path_rules.joined(self.base, name)
+        if self.is_restricted and not self.reads_any_file:
+            self._check_data(path)
         try:
             mode = path.stat().st_mode
         except (OSError, ValueError):
@@ -115,6 +110,18 @@ class Access:
             raise DataError(f"{path} is neither a file nor a folder, but a pipe, a socket or a device")
         return path
 
+    def _check_data(self, path: Path) -> None:
+        if reason := self._hazard(path, *self.folders):
+            raise DataError(
+                f"this worker may not read {path}, because {reason}. Name a file in {self.base.resolve()}, or in a "
+                "folder that --allow-path allows"
+            )
+        if not self._is_below(path, *self.folders):
+            raise DataError(
+                f"this worker may not read {path}, because it is outside {self.base.resolve()}. To allow it, start the "
+                f"worker with --allow-path {_folder_of(path)}"
+            )
+
     def check_data_url(self, url: str) -> None:
         """Raise `DataError` if the job may not read a URL.
 
@@ -123,8 +130,8 @@ class Access:
         if not self.is_restricted:
             return
         wanted = PurePosixPath(url)
-        is_plain = not {*"?#%@"} & {*url} and ".." not in wanted.parts
-        if not is_plain or not any(wanted.is_relative_to(PurePosixPath(folder)) for folder in self.folders):
+        is_plain = not {*"?#%@\\"} & {*url} and ".." not in wanted.parts
+        if not is_plain or not any(wanted.is_relative_to(folder.as_posix()) for folder in self.folders):
             raise DataError(
                 f"this worker may not read {url}. To allow it, start the worker with --allow-path "
                 + url.partition("?")[0].rpartition("/")[0]
@@ -145,6 +152,10 @@ class Access:
             self._check_module(origin, error)
 
     def _check_file(self, path: Path, error: type[RequestError]) -> None:
+        if reason := self._hazard(path):
+            raise error(
+                f"this {self.process} may not run {path}, because {reason}. Name a file in {self.base.resolve()}"
+            )
         if not self._is_own_code(path):
             way = (
                 f"Move the file{self._or_allow('and the name of the package')}"
@@ -219,13 +230,24 @@ class Access:
         """Say whether a path is below the base, but not in a folder of Python or of installed packages there."""
         if path is None or not self._is_below(path):
             return False
-        real = Path(path).resolve()
-        return not (is_installed(real) or _FOREIGN.search(f"/{real.relative_to(self.base.resolve())}/"))
+        real, base = Path(path).resolve(), self.base.resolve()
+        # On Windows, the standard library is in `Lib`. Only its content tells it from a user's folder of this name.
+        folders = (each for each in real.parents if each.name.lower() == "lib" and each.parent.is_relative_to(base))
+        is_python = any((folder / "os.py").is_file() for folder in folders)
+        return path_rules.is_own_code(real, base) and not is_installed(real) and not is_python
 
     def _is_below(self, path: str | Path, *others: Path) -> bool:
         """Say whether a path is below the base or one of the others, after following links."""
+        if self._hazard(path, *others):
+            return False
         real = Path(path).resolve()
         return any(real.is_relative_to(folder.resolve()) for folder in (self.base, *others))
+
+    def _hazard(self, path: str | Path, *others: Path) -> str:
+        """Return why a path must not be looked up at all; usually empty."""
+        # A network drive such as Z: resolves to a path on another machine, so both forms count.
+        folders = (form for folder in (self.base, *others) for form in (folder.absolute(), folder.resolve()))
+        return path_rules.hazard(Path(path).absolute(), folders)
 
 
 def _folder_of(path: Path) -> str:
@@ -238,7 +260,7 @@ def _folder_of(path: Path) -> str:
 
 
 #: Reads any file on this machine, and runs no code. For names of data that the caller has chosen.
-ANY_FILE = Access(folders=(Path("/"),))
+ANY_FILE = Access(reads_any_file=True)
 
 #: Reads data below the working directory, and runs no code.
 NO_CODE = Access()

@@ -2,20 +2,22 @@
 
 The client writes the versions of its files to the job. A worker whose files differ refuses the job and names the file.
 If only the workers have the data, their versions are compared with each other.
+A checkout with CRLF has the same versions as one with LF, as far as that is safe and cheap to find out.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from paramserver.models.files.locations import downloaded, is_url, parts_of
+from paramserver.models.files.locations import downloaded, parts_of
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.imported_files import CodeFile, sources_of
 from paramserver.wire.errors import DataError, ModelError, RequestError
+from paramserver.wire.job.file_names import is_url
 from paramserver.wire.job.methods import own_methods
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.source_version import OTHER_ROWS, is_sketch, versions_differ
@@ -25,6 +27,11 @@ from paramserver.wire.statistics.source_version import OTHER_ROWS, is_sketch, ve
 WHOLE_BYTES = 1 << 22
 _SAMPLES = 64
 _BLOCK_BYTES = WHOLE_BYTES // _SAMPLES
+
+_LINE_ENDINGS = (
+    ". In a large file, or one with line breaks inside cells, line endings count too. To keep Git from changing them "
+    "on Windows, add a line such as `*.csv -text` to .gitattributes"
+)
 
 #: The keys of `data` that can name files.
 _DATA = ("source", "label", "validation", "test")
@@ -77,7 +84,8 @@ def check_source(job: Job, access: Access, known: str) -> str:
     if is_url(job.data.source):
         # The client does not download the data, so only the workers know its version.
         version = _files_version(lambda: downloaded(job.data.source, access))
-    check_same_version(job, version, known)
+    if versions_differ(version, known):
+        check_same_version(job, version, known, _line_endings_hint(job.data.source, access))
     return version
 
 
@@ -87,7 +95,7 @@ def needs_sketch(job: Job) -> bool:
     return not (job.data.sites or source.startswith(("builtin:", session_objects.PREFIX)))
 
 
-def check_same_version(job: Job, version: str, known: str) -> None:
+def check_same_version(job: Job, version: str, known: str, hint: str = "") -> None:
     """Raise a `DataError` if this worker's version of the training data differs from the job's version, `known`."""
     if not versions_differ(version, known):
         return
@@ -98,7 +106,7 @@ def check_same_version(job: Job, version: str, known: str) -> None:
         )
     raise DataError(
         f"{job.data.source} differs from the data of the other workers, or it was changed during the training. "
-        "Copy the same data to all machines"
+        f"Copy the same data to all machines{hint}"
     )
 
 
@@ -114,6 +122,7 @@ def check_data(job: Job, name: str, access: Access) -> str:
         raise DataError(
             f"{name} is not the data that was submitted: it changed since, or this machine has another version. "
             "Copy the submitted data to this machine, or submit the job with the version that is here"
+            + _line_endings_hint(name, access)
         )
     return version
 
@@ -144,10 +153,13 @@ def _data_version(name: str, access: Access) -> str:
 def _files_version(find: Callable[[], Path]) -> str:
     # Whatever is wrong with the data is reported when it is opened.
     with suppress(RequestError, OSError, ValueError):
-        path = find()
-        if files := [path] if path.is_file() else parts_of(path):
+        if files := _files_at(find()):
             return _sampled(files)
     return ""
+
+
+def _files_at(path: Path) -> list[Path]:
+    return [path] if path.is_file() else parts_of(path)
 
 
 def _sampled(files: list[Path]) -> str:
@@ -158,16 +170,36 @@ def _sampled(files: list[Path]) -> str:
         size = file.stat().st_size
         if len(files) > 1:
             found.update(f"{file.name}\0".encode(errors="surrogateescape"))
+        if size <= blocks * _BLOCK_BYTES:
+            content = _with_lf(file.read_bytes())
+            found.update(f"{len(content)}\0".encode() + content)
+            continue
         found.update(f"{size}\0".encode())
         with file.open("rb") as opened:
-            for offset in _offsets(size, blocks):
-                opened.seek(offset)
+            for block in range(blocks):
+                opened.seek((size - _BLOCK_BYTES) * block // (blocks - 1))
                 found.update(opened.read(_BLOCK_BYTES))
     return found.hexdigest()
 
 
-def _offsets(size: int, blocks: int) -> Iterable[int]:
-    """Return where the blocks of a file start: all of a small file, and samples of a larger one."""
-    if size <= blocks * _BLOCK_BYTES:
-        return range(0, size, _BLOCK_BYTES)
-    return ((size - _BLOCK_BYTES) * block // (blocks - 1) for block in range(blocks))
+def _with_lf(content: bytes) -> bytes:
+    """Return text with LF for CRLF, unless that could change its rows: a line break inside quotes is part of a cell."""
+    if b"\r\n" not in content or not _is_text(content) or any(line.count(b'"') % 2 for line in content.split(b"\n")):
+        return content
+    return content.replace(b"\r\n", b"\n")
+
+
+def _is_text(content: bytes) -> bool:
+    # Git too converts only files without a zero byte.
+    return b"\0" not in content
+
+
+def _line_endings_hint(name: str, access: Access) -> str:
+    """Return what to append to the error about data that differ; empty unless they are text."""
+    with (
+        suppress(RequestError, OSError, ValueError, IndexError),
+        _files_at(access.data_path(name))[0].open("rb") as file,
+    ):
+        if _is_text(file.read(_BLOCK_BYTES)):
+            return _LINE_ENDINGS
+    return ""

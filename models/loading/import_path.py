@@ -17,22 +17,25 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
+from paramserver.models.loading.path_rules import PACKAGE_FOLDERS, folded
+
 T = TypeVar("T")
 
 #: The name of the path among the globals of a function, and among the attributes of a module's spec.
 ATTRIBUTE = "__paramserver_path__"
 
-#: The folder of paramserver. In an editable install, its subpackages are links to folders elsewhere.
-_PACKAGE = Path(sys.modules["paramserver"].__path__[0])
+#: The folders of paramserver. In an editable install, its subpackages are links, or are in the later folders.
+_PACKAGE, *_LATER = map(Path, sys.modules["paramserver"].__path__)
 
 #: Folders of installed code: the standard library, third-party packages and paramserver itself.
-_INSTALLED = (
-    *(Path(sysconfig.get_path(name)).resolve() for name in ("stdlib", "platstdlib", "purelib", "platlib")),
-    *(path.resolve() for path in (_PACKAGE, *_PACKAGE.iterdir())),
+_INSTALLED = frozenset(
+    folded(path.resolve())
+    for path in (
+        *(Path(sysconfig.get_path(name)) for name in ("stdlib", "platstdlib", "purelib", "platlib")),
+        _PACKAGE,
+        *(folder / entry.name for folder in (_PACKAGE, *_LATER) for entry in _PACKAGE.iterdir()),
+    )
 )
-
-#: Names of package folders, in this or any other Python installation.
-_PACKAGES = frozenset({"site-packages", "dist-packages"})
 
 
 class ImportPath(NamedTuple):
@@ -109,6 +112,6 @@ class _Finder:
 
 def is_installed(path: Path) -> bool:
     """Return whether a file belongs to Python or an installed package."""
-    path = path.resolve()
+    parts = folded(path.resolve())
     # The packages of an environment can lie outside of it, as with `venv --system-site-packages`.
-    return not _PACKAGES.isdisjoint(path.parts) or any(map(path.is_relative_to, _INSTALLED))
+    return not PACKAGE_FOLDERS.isdisjoint(parts) or any(parts[: len(folder)] == folder for folder in _INSTALLED)

@@ -24,7 +24,7 @@ class CodeFile(NamedTuple):
     """A file of the user's code."""
 
     file: Path
-    #: SHA-256 of the content.
+    #: SHA-256 of the content with LF for CRLF. Python reads both alike, even inside a string.
     digest: str
     #: Names of the sources that it imports.
     imports: set[str]
@@ -71,7 +71,7 @@ def reached_from(name: str, sources: Mapping[str, CodeFile]) -> list[str]:
 def _add(key: str, file: Path, package: str, folder: Path, found: dict[str, CodeFile]) -> None:
     """Add a file and what it imports; `package` is the one that its relative imports start from."""
     if key not in found:
-        content = file.read_bytes()
+        content = file.read_bytes().replace(b"\r\n", b"\n")
         source = found[key] = CodeFile(file, hashlib.sha256(content).hexdigest(), set())
         if source.digest not in _parsed:
             _parsed[source.digest] = [*_imports(content)]

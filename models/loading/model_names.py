@@ -17,6 +17,7 @@ from paramserver.models.model import Model, has_loss
 from paramserver.wire.errors import JobError, ModelError, RequestError, nearest
 from paramserver.wire.job.methods import Loader
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.section import is_own
 
 
 def load_model(use: str, options: dict[str, Any], access: Access = NO_CODE) -> Model:
@@ -30,7 +31,7 @@ def load_model(use: str, options: dict[str, Any], access: Access = NO_CODE) -> M
     """
     if use in BUILT_IN:
         return cast(Model, _build(use, resolve_name(BUILT_IN[use]), options))
-    if ":" not in use:
+    if not is_own(use):
         raise ModelError(
             f"unknown model {use!r}{nearest(use, BUILT_IN) or '.'} "
             f"Allowed: {', '.join(BUILT_IN)}, module:Name, file.py:Name"

@@ -30,6 +30,7 @@ from paramserver.models.loading.import_path import ATTRIBUTE, beside, call_with
 from paramserver.models.loading.imported_files import CodeFile, reached_from, sources_of
 from paramserver.wire.errors import DataError, RequestError, nearest
 from paramserver.wire.job.schema_errors import NAME_A_CLASS, NAME_ARRAYS
+from paramserver.wire.job.section import is_own
 
 _GUARD = 'put code that starts something under `if __name__ == "__main__":`'
 
@@ -105,7 +106,7 @@ def load_object(name: str, access: Access, error: type[RequestError]) -> Any:
         return access.objects[name]
     origin, _, attribute = name.rpartition(":")
     folder = access.base.resolve()
-    if not origin or not attribute:
+    if not (is_own(name) and origin and attribute):
         raise error(f"{name!r} is not a name of the form module:Name or file.py:Name")
     if origin in ("__main__", session_objects.PREFIX.rstrip(":")):
         how = f"{NAME_ARRAYS}, or name a function in a file: 'data.py:load'" if error is DataError else NAME_A_CLASS
@@ -258,4 +259,4 @@ def _hidden(origin: str, attribute: str, folder: Path, module: ModuleType) -> st
     found = getattr(module, "__file__", None) or "a built-in module"
     if origin.endswith(".py") or not (folder / path).is_file() or Path(found).resolve() == (folder / path).resolve():
         return ""
-    return f"; this module is {found}, which hides {folder / path}: use '{path}:{attribute}'"
+    return f"; this module is {found}, which hides {folder / path}: use '{path.as_posix()}:{attribute}'"

@@ -9,7 +9,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from paramserver.models.files.locations import downloaded, is_url, parts_of
+from paramserver.models.files.locations import downloaded, parts_of
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import ANY_FILE, Access
 from paramserver.models.loading.error_text import detail, is_withheld
@@ -27,7 +27,9 @@ from paramserver.tabular.readers.text.svmlight_file import open_svmlight
 from paramserver.tabular.source import ArraySource, Source
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
+from paramserver.wire.job.file_names import is_url
 from paramserver.wire.job.schema import DataSection, Job
+from paramserver.wire.job.section import is_own
 
 #: The suffixes of each format, and the first bytes of files with other names. If none matches, the file is csv.
 FORMATS = {
@@ -74,7 +76,7 @@ def open_source(source: str, label: str = "", access: Access = ANY_FILE, **choic
             return open_saved(path.name, path, wanted) if is_saved else _open_files(path, parts, access, wanted)
     except PermissionError as error:
         raise DataError(f"{path}: cannot be read: {error.strerror}") from None
-    if ":" not in source:
+    if is_url(source) or not is_own(source):
         raise DataError(f"{path}: no such data file")
     return open_function(source, access, wanted)
 

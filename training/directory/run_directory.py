@@ -173,12 +173,12 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         """Mark a new directory as a run, before anything else is written to it."""
         if self.is_new:
             with writing(self.path):
-                write_origin(self.path, RunOrigin(self.job_id, str(base), workers, self.identity))
+                write_origin(self.path, RunOrigin(self.job_id, base.as_posix(), workers, self.identity))
 
     def begin(self, job: Job, base: Path, workers: int | None) -> None:
         """Record the start of an attempt; for `base` and `workers` see `RunOrigin`."""
         self.claim(base, workers)
-        self.origin = RunOrigin(self.job_id, str(base), workers, self.identity)
+        self.origin = RunOrigin(self.job_id, base.as_posix(), workers, self.identity)
         text = self._job_text = job_text(job)
         with writing(self.path):
             # Do this first, so that the result of a shorter job is never mistaken for this job's.

@@ -57,7 +57,7 @@ def write_origin(run: Path, origin: RunOrigin, job: str = "") -> None:
 
     The text must come from this process, never from the directory, in which somebody else may have replaced it.
     """
-    origin, signature = origin._replace(folder=str(run.resolve())), ""
+    origin, signature = origin._replace(folder=run.resolve().as_posix()), ""
     if job:
         # Training in this process needs no key, so there may be none yet.
         ensure_signing_key()
@@ -106,7 +106,7 @@ def own_record(run: Path) -> Record | None:
 
 def _moved(job: str, before: str, now: Path) -> Job:
     """Return the job of a run that may have been moved or copied. Its former place may hold another run by now."""
-    old, new = (json.dumps(f"{folder}/")[:-1] for folder in (before, now))
+    old, new = (json.dumps(f"{folder}/")[:-1] for folder in (before, now.as_posix()))
     return Job.from_json(job.replace(old, new))
 
 

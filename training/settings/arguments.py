@@ -33,6 +33,7 @@ from paramserver.training.settings.keywords import FAMILIAR_NAMES
 from paramserver.training.settings.own_code import name_for_others
 from paramserver.training.settings.private_calls import check_separate
 from paramserver.wire.errors import DataError, JobError, ModelError, nearest
+from paramserver.wire.job.file_names import with_slashes
 from paramserver.wire.job.methods import METHODS
 from paramserver.wire.job.schema import Job
 
@@ -270,7 +271,7 @@ class Arguments:
     def _set(self, section: str, key: str, value: Any) -> None:
         """Set a key to a name or to an object of this program."""
         if isinstance(value, str | Path):
-            self._section(section)[key] = str(value)
+            self._section(section)[key] = with_slashes(str(value))
             self._objects.pop((section, key), None)
             return
         self._objects[section, key] = value

@@ -38,7 +38,7 @@ def name_for_others(model: Any, base: Path) -> tuple[str, dict[str, Any]]:
         log.warning(
             "%s was edited after this program imported %s: the workers use the version in the file", file.name, name
         )
-    return f"{file.relative_to(base)}:{name}", {} if made is model else _options(model)
+    return f"{file.relative_to(base).as_posix()}:{name}", {} if made is model else _options(model)
 
 
 def _is_as_written(made: Any, file: Path) -> bool:

@@ -22,10 +22,11 @@ from pydantic import Field, PrivateAttr, ValidationError, field_validator, model
 from pydantic_core import PydanticSerializationError, to_json
 
 from paramserver.wire.errors import JobError
+from paramserver.wire.job.file_names import with_slashes
 from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.job.privacy import REQUIRED, SCORES_PRIVATE_ROWS, PrivacySection
 from paramserver.wire.job.schema_errors import explain_all
-from paramserver.wire.job.section import OR_OWN, Section, is_own
+from paramserver.wire.job.section import OR_OWN, FileName, Section, is_own
 from paramserver.wire.job.watched import Watched
 from paramserver.wire.statistics.labels import FEW_CATEGORIES, MAX_CATEGORIES, label_text
 
@@ -42,10 +43,10 @@ LOOP_TASK = "user_loop"
 class TaskSection(Section):
     """The model; `use` is the name of a built-in model, `module:Name` or `file.py:Name`."""
 
-    use: str = Field(min_length=1)
+    use: FileName = Field(min_length=1)
     options: dict[str, Any] = Field(default_factory=dict)
     #: A saved model, run directory or file of parameters to begin from; empty: the initial parameters of the model.
-    start: str = ""
+    start: FileName = ""
 
     @property
     def name(self) -> str:
@@ -70,10 +71,10 @@ class TaskSection(Section):
 class DataSection(Section):
     """The data, and how it is divided into shards and batches."""
 
-    source: str = Field(min_length=1)
-    test: str = ""
+    source: FileName = Field(min_length=1)
+    test: FileName = ""
     #: Data on which θ is scored during training, every `validate_every` epochs and at the end.
-    validation: str = ""
+    validation: FileName = ""
     validate_every: float = Field(default=1.0, gt=0, le=10**9)
     label: str = ""
     shards: int = Field(default=4, ge=1, le=65536)
@@ -110,6 +111,12 @@ class DataSection(Section):
     def needs_moments(self) -> bool:
         """Whether the encoding of the data needs the mean of every column."""
         return self.standardize or self.missing == "mean"
+
+    @field_validator("label")
+    @classmethod
+    def _file_of_labels(cls, label: str) -> str:
+        # Any other label is the name of a column, which may contain a backslash.
+        return with_slashes(label) if label.removesuffix(".gz").endswith((".npy", "-ubyte")) else label
 
     @field_validator("class_weight", mode="before")
     @classmethod

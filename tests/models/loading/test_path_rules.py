@@ -1,0 +1,154 @@
+"""The access rules hold for the paths of Windows, and on file systems that ignore case."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path, PurePosixPath, PureWindowsPath
+
+import pytest
+
+from paramserver.models.files.locations import in_order, parts_of
+from paramserver.models.loading.access import ANY_FILE, Access, Trust
+from paramserver.models.loading.import_path import is_installed
+from paramserver.models.loading.path_rules import hazard, is_own_code, joined
+from paramserver.models.loading.user_code import load_object
+from paramserver.tabular.readers.formats import open_source
+from paramserver.wire.errors import DataError, ModelError
+
+BASE = PureWindowsPath(r"C:\Users\ann\work")
+
+FOREIGN = [
+    "a/.hidden/net.py",
+    ".VENV/net.py",
+    "env/Lib/Site-Packages/net.py",
+    "DIST-PACKAGES/net.py",
+    "LIB/Python3.12/net.py",
+    "web/Node_Modules/net.py",
+    "\u017fite-packages/net.py",
+    "site-\u200cpackages/net.py",
+]
+ALIASES = [
+    r"a\.hidden\net.py",
+    r"site-packages.\net.py",
+    r"site-packages \net.py",
+    r"site-packages::$INDEX_ALLOCATION\net.py",
+    r"SITE-P~1\net.py",
+    r"venv~1\net.py",
+    r"SI3F2A~1\net.py",
+    "notes.txt:net.py",
+    "net.py:stream",
+    "con.py",
+]
+ELSEWHERE = [r"D:\Users\ann\work\net.py", r"\net.py", r"C:\Users\ann\work2\net.py", r"\\host\share\net.py"]
+
+
+@pytest.mark.parametrize("name", ["net.py", r"a\b/net.py", r"c:\USERS\Ann\WORK\net.py", "..data/net.py", "lib/a~b.py"])
+def test_own_code_may_be_written_in_any_way_of_windows(name: str) -> None:
+    assert is_own_code(BASE / name, BASE)
+
+
+@pytest.mark.parametrize("name", [*FOREIGN, *ALIASES, *ELSEWHERE])
+def test_no_spelling_makes_other_code_ones_own_on_windows(name: str) -> None:
+    assert not is_own_code(BASE / name, BASE)
+
+
+@pytest.mark.parametrize("name", FOREIGN)
+def test_no_spelling_makes_other_code_ones_own_on_macos(name: str) -> None:
+    base = PurePosixPath("/Users/ann/work")
+    assert not is_own_code(base / name, base)
+
+
+@pytest.mark.parametrize("name", ALIASES)
+def test_what_is_special_on_windows_is_a_plain_name_elsewhere(name: str) -> None:
+    base = PurePosixPath("/home/ann/work")
+    assert is_own_code(base / name, base)
+
+
+@pytest.mark.parametrize(
+    ("name", "reason"),
+    [
+        (r"\\host\share\x.csv", "another machine"),
+        ("//host/share/x.csv", "another machine"),
+        (r"\\?\UNC\host\share\x.csv", "another machine"),
+        (r"\\nas\other\x.csv", "another machine"),
+        (r"\\.\pipe\x", "a device"),
+        (r"\??\UNC\host\share\x.csv", "a device"),
+        ("CON", "a device"),
+        ("data/com1 .csv", "a device"),
+        ("x.csv::$DATA", "a stream"),
+        ("a:b/x.csv", "a stream"),
+        (".. /x.csv", "dot or space"),
+        ("x.csv.", "dot or space"),
+    ],
+)
+def test_some_paths_of_windows_are_not_even_looked_up(name: str, reason: str) -> None:
+    assert reason in hazard(joined(BASE, name), [BASE, PureWindowsPath(r"\\nas\data\sets")])
+
+
+@pytest.mark.parametrize(
+    "name", ["../x.csv", "data.py:load", "m:load", "console.csv", "//NAS/Data/sets/x.csv", "*.csv"]
+)
+def test_the_usual_names_of_data_are_looked_up(name: str) -> None:
+    assert not hazard(joined(BASE, name), [BASE, PureWindowsPath(r"\\nas\data\sets")])
+
+
+def test_a_module_with_one_letter_is_not_a_drive() -> None:
+    assert str(joined(BASE, "m:load")) == rf"{BASE}\m:load"
+    assert str(joined(BASE, "m:/x.csv")) == r"m:\x.csv"
+
+
+@pytest.mark.parametrize("folder", ["a/.hidden", "Site-Packages", "Node_Modules", "python/Lib"])
+def test_a_worker_does_not_run_a_file_in_a_foreign_folder(tmp_path: Path, folder: str) -> None:
+    for each in (folder, "own/Lib"):
+        (tmp_path / each).mkdir(parents=True)
+        (tmp_path / each / "net.py").write_bytes(b"class Net: ...")
+    if folder == "python/Lib":
+        (tmp_path / folder / "os.py").touch()
+    access = Access(tmp_path, Trust.BASE)
+    assert load_object(f"{tmp_path / 'own/Lib/net.py'}:Net", access, ModelError).__name__ == "Net"
+    with pytest.raises(ModelError, match="may not run"):
+        load_object(f"{Path(folder, 'net.py')}:Net", access, ModelError)
+
+
+@pytest.mark.skipif(sys.platform != "win32", reason="needs the file system of Windows")
+def test_a_worker_on_windows_applies_the_rules(tmp_path: Path) -> None:
+    import ctypes
+
+    access, short = Access(tmp_path, Trust.BASE), ctypes.create_unicode_buffer(1024)
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/net.py").write_bytes(b"class Net: ...")
+    assert ctypes.windll.kernel32.GetShortPathNameW(str(tmp_path / "site-packages"), short, len(short))
+    for folder in (short.value, "site-packages.", "site-packages::$INDEX_ALLOCATION", "//host/share"):
+        with pytest.raises(ModelError, match="may not run"):
+            load_object(f"{folder}/net.py:Net", access, ModelError)
+    with pytest.raises(DataError, match="on another machine"):
+        access.data_path("//host/share/x.csv")
+    assert ANY_FILE.data_path("Q:/x.csv") == Path("Q:/x.csv")
+
+
+def test_an_installed_file_is_known_in_any_case() -> None:
+    assert is_installed(Path(os.__file__.swapcase()))
+
+
+def test_a_drive_is_not_taken_for_a_module_or_a_url(tmp_path: Path) -> None:
+    for name in (r"Q:\data.csv", "Q:/data.csv", "Q://data.csv", "file:///Q:/data.csv"):
+        with pytest.raises(DataError, match="no such data file"):
+            open_source(name, "y", Access.unrestricted(tmp_path))
+    with pytest.raises(ModelError, match="is not a name of the form"):
+        load_object(r"Q:\x\net.py", Access.unrestricted(tmp_path), ModelError)
+    with pytest.raises(ModelError, match=r"no such file: .*Q:\\x\\net.py$"):
+        load_object(r"Q:\x\net.py:Net", Access.unrestricted(tmp_path), ModelError)
+
+
+def test_the_parts_of_a_table_have_the_same_order_on_every_system() -> None:
+    names = ["day=B/0.csv", "day=a/0.csv", "day=a-/0.csv"]
+    for kind in (PurePosixPath, PureWindowsPath):
+        assert [each.as_posix() for each in in_order(map(kind, reversed(names)))] == names
+
+
+def test_sparks_markers_in_subfolders_are_no_data(tmp_path: Path) -> None:
+    (tmp_path / "day=mon").mkdir()
+    for name in ("0.csv", "_SUCCESS"):
+        (tmp_path / "day=mon" / name).touch()
+    assert parts_of(tmp_path) == [tmp_path / "day=mon/0.csv"]
