@@ -10,7 +10,7 @@ PROTO := protos/paramserver/v1
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-all oldest accounting simulate long machines compose kubernetes monitoring bench network memory clicks durability peers frameworks experiments chaos kills large-csv leaks soak check lint types proto check-proto clean
+.PHONY: help setup demo test test-all oldest accounting simulate long machines compose kubernetes monitoring bench network memory clicks durability peers frameworks experiments chaos kills large-csv leaks soak check check-links workflow portable lint types proto check-proto clean
 
 help: ## show the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
@@ -34,6 +34,9 @@ PARALLEL := -n 2 --dist worksteal
 
 test: $(READY) ## run the whole test suite, on two cores
 	$(BIN)/python -m pytest $(PARALLEL)
+
+portable: $(READY) ## the tests that also run on macOS and Windows
+	$(BIN)/python -m pytest $(PARALLEL) @tests/portable.txt
 
 # pip always takes the newest; what newer libraries warn old ones of is nothing new.
 oldest: ## run the test suite with the oldest libraries that pyproject.toml allows
@@ -136,7 +139,17 @@ soak: $(READY) ## SECONDS (an hour) of jobs with kill -9 of workers: flat memory
 leaks: $(READY) ## 200 kill -9 of workers that share memory: does anything stay behind?
 	$(BIN)/python -m benchmarks.soak --kills 200 --pause 0.3
 
-check: lint types check-proto ## lint, types and the stub check
+check: check-links lint types check-proto ## the links, lint, types and the stub check
+
+# Git for Windows checks out links as text files, and a tree that is committed from a copy of those keeps them.
+LINKS := v1 wire models server worker tabular frameworks client training lab
+check-links: ## fail if the subpackages in src/paramserver are not symbolic links
+	@for name in $(LINKS); do [ -L src/paramserver/$$name ] || { \
+	    echo "src/paramserver/$$name must be a symbolic link, or type checkers cannot find the package." \
+	        "CONTRIBUTING.md says how to restore the links." >&2; exit 1; }; done
+
+workflow: ## check the workflow for GitHub Actions; needs actionlint
+	actionlint
 
 lint: $(READY) ## ruff (rules and format), buf (the .proto)
 	$(BIN)/ruff check .

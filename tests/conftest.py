@@ -5,13 +5,18 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import sys
 from collections.abc import Iterator
 
 import pytest
 from hypothesis import settings
 
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
-from tests.processes import forked
+
+# On other systems, every process of a test is a new interpreter.
+FORKS = sys.platform == "linux"
+if FORKS:
+    from tests.processes import forked
 
 pytest_plugins = ["tests.scripted_control"]
 
@@ -27,7 +32,7 @@ os.environ[KEY_VARIABLE] = new_key()
 # every process of a test.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
-if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
@@ -40,13 +45,15 @@ def pytest_collection_finish() -> None:
 @pytest.fixture
 def new_interpreters(monkeypatch: pytest.MonkeyPatch) -> None:
     """Start local servers and workers as they start for users, see `forked`."""
-    monkeypatch.setattr(forked, "FORKS_LOCAL_PROCESSES", False)
+    if FORKS:
+        monkeypatch.setattr(forked, "FORKS_LOCAL_PROCESSES", False)
 
 
 @pytest.fixture(autouse=True)
 def _restored_signals() -> Iterator[None]:
     """Remove the handlers that a command installs if a test runs it in this process."""
-    kept = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT)}
+    numbers = [getattr(signal, name) for name in ("SIGTERM", "SIGHUP", "SIGINT") if hasattr(signal, name)]
+    kept = {number: signal.getsignal(number) for number in numbers}
     yield
     for number, handler in kept.items():
         signal.signal(number, handler)

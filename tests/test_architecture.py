@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import ast
+import os
 import re
 import shutil
+import subprocess
+import sys
 import zipfile
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
@@ -38,6 +41,11 @@ SERVER_LAYERS = ("monitoring", "rpc", "follower", "controller", "storage", "part
 
 #: Modules of the server that only decide, besides those in `engine`.
 PURE = ("controller.arrivals", "follower.follower_engine")
+
+_TEXT_METHODS = ".read_text", ".write_text"
+_ONLY_LINUX = (
+    r"tests\.processes|\bfork|/proc/|/dev/|\bsignal\.|chmod|st_mode|geteuid|symlink|mkfifo|fcntl|import resource"
+)
 
 
 def sources(package: str) -> list[Path]:
@@ -111,25 +119,93 @@ def test_only_objects_of_the_users_own_program_are_unpickled() -> None:
             assert not re.search(r"allow_pickle\s*=\s*True", path.read_text(encoding="utf-8")), path
 
 
-@pytest.mark.parametrize("has_links", [True, False])
-def test_the_wheel_has_all_modules_even_if_a_clone_has_no_links(tmp_path: Path, has_links: bool) -> None:
-    builders = pytest.importorskip("hatchling.builders.wheel", reason="hatchling builds the wheel")
-    clone, expected = tmp_path / "clone", set()
+def replace_by_text(link: Path) -> None:
+    """This is how Git checks out a link on Windows."""
+    target = link.readlink()
+    link.unlink()
+    link.write_text(str(target), encoding="utf-8")
+
+
+def cloned(tmp_path: Path, has_links: bool) -> Path:
+    clone = tmp_path / "clone"
     for folder in ("src", "protos", *ALLOWED.keys() - {"v1"}):
         shutil.copytree(ROOT / folder, clone / folder, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, clone)
-    for entry in (clone / "src/paramserver").iterdir():
-        files = [path for path in (entry, *entry.rglob("*")) if path.is_file()]
-        expected |= {str(path.relative_to(clone / "src")) for path in files}
-        if entry.is_symlink() and not has_links:
-            # This is how git checks out a link on Windows.
-            target = entry.readlink()
-            entry.unlink()
-            entry.write_text(str(target))
+    for name in () if has_links else ALLOWED:
+        replace_by_text(clone / "src/paramserver" / name)
+    return clone
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_the_wheel_has_all_modules_even_if_a_clone_has_no_links(tmp_path: Path, has_links: bool) -> None:
+    builders = pytest.importorskip("hatchling.builders.wheel", reason="hatchling builds the wheel")
+    clone = cloned(tmp_path, has_links)
+    files = (path for entry in PACKAGE.iterdir() for path in (entry, *entry.rglob("*")))
+    expected = {
+        path.relative_to(PACKAGE.parent).as_posix(): path.read_bytes()
+        for path in files
+        if "__pycache__" not in path.parts and path.is_file()
+    }
     (wheel,) = builders.WheelBuilder(str(clone)).build(directory=str(tmp_path), versions=["standard"])
     assert len(expected) > len(MODULES)
-    assert {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name} == expected
+    with zipfile.ZipFile(wheel) as archive:
+        assert {name: archive.read(name) for name in archive.namelist() if ".dist-info/" not in name} == expected
+
+
+def test_an_editable_install_works_in_a_clone_without_links(tmp_path: Path) -> None:
+    clone = cloned(tmp_path, has_links=False)
+    program = (
+        "import pathlib, paramserver.v1.paramserver_pb2 as pb, paramserver.worker.turn as t\n"
+        "from paramserver.models.loading.import_path import is_installed\n"
+        "for file in pb.__file__, t.__file__, 'examples/huber.py': print(file, is_installed(pathlib.Path(file)))"
+    )
+    environment = os.environ | {"PYTHONPATH": str(clone / "src")}
+    found = subprocess.check_output([sys.executable, "-P", "-c", program], cwd=clone, env=environment, encoding="utf-8")
+    assert found.splitlines() == [
+        f"{clone}/protos/paramserver/v1/paramserver_pb2.py True",
+        f"{clone}/worker/turn.py True",
+        "examples/huber.py False",
+    ]
+
+
+@pytest.mark.parametrize("name", ALLOWED)
+def test_make_check_names_a_link_that_has_become_a_file(tmp_path: Path, name: str) -> None:
+    shutil.copytree(PACKAGE, tmp_path / "src/paramserver", symlinks=True)
+    replace_by_text(tmp_path / "src/paramserver" / name)
+    found = subprocess.run(["make", "-f", ROOT / "Makefile", "check"], cwd=tmp_path, capture_output=True)
+    assert found.returncode
+    assert f"src/paramserver/{name} must be a symbolic link".encode() in found.stderr
+
+
+def uses_default_encoding(call: ast.Call) -> bool:
+    keywords = {each.arg: each.value for each in call.keywords}
+    name, is_method = ast.unparse(call.func), isinstance(call.func, ast.Attribute)
+    if "encoding" in keywords or name == "os.open":
+        return False
+    if name in ("open", "os.fdopen") or name.endswith(".open"):
+        place = 0 if name.endswith(".open") else 1
+        mode = keywords.get("mode") or next(iter(call.args[place:]), ast.Constant("r"))
+        return isinstance(mode, ast.Constant) and bool(re.fullmatch("[rwaxt+]+", str(mode.value)))
+    return "text" in keywords if name.startswith("subprocess.") else is_method and name.endswith(_TEXT_METHODS)
+
+
+def test_text_is_read_and_written_with_an_explicit_encoding() -> None:
+    """The default is cp1252 or the like on Windows. Ruff's rule for this misses most calls of the methods of `Path`."""
+    others = [path for folder in ("examples", "experiments", "benchmarks") for path in (ROOT / folder).rglob("*.py")]
+    wrong = [
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for path in (*MODULES.values(), *PACKAGE.glob("*.py"), *others)
+        for node in ast.walk(ast.parse(path.read_bytes()))
+        if isinstance(node, ast.Call) and uses_default_encoding(node)
+    ]
+    assert not wrong, "\n".join(wrong)
+
+
+def test_the_portable_tests_use_nothing_that_only_linux_has() -> None:
+    listed = [ROOT / line for line in (ROOT / "tests/portable.txt").read_text(encoding="utf-8").splitlines()]
+    for path in (path for each in listed for path in (each.rglob("*.py") if each.is_dir() else [each])):
+        assert not re.findall(_ONLY_LINUX, path.read_text(encoding="utf-8")), path
 
 
 def test_the_core_loads_without_the_extras() -> None:
