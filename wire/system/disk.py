@@ -131,10 +131,3 @@ def replace(source: Path, target: Path) -> None:
         source.replace(target)
     else:
         source.rename(target)
-
-
-def is_own(status: os.stat_result) -> bool:
-    """Return whether a file belongs to this user. The status names no owner on Windows, where all files count."""
-    if sys.platform == "win32":
-        return True
-    return status.st_uid == os.geteuid()

@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, cast
 
-from paramserver.wire.system import disk
+from paramserver.wire.system import disk, windows_access
 
 log = logging.getLogger(__name__)
 
@@ -34,6 +34,8 @@ def create(path: Path, mode: int = 0o666) -> BinaryIO:
     """
 
     def opener(name: str, flags: int) -> int:
+        if sys.platform == "win32" and mode == PRIVATE:
+            return windows_access.create_private(name)
         return os.open(name, flags | _NO_LINK, mode)
 
     # The mode "x" stands for O_CREAT | O_EXCL.
