@@ -15,6 +15,7 @@ import grpc
 from paramserver.client.connection.client import ENDED, Client
 from paramserver.client.connection.retry import open_channel
 from paramserver.client.launch import notes
+from paramserver.models.framework_model import Sample
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import LoopServiceStub
 from paramserver.wire.errors import Busy, JobFailed, NotReady, NotSaved, RequestError, Unreachable, from_rpc_error
@@ -22,6 +23,7 @@ from paramserver.wire.job.schema import LOOP_TASK, MAX_STEPS, Job
 from paramserver.wire.job.states import to_word
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.transport.address import Server, addresses_of
+from paramserver.worker.arithmetic import describe_platform
 from paramserver.worker.compute import Gradient
 from paramserver.worker.identity import new_name
 from paramserver.worker.replica.peers import FellBehind, State, Totals
@@ -55,13 +57,13 @@ def loop_job(identity: Mapping[str, str], layout: Layout, shards: int, save_ever
 
 
 class Replica:
-    """`Peers` for a run on a server; `job` comes from `loop_job`."""
+    """`Peers` for a run on a server; `job` comes from `loop_job`, and `sample` from the loop's framework."""
 
-    def __init__(self, server: Server, job: Job, layout: Layout, transport: str = "auto") -> None:
+    def __init__(self, server: Server, job: Job, layout: Layout, sample: Sample, transport: str = "auto") -> None:
         self.is_main = False
         self._server, self._job, self._job_id = server, job, ""
         self._name = new_name()
-        self._session = ReplicaSession(self._name, job, layout, transport)
+        self._session = ReplicaSession(self._name, job, layout, describe_platform(sample), transport)
         self._client = Client(server, PATIENCE_S)
         #: The shard that the loop computes, or the first one of the next round.
         self._assigned: Assigned | None = None

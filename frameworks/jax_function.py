@@ -15,7 +15,7 @@ from paramserver.frameworks.array_examples import ArrayExamples, array_examples
 from paramserver.frameworks.denominators import checked_denominator, split_loss
 from paramserver.models.batches import Batch
 from paramserver.models.examples import tree_map
-from paramserver.models.framework_model import FrameworkModel, blocks_of, scores_of
+from paramserver.models.framework_model import FrameworkModel, Sample, blocks_of, sample_inputs, scores_of
 from paramserver.models.model import Params
 from paramserver.wire.errors import ModelError
 
@@ -62,6 +62,16 @@ class JaxFunction(FrameworkModel):
         if self._denominator == 0:
             return 0.0, {name: np.zeros_like(values) for name, values in params.items()}
         return float(loss), arrays_of(gradient)
+
+    def sample(self) -> Sample:
+        """See `FrameworkModel`."""
+
+        def compute(x: Any, w: Any) -> Any:
+            scores = x @ w
+            return jax.numpy.column_stack([scores, jax.nn.log_softmax(scores), jax.numpy.tanh(scores), x.sum(1)])
+
+        values = jax.jit(compute)(*(each.astype(np.float32) for each in sample_inputs()))
+        return Sample(f"jax {jax.__version__} on {values.device.device_kind}", np.asarray(values))
 
     def last_denominator(self) -> tuple[float | None, str]:
         """Return the denominator that the last loss has stated, if any."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from typing import Any, TypeGuard
+from typing import Any, NamedTuple, TypeGuard
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,6 +16,20 @@ from paramserver.wire.tensors.embeddings import Keys
 
 #: Number of examples that are evaluated or predicted at once.
 BLOCK = 256
+
+
+class Sample(NamedTuple):
+    """The result of a fixed computation in a framework, which shows how it rounds on this machine."""
+
+    #: Name, version and device, for people.
+    library: str
+    values: NDArray[Any]
+
+
+def sample_inputs() -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    """Return two matrices of shapes (64, 300) and (300, 10), which have the same bits on every machine."""
+    values = np.arange(300 * 74, dtype=np.int64) ** 2 * 2654435761 % 1_000_003 / 1_000_003 - 0.5
+    return values[: 300 * 64].reshape(64, 300), values[300 * 64 :].reshape(300, 10)
 
 
 class FrameworkModel(ABC):
@@ -40,6 +54,10 @@ class FrameworkModel(ABC):
     @abstractmethod
     def evaluate(self, params: dict[str, NDArray[Any]], batch: Batch) -> tuple[float, dict[str, float]]:
         """Return the mean loss of a batch of any size in evaluation mode, and the scores that its targets allow."""
+
+    def sample(self) -> Sample | None:
+        """Return a sample of the arithmetic on the model's device, see `sample_inputs`; None if numpy does it all."""
+        return None
 
     def classifies(self, batch: Batch) -> bool:
         """Return whether the targets are whole numbers."""

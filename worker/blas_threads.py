@@ -43,6 +43,12 @@ def single_threaded_blas() -> Iterator[None]:
                 _limit.restore_original_limits()
 
 
+def blas_name() -> str:
+    """Return the BLAS libraries and the kernels that they have chosen, such as "openblas Haswell"; may be empty."""
+    libraries = _controller(len(sys.modules)).select(user_api="blas").info()
+    return ", ".join(sorted({f"{each['internal_api']} {each.get('architecture') or ''}".strip() for each in libraries}))
+
+
 @lru_cache(maxsize=1)
 def _controller(_modules: int) -> ThreadpoolController:
     """Find the BLAS libraries, which takes 5 ms. The cache key is the module count: only imports load new ones."""

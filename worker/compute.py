@@ -28,6 +28,7 @@ from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Keys, Table, check_job
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.malloc import release_gaps
+from paramserver.worker.arithmetic import describe_platform
 from paramserver.worker.data.job_data import JobData
 from paramserver.worker.first_parameters import first_parameters
 from paramserver.worker.steps.denominators import check_additive, last_denominator
@@ -121,6 +122,11 @@ class GradientComputation:
     def methods(self) -> Methods:
         """The user's compressor, if there is one. Only servers need the other methods."""
         return resolve(self.job, method_loader(self._access), ["wire.push"])
+
+    @cached_property
+    def platform(self) -> pb.Platform:
+        """How this process computes the job."""
+        return describe_platform(self.model.sample() if reads_examples(self.model) else None)
 
     @cached_property
     def model(self) -> Model:

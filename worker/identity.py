@@ -10,6 +10,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.features import FEATURES, PROTOCOL
+from paramserver.worker.arithmetic import describe_platform
 
 
 def new_name() -> str:
@@ -63,4 +64,5 @@ class Identity:
             job_id=job_id,
             bytes_per_s=bytes_per_s,
             processes=processes,
+            platform=describe_platform(),
         )

@@ -301,11 +301,13 @@ class WorkerSession:
         self._exchange = None
         with self._keeping_fault():
             computation = self._current
-            declared = await self.runner.in_thread(lambda: computation.tables)
+            declared, platform = await self.runner.in_thread(lambda: (computation.tables, computation.platform))
             exchange = Exchange(self.servers, layout, computation.job, computation.methods, self.runner.has_children)
             if (tables := exchange.tables) != declared:
                 raise ModelError(f"the job has the tables {tables}, but the model on this worker declares {declared}")
             self._exchange = exchange
+        if self._exchange is not None:
+            await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(platform=platform)))
 
     async def _take_refusal(self, refusal: pb.Refusal) -> None:
         is_expected = refusal.code in (pb.Refusal.CODE_SUPERSEDED, pb.Refusal.CODE_STALE)

@@ -17,7 +17,7 @@ from paramserver.client.launch.run_server import ADDRESS, listen_at, run_directo
 from paramserver.client.local.cluster import MOST_PROCESSES
 from paramserver.client.ranks.rank import key_text
 from paramserver.wire.errors import RequestError, ScriptFailed
-from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE, own_key, use_no_key
+from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE, named_key, own_key, use_no_key
 from paramserver.wire.system.cores import usable_cores, visible_gpus
 from paramserver.wire.transport.address import DEFAULT_PORT, addresses_of, fault_of, is_loopback
 from paramserver.wire.transport.handshake import check_key
@@ -134,8 +134,12 @@ def _say_how_to_add(address: str, arguments: list[str]) -> None:
         _say(f"to add a machine, run there:\n  {shlex.join([*command[:2], '--insecure', *command[2:]])}")
         return
     # The key itself would end up in logs that others may read.
-    variable = RUN_VARIABLE if os.environ.get(RUN_VARIABLE) else KEY_VARIABLE
-    where = "the same as here" if variable == RUN_VARIABLE else "what `paramserver key` prints here"
+    if os.environ.get(RUN_VARIABLE):
+        variable, where = RUN_VARIABLE, "the same as here"
+    elif named_key() is not None:
+        variable, where = RUN_VARIABLE, "in logs/server.address.key of the run directory"
+    else:
+        variable, where = KEY_VARIABLE, "what `paramserver key` prints here"
     _say(f"to add a machine, run this there (KEY is {where}):\n  {variable}=KEY {shlex.join(command)}")
 
 

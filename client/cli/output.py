@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from paramserver.client.connection.status import JobSummary, Status
+from paramserver.client.progress.status import platforms
 from paramserver.training.results.result import Result
 
 if TYPE_CHECKING:
@@ -87,6 +88,8 @@ def print_status(status: Status, server: str = "") -> None:
 
     console = _console()
     console.print(fitted(console, status, server=server))
+    for line in filter(None, (*platforms(status), status.unrepeatable)):
+        print(line)
 
 
 def _console() -> Console:

@@ -30,7 +30,7 @@ from paramserver.server.storage.run_state import newest_snapshots
 from paramserver.server.storage.snapshot_transfer import chunks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub
-from paramserver.wire.errors import Busy, JobLost, NotReady, ProtocolError, RequestError, Unreachable
+from paramserver.wire.errors import Busy, JobLost, NotAllowed, NotReady, ProtocolError, RequestError, Unreachable
 from paramserver.wire.job.names import is_same_user
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import own_certificate
@@ -427,7 +427,7 @@ class Client(AbstractContextManager["Client"]):
                         raise
                     raise JobLost(f"the server at {self.address} came back without job {job_id}") from None
                 except RequestError as error:
-                    if not job_id:
+                    if not job_id or isinstance(error, NotAllowed):
                         raise
                     # The server no longer accepts the key of this client. The job continues.
                     raise Unreachable(str(error)) from None

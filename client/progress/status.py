@@ -11,6 +11,7 @@ from typing import Any
 from paramserver.client.connection.client import as_validation
 from paramserver.client.connection.status import JobSummary, Status, WorkerStatus
 from paramserver.client.privacy import Privacy, privacy_of
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import LOOP_TASK, Job, TrainSection
 from paramserver.wire.security.printable import printable
@@ -71,6 +72,8 @@ def summary(status: Status) -> dict[str, Any]:
         "left": [_left(worker) for worker in status.left],
         "refusals": list(status.refusals),
         "fallbacks": list(status.fallbacks),
+        "platforms": [*map(_fields, status.platforms)],
+        "unrepeatable": status.unrepeatable or None,
         "shards": [_fields(shard, "worker") for shard in status.shards],
         "waiting_for": [_fields(wait, "worker") for wait in status.waiting_for],
         "staleness": {str(delay): count for delay, count in sorted(status.staleness.items())},
@@ -96,6 +99,8 @@ def _fields(message: Any, *optional: str) -> dict[str, Any]:
             found[name] = None
         elif name.startswith("bytes_"):
             found.setdefault("bytes", {})[name.removeprefix("bytes_")] = value
+        elif isinstance(value, pb.Platform):
+            found[name] = _fields(value)
         elif isinstance(value, Mapping):
             found[name] = dict(sorted(value.items()))
         else:
@@ -106,6 +111,22 @@ def _fields(message: Any, *optional: str) -> dict[str, Any]:
 def _left(worker: WorkerStatus) -> dict[str, Any]:
     found = _fields(worker, "work") | {"left_s": worker.activity_s}
     return {key: found[key] for key in ("name", "state", "left_s", "work", "pushes", "rejected", "reasons")}
+
+
+def platforms(status: Status) -> list[str]:
+    """Return a line for each system and set of versions that the connected workers have, with their names."""
+    names: dict[str, list[str]] = {}
+    for worker in status.workers:
+        if worker.platform.versions:
+            names.setdefault(platform_text(worker.platform), []).append(worker.name)
+    if len(names) == 1:
+        return [f"workers: {text}" for text in names]
+    return [f"{each[0]}{f' and {len(each) - 1} more' * (len(each) > 1)}: {text}" for text, each in names.items()]
+
+
+def platform_text(platform: pb.Platform) -> str:
+    """Return the system and the versions of a platform."""
+    return f"{platform.system}; {platform.versions}"
 
 
 def privacy(status: Status) -> Privacy | str | None:

@@ -15,6 +15,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from paramserver.frameworks.pytorch.arithmetic import ask_for_determinism, sample
 from paramserver.frameworks.pytorch.embeddings import (
     SparseEmbeddings,
     sparse_weights,
@@ -34,7 +35,7 @@ from paramserver.frameworks.pytorch.random_numbers import seeded
 from paramserver.frameworks.pytorch.vmap import stacked_gradients
 from paramserver.models.batches import Batch
 from paramserver.models.examples import tree_map
-from paramserver.models.framework_model import FrameworkModel, blocks_of
+from paramserver.models.framework_model import FrameworkModel, Sample, blocks_of
 from paramserver.models.loading.session_objects import on_disk
 from paramserver.models.model import Params
 from paramserver.wire.errors import ModelError
@@ -348,6 +349,10 @@ class TorchModule(FrameworkModel):
         set_state(module, whole)
         return module.eval()
 
+    def sample(self) -> Sample:
+        """See `FrameworkModel`."""
+        return sample(torch.device(self._device or default_device()))
+
     def _with_parameters(self, params: Mapping[str, Any]) -> _OnDevice:
         placed = self._on_device()
         placed.embeddings.prepare_for_all_rows()
@@ -361,6 +366,7 @@ class TorchModule(FrameworkModel):
         if self._placed is None:
             # Not a copy: the loss may use the module too, for example for a penalty.
             device = self._device or default_device()
+            ask_for_determinism(torch.device(device))
             self._placed = _OnDevice(self._module, self._frozen_parts, device, self._is_borrowed)
         return self._placed
 

@@ -16,6 +16,7 @@ import numpy as np
 from paramserver.server.controller.arrivals import Arrivals, GradientId
 from paramserver.server.controller.data_statistics import CollectedStats, with_warnings
 from paramserver.server.controller.history import History
+from paramserver.server.controller.platforms import Platform, why_unrepeatable, with_platform
 from paramserver.server.controller.remote_partition import Answer, RemotePartition, fail
 from paramserver.server.controller.timeline import Timeline
 from paramserver.server.engine import events as ev
@@ -128,6 +129,8 @@ class Controller:
         self.stats, self.moments = start.stats, start.moments
         self.history = History.of(start.history, start.validations) if start.history else History()
         self.timeline = Timeline()
+        #: Where the job was computed, also before a restart.
+        self.platforms: Sequence[Platform] = [Platform(*each) for each in start.platforms]
         self._totals = Totals()
         #: None if gradients are not logged.
         self.wal: WriteAheadLog | None = None
@@ -242,6 +245,8 @@ class Controller:
                 self.feed(ev.Pulled(session.name))
             case "heartbeat":
                 self.add_warnings(message.heartbeat.notes)
+                if message.heartbeat.HasField("platform"):
+                    self._add_platform(session, message.heartbeat.platform)
                 if message.heartbeat.begins:
                     session.began_at = self.clock()
                 self.feed(ev.Heartbeat(session.name))
@@ -264,6 +269,17 @@ class Controller:
         """Add warnings raised by a worker's code to the notes about the data."""
         if warnings and self.stats is not None:
             self.stats = with_warnings(self.stats, warnings)
+
+    def _add_platform(self, session: Session, reported: pb.Platform) -> None:
+        session.join.platform.CopyFrom(reported)
+        before, self.platforms = self.platforms, with_platform(self.platforms, Platform.of(reported, session.name))
+        if len(before) == 1 < len(self.platforms) and self.logs_failures and self.unrepeatable:
+            log.warning("job %s: %s", self.job_id, self.unrepeatable)
+
+    @property
+    def unrepeatable(self) -> str:
+        """See `why_unrepeatable`."""
+        return why_unrepeatable(self.platforms, self.job)
 
     def _take_shard_stats(self, session: Session, shard_stats: pb.ShardStats, payload: memoryview) -> None:
         refusal = self.engine.check(session.name, shard_stats.shard, shard_stats.term, 0)
@@ -758,6 +774,7 @@ class Controller:
             moments=self.moments,
             history=self.history.columns(state.finished_steps),
             validations=tuple(self.history.validations),
+            platforms=self.platforms,
         )
 
     def replay(self, record: Record, train: TrainSection) -> None:

@@ -26,7 +26,7 @@ from paramserver.server.partition.delivery import send_end
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.job_records import End, JobRecord
-from paramserver.server.storage.loop_states import LoopStates
+from paramserver.server.storage.loop_states import LoopStates, state_name
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import Reach, Saved, StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
@@ -46,6 +46,7 @@ from paramserver.wire.errors import (
 )
 from paramserver.wire.job.methods import Loader, load_nothing, resolve
 from paramserver.wire.job.schema import Job
+from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.malloc import release_free_memory
 
@@ -398,8 +399,8 @@ class JobManager(WorkerHost):
             await checkpointer.close()
         self.loop_states.close()
 
-    def controller(self, start: Snapshot) -> Controller:
-        """Return a controller that continues from a snapshot.
+    def controller(self, start: Snapshot, record: JobRecord | None = None) -> Controller:
+        """Return a controller that continues from a snapshot; `record` is needed if the job is not in the list yet.
 
         Raises:
             JobError: if the server cannot load a method that the job names.
@@ -410,7 +411,9 @@ class JobManager(WorkerHost):
         try:
             arguments = start, self.sessions, time.monotonic, term, self._load, self.followers.remotes
             if start.job.is_loop:
-                return LoopController(*arguments, saved=self.loop_states.newest(start.job.loop_name))
+                record = record or self.job_list.get(start.job_id)
+                name = state_name(start.job, ROOT if record is None else record.key)
+                return LoopController(*arguments, state_name=name, saved=self.loop_states.newest(name))
             return Controller(*arguments)
         except (KeyError, ValueError, TypeError) as error:
             raise StateError(f"the snapshot does not fit its job: {error!r}") from None

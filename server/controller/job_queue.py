@@ -41,7 +41,7 @@ class Host(Protocol):
     earlier: EarlierJobs
 
     def check_job(self, job: Job) -> None: ...
-    def controller(self, start: Snapshot) -> Controller: ...
+    def controller(self, start: Snapshot, record: JobRecord) -> Controller: ...
     async def until_free(self) -> None: ...
     async def last_snapshot(self, run: Controller) -> Snapshot: ...
     async def start(self, run: Controller, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord) -> None: ...
@@ -205,7 +205,7 @@ class JobQueue:
             with suppress(*(() if first.job.is_loop or self._current(record.job_id) else (Busy,))):
                 await host.until_free()
                 if not self._is_running:
-                    await host.start(host.controller(first), first, sent, record)
+                    await host.start(host.controller(first, record), first, sent, record)
                     _log_request(record, first, caller)
                     _log_start(record, first)
                     return
@@ -255,7 +255,7 @@ class JobQueue:
             if self._is_running:
                 return
             host.check_job(snapshots[0].current_job)
-            run = host.controller(snapshots[0])
+            run = host.controller(snapshots[0], record)
         except RequestError as error:
             await self._list.end_waiting(record.job_id, End("failed", f"the job could not start: {error}", "job"))
             host.publish_change()

@@ -38,11 +38,13 @@ class LoopController(Controller):
     sum notices it by that number, and starts again as a new one.
 
     Args:
+        state_name: the name of the run in `LoopStates`.
         saved: the newest state of the run. The other arguments are those of `Controller`.
     """
 
-    def __init__(self, *arguments: Any, saved: SavedState | None) -> None:
+    def __init__(self, *arguments: Any, state_name: str, saved: SavedState | None) -> None:
         super().__init__(*arguments)
+        self.state_name = state_name
         self.saved = saved
         #: When the newest state was saved; before the first, when the job began.
         self.saved_at = self.clock()

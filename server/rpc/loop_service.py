@@ -92,7 +92,7 @@ class LoopService(rpc.LoopServiceServicer):
         self, run: LoopController, state: SavedState, messages: AsyncIterator[pb.SaveStateRequest]
     ) -> None:
         with ExitStack() as stack:
-            file = stack.enter_context(self._jobs.loop_states.writing(run.job.loop_name))
+            file = stack.enter_context(self._jobs.loop_states.writing(run.state_name))
             file.write(first_line(state))
             is_complete = False
             while not is_complete:
@@ -106,7 +106,7 @@ class LoopService(rpc.LoopServiceServicer):
         """Stream the state of a round."""
         async with AbortOnError(context):
             self._check_owner(request.job_id, context)
-            found = self._jobs.loop_states.open(self._run(request.job_id).job.loop_name)
+            found = self._jobs.loop_states.open(self._run(request.job_id).state_name)
             if found is None:
                 raise NotReady("no state is saved")
             with found[1] as file:

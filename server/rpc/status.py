@@ -166,6 +166,8 @@ def describe_job(run: Controller, with_data: bool = True) -> pb.StatusResponse:
         table_rows=run.table_rows,
         removed_rows=run.removed_rows,
         submitted_by=run.submitted_by,
+        platforms=[platform.to_proto() for platform in run.platforms],
+        unrepeatable=run.unrepeatable,
         bottleneck=bottleneck({name: worker.recent for name, worker in engine.workers.items() if worker.shards}),
     )
     if with_data:
@@ -208,6 +210,7 @@ def _workers(run: Controller, now: float) -> list[pb.WorkerStatus]:
                 sending_s=worker.seconds.sending,
                 receiving_s=worker.seconds.receiving,
                 waiting_s=worker.seconds.waiting,
+                platform=session.join.platform,
             )
         )
     return found + [_idle_worker(s) for name, s in run.sessions.items() if name not in engine.workers]
@@ -236,4 +239,7 @@ def _left(name: str, worker: WorkerState, now: float) -> pb.WorkerStatus:
 
 
 def _idle_worker(session: Session) -> pb.WorkerStatus:
-    return pb.WorkerStatus(name=session.name, host=session.join.host, pid=session.join.pid, state=pb.WORKER_STATE_READY)
+    join = session.join
+    return pb.WorkerStatus(
+        name=session.name, host=join.host, pid=join.pid, platform=join.platform, state=pb.WORKER_STATE_READY
+    )

@@ -6,12 +6,15 @@ when it is complete and on disk.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import logging
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
+from paramserver.wire.job.schema import Job
+from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.system.new_files import PRIVATE, atomically
 from paramserver.wire.system.temporary import TemporaryFolder
 
@@ -35,7 +38,7 @@ class SavedState(NamedTuple):
 
 
 class LoopStates:
-    """The newest state of each run, by the name that `Job.loop_name` gives it.
+    """The newest state of each run, by the name that `state_name` gives it.
 
     Args:
         state: the server's state directory; None: states are kept in a temporary folder until `close`.
@@ -89,6 +92,11 @@ class LoopStates:
         """Remove the temporary folder, if there is one."""
         if self._temporary is not None:
             self._temporary.remove()
+
+
+def state_name(job: Job, key: str) -> str:
+    """Return the name of a loop's state. Colleagues with different keys who run the same script get different ones."""
+    return job.loop_name if key == ROOT else f"{job.loop_name}-{hashlib.sha256(key.encode()).hexdigest()[:16]}"
 
 
 def first_line(state: SavedState) -> bytes:

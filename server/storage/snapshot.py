@@ -102,6 +102,8 @@ class Snapshot:
     train: TrainSection | None = None
     #: User and host, as the client stated them; may be empty.
     submitted_by: str = ""
+    #: The fields of each `Platform` that has computed θ.
+    platforms: Sequence[Sequence[str]] = ()
     #: See `Controller.secret`. It is not written once `erases_secret`.
     secret: bytes = field(default=b"", repr=False)
 
@@ -190,6 +192,7 @@ class Snapshot:
         return {
             "job_id": self.job_id,
             "submitted_by": self.submitted_by,
+            "platforms": self.platforms,
             "secret": "" if self.erases_secret else self.secret.hex(),
             "job": json.loads(self.job.to_json()),
             "train": None if self.train is None else self.train.non_defaults(),
@@ -307,6 +310,7 @@ def _from_record(record: dict[str, Any], header: dict[str, Any], data: memoryvie
         validations=[ParseDict(each, pb.Validation()) for each in record["validations"]],
         train=None if record["train"] is None else TrainSection.model_validate(record["train"]),
         submitted_by=record["submitted_by"],
+        platforms=[tuple(map(str, each)) for each in record.get("platforms", ())],
     )
 
 

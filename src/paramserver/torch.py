@@ -33,6 +33,7 @@ except ImportError:
 
 
 from paramserver.frameworks.pytorch.arguments import Model, check_module, trainable
+from paramserver.frameworks.pytorch.arithmetic import ask_for_determinism, sample
 from paramserver.frameworks.pytorch.loop.local_run import LocalRun
 from paramserver.frameworks.pytorch.loop.objects import Objects, Variables
 from paramserver.frameworks.pytorch.loop.outer_step import LocalSteps, OuterStep
@@ -111,7 +112,10 @@ def join(
     if save_every_s is None:
         save_every_s = 30.0 if local is None else 300.0
     job = loop_job(identity, vector.layout, shards, save_every_s, local.codec if local else "full")
-    peers: Peers = Replica(server, job, vector.layout) if server else Alone(vector.layout, shards)
+    device = next(iter(found.trained.values())).device
+    if local is None:
+        ask_for_determinism(device)
+    peers: Peers = Replica(server, job, vector.layout, sample(device)) if server else Alone(vector.layout, shards)
     if isinstance(vector, OuterStep):
         return LocalRun(found, vector, peers, shards, script.restart)
     return Run(found, vector, peers, shards, script.restart)

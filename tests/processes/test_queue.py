@@ -13,6 +13,8 @@ import numpy as np
 import pytest
 
 import paramserver as ps
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1.paramserver_pb2_grpc import LoopServiceStub
 from paramserver.wire.job.schema import LOOP_TASK
 from paramserver.wire.transport.grpc_channels import open_channel
 from tests.jobs import make_job
@@ -165,6 +167,15 @@ def test_the_state_of_a_loop_belongs_to_the_key_that_has_submitted_it(team: Team
         with using(key), open_channel(team.address) as channel:
             assert answer in call(channel, "/paramserver.v1.LoopService/LoadState")[1]
             assert ("belongs to" in call(channel, "/paramserver.v1.LoopService/SaveState")[1]) == (key == bob)
+    with using(alice), open_channel(team.address) as channel:
+        messages = pb.SaveStateRequest(round=7), pb.SaveStateRequest(payload=b"state", last=True)
+        assert [reply.send for reply in LoopServiceStub(channel).SaveState(iter(messages))] == [True]
+    # The same script under another key starts from the beginning.
+    for key, durability in ((bob, "no state is saved yet"), (alice, "the state after step 7 is saved")):
+        server.stub.Stop(pb.StopRequest(job_id=server.status().job_id))
+        with using(key), ps.Client(team.address, DEADLINE_S) as client:
+            client.submit(make_job(task={"use": LOOP_TASK}))
+            assert client.status().durability == durability
 
 
 def test_a_detached_job_is_listed_watched_exported_and_fetched_by_the_same_command(team: Team) -> None:

@@ -163,6 +163,7 @@ class GradientComputation:
         self.job = job
         self.shape = Shape(job)
         self.methods = BUILT_IN
+        self.platform = pb.Platform(arithmetic="simulated")
         self.tables = {"rows": Table(1)} if job.task.options.get("rows") else {}
         self.own: dict[int, dict[str, Array]] = {}
         self._prepared = False

@@ -61,6 +61,9 @@ class Result:
             was changed after about 120 steps.
         best: the validation of the parameters in `theta`, which says what epoch they come from; None without validation
             data.
+        platforms: system, versions and arithmetic of the workers; one entry unless they computed differently.
+        unrepeatable: set if workers computed differently, so that the bits of `theta` cannot be repeated although the
+            mode promises that. It says how they differ, see docs/same-bits.md.
     """
 
     job: Job
@@ -82,6 +85,8 @@ class Result:
     best: Validation | None = None
     timeline: Sequence[Span] = ()
     modes: dict[int, str] = field(default_factory=dict)
+    platforms: list[str] = field(default_factory=list)
+    unrepeatable: str = ""
 
     @property
     def loss(self) -> float | None:
@@ -168,6 +173,8 @@ class Result:
             **({} if self.privacy is None else {"privacy": asdict(self.privacy)}),
             "best": None if self.best is None else self.best.record(),
             "theta_sha256": self.theta_sha256,
+            "platforms": self.platforms,
+            "unrepeatable": self.unrepeatable,
             "scaling": {"file": SCALING, "features": "(x - mean) / deviation"} if is_scaled else None,
             "run": None if self.run is None else str(self.run),
         }
@@ -201,7 +208,7 @@ def read_result(run: Path, job: Job, model: Model) -> Result:
         plain = "status", "reason", "metrics", "steps", "seconds", "theta_sha256", "gradient_counts", "bytes_exchanged"
         return Result(
             **{name: summary[name] for name in plain},
-            cause=summary["cause"],
+            **{name: summary[name] for name in ("cause", "platforms", "unrepeatable") if name in summary},
             job=job,
             run=run,
             theta=theta,

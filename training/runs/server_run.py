@@ -22,6 +22,7 @@ from paramserver.wire.errors import (
     Busy,
     JobFailed,
     JobLost,
+    NotAllowed,
     NotReady,
     NotSaved,
     ParamserverError,
@@ -85,7 +86,7 @@ class ServerRun(TrainingRun):
             if not self._is_submitted or self.directory.path is None:
                 raise
             raise Unreachable(f"{error}; the job continues when the server is back: then {CONTINUE}") from None
-        except (Busy, JobFailed):
+        except (Busy, JobFailed, NotAllowed):
             raise
         except (Terminated, SystemExit) as error:
             error.add_note("the job continues" if self._is_submitted else "the job was not started")

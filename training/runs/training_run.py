@@ -16,7 +16,7 @@ from paramserver.client.local.cluster import START_S, LocalCluster
 from paramserver.client.local.in_process import InProcessClient
 from paramserver.client.local.process import MAX_RESTARTS
 from paramserver.client.privacy import check_accountant
-from paramserver.client.progress.status import mode, step
+from paramserver.client.progress.status import mode, platform_text, step
 from paramserver.client.progress.terminal import Progress, WithNotes
 from paramserver.models.batches import Batch
 from paramserver.models.framework_model import reads_examples
@@ -41,6 +41,7 @@ from paramserver.wire.errors import (
     Busy,
     JobFailed,
     JobLost,
+    NotAllowed,
     NotReady,
     NotSaved,
     ParamserverError,
@@ -99,7 +100,7 @@ class TrainingRun:
             if self.directory.path is not None and self._is_submitted:
                 error.add_note(f"to continue the run in {self.directory.path}, {CONTINUE}")
         elif isinstance(error, ParamserverError):
-            if self._is_over or (self._is_submitted and isinstance(error, Unreachable | Busy | JobLost)):
+            if self._is_over or (self._is_submitted and isinstance(error, Unreachable | Busy | JobLost | NotAllowed)):
                 self._record("interrupted", str(error))
             elif self.begun or isinstance(error, JobFailed):
                 self._record("failed", str(error))
@@ -313,6 +314,10 @@ class TrainingRun:
                     log.warning("worker %s takes no part: %s", worker.name, worker.failure)
             for warning in (*status.refusals, *status.fallbacks):
                 warn_once(log, warning)
+            if status.unrepeatable and not result.unrepeatable:
+                log.warning("%s", status.unrepeatable)
+            platforms = [f"{platform_text(each)}; arithmetic {each.arithmetic}" for each in status.platforms]
+            self._update(platforms=platforms, unrepeatable=status.unrepeatable)
             # Keep the maximum, because the status no longer counts the bytes of workers that have left.
             self._update(bytes_exchanged=max(result.bytes_exchanged, status.bytes_received + status.bytes_sent))
             if (present := mode(status)) not in ("", [*result.modes.values()][-1]):

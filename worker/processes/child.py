@@ -77,6 +77,8 @@ class Callee:
         if call.method == "shard_stats":
             message, moments = computation.shard_stats(*call.arguments)
             return message.SerializeToString(), moments
+        if call.method == "platform":
+            return computation.platform.SerializeToString()
         found = getattr(computation, call.method)
         return found(*call.arguments) if callable(found) else found
 

@@ -206,6 +206,10 @@ class _RemoteComputation(GradientComputation):
     def tables(self) -> dict[str, Table]:
         return dict(self.call(0, "loading the model", "tables"))
 
+    @cached_property
+    def platform(self) -> pb.Platform:
+        return pb.Platform.FromString(self.call(0, "loading the model", "platform"))
+
     def shard_stats(self, shard: int) -> tuple[pb.ShardStats, Moments | None]:
         stats, moments = self.call(shard, f"reading shard {shard}", "shard_stats", shard)
         return pb.ShardStats.FromString(stats), moments

@@ -52,11 +52,12 @@ class ReplicaSession(WorkerSession):
     Args:
         job: the job that this process would submit. It takes part in no other.
         layout: the tensors of the vector.
+        platform: how the loop computes.
     """
 
-    def __init__(self, name: str, job: Job, layout: Layout, transport: str) -> None:
+    def __init__(self, name: str, job: Job, layout: Layout, platform: pb.Platform, transport: str) -> None:
         self.events: queue.SimpleQueue[Event] = queue.SimpleQueue()
-        identity, runner = Identity(name, features=(*FEATURES, LOOP)), _Runner(job, layout)
+        identity, runner = Identity(name, features=(*FEATURES, LOOP)), _Runner(job, layout, platform)
         super().__init__(identity, compute=self._hand_over, on_end=self.events.put, transport=transport, runner=runner)
         #: The round in which the loop is; None until it has a state. Only the loop's thread writes it.
         self.round: int | None = None
@@ -112,22 +113,22 @@ class ReplicaSession(WorkerSession):
 
 
 class _Runner(Runner):
-    def __init__(self, job: Job, layout: Layout) -> None:
+    def __init__(self, job: Job, layout: Layout, platform: pb.Platform) -> None:
         super().__init__()
-        self._job, self._layout = job, layout
+        self._job, self._layout, self._platform = job, layout, platform
 
     def begin_job(self, job: Job, _access: Access) -> GradientComputation:
         if not job.is_loop or job.loop_name != self._job.loop_name:
             raise JobError("this process runs the training loop of another script")
-        return _NoComputation(job, self._layout)
+        return _NoComputation(job, self._layout, self._platform)
 
 
 class _NoComputation(GradientComputation):
     """Answers the questions at the start of a job. The model and the data belong to the loop."""
 
-    def __init__(self, job: Job, layout: Layout) -> None:
+    def __init__(self, job: Job, layout: Layout, platform: pb.Platform) -> None:
         super().__init__(job)
-        self._layout, self.tables = layout, {}
+        self._layout, self.tables, self.platform = layout, {}, platform
 
     def shard_stats(self, shard: int) -> tuple[pb.ShardStats, Moments | None]:
         return pb.ShardStats(shard=shard, rows=ROWS, features=1), None

@@ -1,0 +1,53 @@
+"""The platforms on which a job was computed. If their arithmetic differs, nobody can repeat the bits of θ."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple, Self
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.schema import Job
+from paramserver.wire.security.printable import printable
+
+#: Limits for what workers report: platforms per job, and characters per field.
+MOST_PLATFORMS, LONGEST_TEXT = 8, 200
+
+
+class Platform(NamedTuple):
+    """See the message `Platform`."""
+
+    system: str
+    versions: str
+    arithmetic: str
+    #: The first worker that has reported it.
+    worker: str
+
+    @classmethod
+    def of(cls, message: pb.Platform, worker: str) -> Self:
+        """Return what a worker has reported, short and printable."""
+        fields = message.system, message.versions, message.arithmetic, worker
+        return cls(*(printable(field[:LONGEST_TEXT]) for field in fields))
+
+    def to_proto(self) -> pb.Platform:
+        """Return the message."""
+        return pb.Platform(system=self.system, versions=self.versions, arithmetic=self.arithmetic)
+
+
+def with_platform(known: Sequence[Platform], new: Platform) -> Sequence[Platform]:
+    """Return one platform for each arithmetic; the same object if `new` adds nothing."""
+    is_new = new.arithmetic and all(each.arithmetic != new.arithmetic for each in known)
+    return (*known, new) if is_new and len(known) < MOST_PLATFORMS else known
+
+
+def why_unrepeatable(platforms: Sequence[Platform], job: Job) -> str:
+    """Explain that workers compute differently; empty if they do not, or if the bits depend on timing anyway."""
+    if len(platforms) < 2 or job.train.mode != "sync" or job.train.backup_workers:
+        return ""
+    first, second = platforms[:2]
+    is_described_alike = first[:2] == second[:2]
+    other = "the same, but another processor or other settings" if is_described_alike else "; ".join(second[:2])
+    return (
+        f"workers compute differently, so the result cannot be repeated bit for bit: {first.worker} has "
+        f"({'; '.join(first[:2])}), and {second.worker} has ({other}). This affects only rounding. "
+        "docs/same-bits.md shows how to make them agree"
+    )

@@ -1,0 +1,96 @@
+"""PyTorch and JAX add their own arithmetic to a worker's hash, and a GPU gets deterministic algorithms."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import numpy as np
+import pytest
+
+pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
+
+import torch
+
+import paramserver as ps
+from paramserver.frameworks.pytorch import module as torch_module
+from paramserver.frameworks.pytorch.arithmetic import ask_for_determinism, sample
+from paramserver.worker.arithmetic import describe_platform
+
+CPU = torch.device("cpu")
+X, Y = np.ones((8, 3), np.float32), np.ones((8, 1), np.float32)
+
+PRINT_HASH = """
+import torch
+from paramserver.frameworks.pytorch.arithmetic import sample
+from paramserver.worker.arithmetic import describe_platform
+print(describe_platform().arithmetic, describe_platform(sample(torch.device("cpu"))).arithmetic)
+"""
+
+
+@pytest.fixture
+def _restored_settings(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(os, "environ", {})
+    monkeypatch.setattr(torch.backends.cudnn, "benchmark", True)
+    yield
+    torch.use_deterministic_algorithms(False)
+    torch.utils.deterministic.fill_uninitialized_memory = True
+
+
+@pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="needs a processor with AVX2")
+def test_other_kernels_of_pytorch_change_the_hash_although_numpy_is_the_same() -> None:
+    environment = os.environ | {"ATEN_CPU_CAPABILITY": "default"}
+    said = subprocess.run([sys.executable, "-c", PRINT_HASH], env=environment, capture_output=True, check=True)
+    of_numpy, of_torch = said.stdout.decode().split()
+    assert of_numpy == describe_platform().arithmetic
+    assert of_torch != describe_platform(sample(CPU)).arithmetic
+
+
+def test_the_sample_depends_on_no_setting_of_the_script_and_changes_none() -> None:
+    plain, threads, state = sample(CPU).values, torch.get_num_threads(), torch.get_rng_state()
+    torch.set_num_threads(3)
+    try:
+        with torch.autocast("cpu"):
+            assert sample(CPU).values.tobytes() == plain.tobytes()
+        assert torch.get_num_threads() == 3
+    finally:
+        torch.set_num_threads(threads)
+    assert torch.equal(torch.get_rng_state(), state)
+
+
+def test_a_result_names_the_framework() -> None:
+    result = ps.train(torch.nn.Linear(3, 1), (X, Y), loss=torch.nn.MSELoss(), steps=2, workers=0)
+    assert [f"torch {torch.__version__} on " in each for each in result.platforms] == [True]
+    jax = pytest.importorskip("jax")
+    from paramserver.jax import train
+
+    result = train(lambda w, x, y: ((x @ w - y) ** 2).mean(), np.zeros((3, 1), np.float32), (X, Y), steps=2, workers=0)
+    assert [f"jax {jax.__version__} on cpu" in each for each in result.platforms] == [True]
+
+
+@pytest.mark.usefixtures("_restored_settings")
+def test_only_a_gpu_changes_the_settings_of_pytorch() -> None:
+    ask_for_determinism(CPU)
+    assert not torch.are_deterministic_algorithms_enabled()
+    ask_for_determinism(torch.device("cuda"))
+    assert torch.are_deterministic_algorithms_enabled()
+    assert torch.is_deterministic_algorithms_warn_only_enabled()
+    assert (torch.backends.cudnn.benchmark, os.environ) == (False, {"CUBLAS_WORKSPACE_CONFIG": ":4096:8"})
+
+
+def test_modules_and_loops_ask_for_determinism_unless_local_steps_give_it_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    import paramserver.torch
+
+    asked: list[object] = []
+    for owner in (torch_module, paramserver.torch):
+        monkeypatch.setattr(owner, "ask_for_determinism", asked.append)
+    net = torch.nn.Linear(3, 1)
+    for local_steps in (1, 5):
+        assert not [
+            *paramserver.torch.join(net, torch.optim.SGD(net.parameters(), 0.1), local_steps=local_steps).epochs(0)
+        ]
+        assert asked == [CPU]
+    ps.train(net, (X, Y), loss=torch.nn.MSELoss(), steps=2, workers=0)
+    assert asked[1:2] == [CPU]
