@@ -33,13 +33,14 @@ def test_the_workers_of_a_server_are_measured_but_no_running_job_is_disturbed() 
         assert f"Use the server's 2 workers:\n\n    paramserver train JOB.toml --server {cluster.address}" in text
         assert client.status().state == "stopped"
 
-        theirs = client.submit(job)
-        with pytest.raises(ps.Busy, match=f"runs job {theirs} of .*: repeat this when the job has ended"):
+        theirs = client.submit(job, name="theirs")
+        with pytest.raises(ps.Busy, match=r"runs job theirs of .*: repeat this when the job has ended"):
             ps.plan(job, server=cluster.address)
         # The job of somebody else may begin between two trials.
-        with pytest.raises(ps.Busy, match=theirs):
+        with pytest.raises(ps.Busy, match=r"job theirs of .* is running"):
             trials.on_server(job, 2, 0.1, cluster.address)
         status = client.status()
+        assert not status.waiting_jobs
         assert (status.job_id, status.state in ("statistics", "initialise", "train")) == (theirs, True)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import os
 import signal
 import sys
@@ -399,7 +400,7 @@ def test_a_client_that_gives_up_stops_the_job_that_it_has_submitted(control: tup
         train(changed(data={"test": ""}), server=address, run=tmp_path / "run", progress=interrupt)
     note, how = caught.value.__notes__
     assert how.endswith("run the same command again")
-    assert f"the job was stopped; fetch its last parameters with: paramserver export --server {address}" in note
+    assert re.search(rf"was stopped; fetch its last parameters with: paramserver export \w+ --server {address}", note)
     assert service.requests[-1].reason == f"stopped by {user_and_host()} with Ctrl-C"
     assert json.loads((tmp_path / "run" / "result.json").read_text())["status"] == "interrupted"
 
