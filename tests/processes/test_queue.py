@@ -162,7 +162,7 @@ def test_the_state_of_a_loop_belongs_to_the_key_that_has_submitted_it(team: Team
     server = team.serve()
     alice, bob = (add(server, name, "member") for name in ("alice", "bob"))
     with using(alice), ps.Client(team.address, DEADLINE_S) as client:
-        client.submit(make_job(task={"use": LOOP_TASK}))
+        client.submit(make_job(task={"use": LOOP_TASK}, server={"durability": "none"}))
     for key, answer in ((alice, "no state is saved"), (bob, "belongs to the key alice")):
         with using(key), open_channel(team.address) as channel:
             assert answer in call(channel, "/paramserver.v1.LoopService/LoadState")[1]
@@ -174,7 +174,7 @@ def test_the_state_of_a_loop_belongs_to_the_key_that_has_submitted_it(team: Team
     for key, durability in ((bob, "no state is saved yet"), (alice, "the state after step 7 is saved")):
         server.stub.Stop(pb.StopRequest(job_id=server.status().job_id))
         with using(key), ps.Client(team.address, DEADLINE_S) as client:
-            client.submit(make_job(task={"use": LOOP_TASK}))
+            client.submit(make_job(task={"use": LOOP_TASK}, server={"durability": "none"}))
             assert client.status().durability == durability
 
 
