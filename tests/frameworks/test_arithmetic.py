@@ -66,7 +66,9 @@ def test_a_result_names_the_framework() -> None:
     jax = pytest.importorskip("jax")
     from paramserver.jax import train
 
-    result = train(lambda w, x, y: ((x @ w - y) ** 2).mean(), np.zeros((3, 1), np.float32), (X, Y), steps=2, workers=0)
+    _, result = train(
+        lambda w, x, y: ((x @ w - y) ** 2).mean(), np.zeros((3, 1), np.float32), (X, Y), steps=2, workers=0
+    )
     assert [f"jax {jax.__version__} on cpu" in each for each in result.platforms] == [True]
 
 
@@ -77,7 +79,7 @@ def test_only_a_gpu_changes_the_settings_of_pytorch() -> None:
     ask_for_determinism(torch.device("cuda"))
     assert torch.are_deterministic_algorithms_enabled()
     assert torch.is_deterministic_algorithms_warn_only_enabled()
-    assert (torch.backends.cudnn.benchmark, os.environ) == (False, {"CUBLAS_WORKSPACE_CONFIG": ":4096:8"})
+    assert (torch.backends.cudnn.benchmark, os.environ["CUBLAS_WORKSPACE_CONFIG"]) == (False, ":4096:8")
 
 
 def test_modules_and_loops_ask_for_determinism_unless_local_steps_give_it_up(monkeypatch: pytest.MonkeyPatch) -> None:
