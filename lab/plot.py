@@ -5,11 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
-from paramserver.server.controller.timeline import Span
 from paramserver.training.results.loss_plot import GREY, colours_of, draw_losses
-from paramserver.training.results.result import Result
+from paramserver.training.results.result import Result, read_without_model
 from paramserver.training.results.timeline import (
     begin,
     busy_shares,
@@ -21,6 +20,7 @@ from paramserver.training.results.timeline import (
 from paramserver.wire.errors import RequestError
 
 if TYPE_CHECKING:
+    from matplotlib.artist import Artist
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
@@ -30,27 +30,37 @@ _MOST_WORKERS = 16
 #: Sizes in inches.
 _WIDTH, _ROW, _PANEL, _LOSSES = 7.5, 0.18, 0.5, 2.4
 
+_DEAD: dict[str, Any] = {"color": "black", "linewidth": 1.5, "marker": "X", "markersize": 7, "markeredgewidth": 0}
+
+#: A result, or the directory of a run.
+Drawable: TypeAlias = Result | str | Path
+
 
 def plot(
-    *results: Result | Mapping[str, Result],
+    *results: Drawable | Sequence[Drawable] | Mapping[str, Drawable],
     file: str | Path | None = None,
     window: tuple[float, float] | None = None,
 ) -> Figure:
     """Draw which worker computed when, and the losses over time; return the matplotlib figure.
 
         ps.plot({"sync": one, "async": other}, file="who-waits.png")
+        ps.plot("runs/digits")
 
-    Each bar is a gradient that a worker computed; in the gaps it waited. Results of runs without worker processes have
-    no bars, only losses. This needs matplotlib: `pip install 'paramserver[plot]'`.
+    Each bar is a gradient that a worker computed; in the gaps it waited. A cross marks the death of a worker, and a
+    black line shows how long it was dead. Runs without worker processes have no bars, only losses.
+
+    This needs matplotlib: `pip install 'paramserver[plot]'`.
 
     Args:
-        results: the results to compare. A dictionary gives them names; otherwise they are named after their modes.
+        results: the results or run directories to compare, also in a list. A dictionary gives them names. Otherwise, a
+            result is named after its mode, and a run after its directory. No code is loaded from a directory.
         file: where to write the picture: a name that ends with `.png`, `.svg`, `.pdf` or another matplotlib format.
         window: the time that the bars show, such as `(10, 20)`, in seconds since training began. By default, they show
             the start of training, and only as much of it as keeps single steps distinguishable.
 
     Raises:
-        RequestError: if matplotlib is missing or does not know the format, or an argument is invalid.
+        RequestError: if matplotlib is missing or does not know the format, an argument is invalid, or a directory has
+            no run that has ended.
     """
     named = _named(results)
     if window is not None and not 0 <= window[0] < window[1] < math.inf:
@@ -60,7 +70,7 @@ def plot(
     except ImportError:
         raise RequestError("plot() needs matplotlib, which is missing: pip install 'paramserver[plot]'") from None
     recorded = {name: result for name, result in named.items() if result.timeline}
-    rows = [min(len(steps_by_worker(result.timeline)), _MOST_WORKERS) for result in recorded.values()]
+    rows = [min(len(steps_by_worker(result.timeline, result.deaths)), _MOST_WORKERS) for result in recorded.values()]
     heights = [*(_PANEL + _ROW * count for count in rows), _LOSSES]
     figure = pyplot.figure(figsize=(_WIDTH, sum(heights)), layout="constrained")
     try:
@@ -77,22 +87,38 @@ def plot(
     return figure
 
 
-def _named(results: Sequence[Result | Mapping[str, Result]]) -> dict[str, Result]:
-    """Return the results by name; a result without a name is named after its mode."""
-    found: list[tuple[str, Any]] = []
-    for each in results:
-        found += each.items() if isinstance(each, Mapping) else [("", each)]
-    wrong = [type(result).__name__ for _, result in found if not isinstance(result, Result)]
-    if wrong or not found:
-        raise RequestError(
-            f"plot() got {wrong[0] if wrong else 'nothing'}; results of trainings are expected, as in plot(result) or "
-            'plot({"first": one, "second": other})'
-        )
-    names = [str(name) or ", then ".join(result.modes.values()) for name, result in found]
+def _named(arguments: Sequence[object]) -> dict[str, Result]:
+    """Return the results by name, and read those that are given as directories."""
+    given: list[tuple[object, object]] = []
+    for each in arguments:
+        if isinstance(each, Mapping):
+            given += each.items()
+        else:
+            given += [("", one) for one in (each if isinstance(each, list | tuple) else [each])]
+    if not given:
+        raise _unexpected("nothing")
+    names, results = [], []
+    for name, each in given:
+        if isinstance(each, Result):
+            names.append(str(name) or ", then ".join(each.modes.values()))
+            results.append(each)
+        elif isinstance(each, str | Path):
+            run = Path(each).expanduser()
+            names.append(str(name) or run.resolve().name)
+            results.append(read_without_model(run))
+        else:
+            raise _unexpected(type(each).__name__)
     return {
         name if names.count(name) == 1 else f"{name} {names[:number].count(name) + 1}": result
-        for number, (name, (_, result)) in enumerate(zip(names, found, strict=True))
+        for number, (name, result) in enumerate(zip(names, results, strict=True))
     }
+
+
+def _unexpected(what: str) -> RequestError:
+    return RequestError(
+        f"plot() got {what}; results of trainings or run directories are expected, as in plot(result) or "
+        'plot({"first": result, "second": "runs/digits"})'
+    )
 
 
 def _write(figure: Figure, file: Path) -> None:
@@ -115,6 +141,7 @@ def _draw_timelines(
     window: tuple[float, float] | None,
 ) -> None:
     """Draw a panel for each result, all with the same scale."""
+    from matplotlib.lines import Line2D
     from matplotlib.patches import Patch
 
     seconds = min(readable_seconds(result.timeline) for result in named.values())
@@ -124,43 +151,54 @@ def _draw_timelines(
         seconds_in_all = max(result.seconds, *(span.end for span in result.timeline))
         title = f"{name}: {sum(result.gradient_counts.values())} gradients in {short_seconds(seconds_in_all)}"
         title += f" ({result.optimizer})"
-        _draw_workers(axes, result.timeline, colours[name], title)
+        _draw_workers(axes, result, colours[name], title)
     if len({axes.get_xlim() for axes in panels}) == 1:
         for axes in panels[:-1]:
             axes.tick_params(labelbottom=False)
     panels[-1].set_xlabel("seconds")
     meanings = {
         "computes a gradient": _counted(GREY),
-        "waits or is away": {"facecolor": "white", "edgecolor": GREY},
+        "waits": {"facecolor": "white", "edgecolor": GREY},
     }
     if any(bars.get_hatch() for axes in panels for bars in axes.collections):
         meanings["computes a gradient that does not count"] = _lost(GREY)
-    handles = [Patch(label=label, linewidth=0.6, **style) for label, style in meanings.items()]
-    panels[0].figure.legend(handles=handles, loc="outside upper left", ncols=3, frameon=False, fontsize=9)
+    handles: list[Artist] = [Patch(label=label, linewidth=0.6, **style) for label, style in meanings.items()]
+    if any(axes.lines for axes in panels):
+        handles.append(Line2D([], [], label="is dead", **_DEAD))
+    panels[0].figure.legend(handles=handles, loc="outside upper left", ncols=4, frameon=False, fontsize=9)
 
 
-def _draw_workers(axes: Axes, timeline: Sequence[Span], colour: str, title: str) -> None:
-    """Draw a row for each worker: its steps within the limits of the axes, and how much of that time it was busy."""
+def _draw_workers(axes: Axes, result: Result, colour: str, title: str) -> None:
+    """Draw a row for each worker: its steps and deaths within the limits of the axes, and how busy it was."""
     start, end = axes.get_xlim()
-    workers, shares = steps_by_worker(timeline), busy_shares(timeline, (start, end))
+    workers, shares = steps_by_worker(result.timeline, result.deaths), busy_shares(result.timeline, (start, end))
     shown = list(workers)
     if len(workers) > _MOST_WORKERS:
         slowest = sorted(workers, key=lambda name: mean_seconds(workers[name]))[-_MOST_WORKERS:]
         shown = [name for name in workers if name in slowest]
         title += f"; the {_MOST_WORKERS} slowest of {len(workers)} workers"
+    # The bars may end before the first death.
+    if result.deaths:
+        first, more = result.deaths[0], len(result.deaths) - 1
+        title += f"; {first.worker} died at {short_seconds(first.start)}"
+        title += f", and {more} more {'death' if more == 1 else 'deaths'} followed" if more else ""
     for row, name in enumerate(shown):
         steps = [span for span in workers[name] if span.end > start and span.start < end]
         for lost, style in ((False, _counted(colour)), (True, _lost(colour))):
             bars = [(span.start, span.end - span.start) for span in steps if span.lost == lost]
             if bars:
                 axes.broken_barh(bars, (row - 0.4, 0.8), linewidth=0.6, **style)
-        share = f"{shares[name]:.0%} busy"
+        for death in result.deaths:
+            if death.worker == name and death.end > start and death.start < end:
+                cross = [0] if death.start >= start else []
+                axes.plot([max(death.start, start), min(death.end, end)], [row, row], markevery=cross, **_DEAD)
+        share = f"{shares.get(name, 0):.0%} busy"
         axes.text(1.01, row, share, transform=axes.get_yaxis_transform(), va="center", fontsize=8)
     axes.set_yticks(range(len(shown)), shown, fontsize=8)
     axes.set_ylim(len(shown) - 0.5, -0.5)
     axes.tick_params(axis="y", left=False)
     axes.spines[["top", "right", "left"]].set_visible(False)
-    axes.set_title(title, fontsize=10, loc="left")
+    axes.set_title(title, fontsize=10, loc="left", wrap=True)
 
 
 def _counted(colour: str) -> dict[str, Any]:

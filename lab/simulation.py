@@ -219,7 +219,7 @@ class SimulatedClient(InProcessClient):
         """Wait for the time limit, then tell the server that the time is up."""
         # A push that arrives exactly at the limit still counts.
         await self._time.sleep(math.nextafter(seconds, math.inf))
-        self._training.feed(ev.Tick())
+        self._training.tick()
         self._training.stop()
 
     def _moment(self) -> Moment:
@@ -264,10 +264,7 @@ class SimulatedClient(InProcessClient):
         for number in itertools.count(1):
             # A push that arrives at the same time comes first.
             await self._time.until(math.nextafter(number * CHECK_EVERY_S, math.inf), is_background=True)
-            # The heartbeats of the sessions follow the real clock.
-            for name in training.sessions:
-                training.feed(ev.Heartbeat(name))
-            training.feed(ev.Tick())
+            training.tick()
             if training.run.engine.ended:
                 return
 

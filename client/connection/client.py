@@ -23,7 +23,7 @@ from paramserver.client.defaults import complete
 from paramserver.client.evaluate import evaluate, in_data_units, open_test, returns_best
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.user_code import check_may_start
-from paramserver.server.controller.timeline import Span
+from paramserver.server.controller.timeline import Death, Span
 from paramserver.server.storage.repartition import repartition
 from paramserver.server.storage.run_state import newest_snapshots
 from paramserver.server.storage.snapshot_transfer import chunks
@@ -546,6 +546,16 @@ class Client(AbstractContextManager["Client"]):
         return [
             Span(names[each.worker], each.shard, each.step, each.start, each.end, each.lost) for each in reply.spans
         ]
+
+    def deaths(self) -> list[Death]:
+        """Return which workers were dead during training, and when, in order.
+
+        Raises:
+            NotReady: if no job was submitted.
+        """
+        request = pb.TimelineRequest(job_id=self._job_id, max_spans=1)
+        reply = self._retry(self.absent_s).call(lambda _: self._control.Timeline(request))
+        return [Death(each.worker, each.start, each.end) for each in reply.deaths]
 
     def overview(self, max_spans: int, max_points: int) -> tuple[Status, pb.TimelineResponse]:
         """Return the status without the dataset statistics, and the newest spans and the loss curve of its job.

@@ -25,7 +25,7 @@ from paramserver.client.local.speed import Speed
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import method_loader
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.timeline import Span
+from paramserver.server.controller.timeline import Death, Span
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_session import Session
@@ -135,6 +135,13 @@ class Training:
         """Let the controller handle an event without interruption."""
         with self.guard:
             self.run.feed(event)
+
+    def tick(self) -> None:
+        """Let the server check its deadlines."""
+        # Workers in this process are alive, but their heartbeats do not keep up with a simulated clock.
+        for name in self.sessions:
+            self.feed(ev.Heartbeat(name))
+        self.feed(ev.Tick())
 
     def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
         """Handle a message of a worker."""
@@ -296,6 +303,10 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         """Return nothing: the only worker never waits."""
         return []
 
+    def deaths(self) -> list[Death]:
+        """Return which workers were dead, and when, see `Client.deaths`. Only simulated workers can die."""
+        return self._training.run.timeline.deaths(self._training.run.engine.train_started)
+
     def _train_until_news(self) -> None:
         _run(self._loop, self._news(), self._training.guard)
         if self._state is not None:
@@ -316,7 +327,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
             self._first_step = steps, now
         # Other deadlines do not apply: a debugger may stop the only worker for hours.
         if limit_s and training.run.clock() >= engine.train_started + limit_s:
-            training.feed(ev.Tick())
+            training.tick()
         trial_s = SEARCH_TRIAL_S if training.run.job.optimizer.searches else TRIAL_S
         # The trial of a continued job must not end while the worker reads its data.
         if self._is_trial and self._begun[0] and not self._first_step[0]:

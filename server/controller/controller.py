@@ -375,18 +375,34 @@ class Controller:
             case ev.Left(worker):
                 # A worker that rejoins under the same name will pull again.
                 self._pulls.discard(worker)
-                self._do(self._handle(event))
+                self._do(self._worker_left(event))
+            case ev.Joined():
+                self._do(self._worker_joined(event))
             case ev.Tick():
                 self._do(self._tick())
             case _:
                 self._do(self._handle(event))
+
+    def _worker_joined(self, event: ev.Joined) -> Action[None]:
+        yield from self._handle(event)
+        self.timeline.alive(event.worker, self._now)
+
+    def _worker_left(self, event: ev.Left) -> Action[None]:
+        took_part = event.worker in self.engine.workers and not self.engine.ended
+        yield from self._handle(event)
+        if event.died and took_part:
+            self.timeline.died(event.worker, self._now)
 
     def _tick(self) -> Action[None]:
         """Let the engine check its deadlines, and log the workers whose leases expire."""
         alive = [(name, worker) for name, worker in self.engine.workers.items() if worker.alive]
         yield from self._handle(ev.Tick())
         for name, worker in alive:
-            if not worker.alive and (session := self.sessions.get(name)) and session.presence is not None:
+            if worker.alive:
+                self.timeline.alive(name, self._now)
+                continue
+            self.timeline.died(name, self._now)
+            if (session := self.sessions.get(name)) and session.presence is not None:
                 session.presence.fell_silent(self._now - worker.last_seen)
 
     def _decide(self, complete: Sequence[Received], pull: bool) -> Action[None]:

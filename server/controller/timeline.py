@@ -1,7 +1,8 @@
-"""Records which worker computed which step, from the assignment until the gradient arrives."""
+"""Records which worker computed which step, from the assignment until the gradient arrives, and who died."""
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from itertools import islice
 from typing import NamedTuple
@@ -10,6 +11,9 @@ from paramserver.server.engine import events as ev
 
 #: Number of recent steps that are kept. They take 3 MB.
 KEPT = 20_000
+
+#: Number of recent deaths that are kept.
+KEPT_DEATHS = 1000
 
 
 class Span(NamedTuple):
@@ -27,18 +31,35 @@ class Span(NamedTuple):
     lost: bool = False
 
 
+class Death(NamedTuple):
+    """A worker was dead from `start` to `end`, in seconds. `end` is infinite if the worker has not returned.
+
+    A worker counts as dead once its connection has broken, or it has been silent for too long.
+    """
+
+    worker: str
+    start: float
+    end: float = math.inf
+
+
 class Timeline:
-    """Records the newest steps of a job."""
+    """Records the newest steps of a job, and the newest deaths of its workers."""
 
     def __init__(self) -> None:
         self._spans: deque[Span] = deque(maxlen=KEPT)
         #: For each busy worker: when it began its current step, and its unfinished (shard, step) pairs.
         self._busy: dict[str, tuple[float, list[tuple[int, int]]]] = {}
+        #: Deaths of workers that have returned.
+        self._deaths: deque[Death] = deque(maxlen=KEPT_DEATHS)
+        #: When each worker died that has not returned, oldest first.
+        self._dead: dict[str, float] = {}
 
     def granted(self, grant: ev.Grant, now: float) -> None:
         """Record that a worker gets work."""
         steps = [(each.shard, each.step) for each in grant.assignments if each.kind == ev.Kind.GRADIENT]
         self._busy[grant.worker] = now, steps
+        if self._dead:
+            self.alive(grant.worker, now)
 
     def ended(self, worker: str, shard: int, step: int, now: float, lost: bool = False, count: int = 1) -> None:
         """Record that the gradient of a step has arrived; `lost` means that it was refused.
@@ -62,6 +83,17 @@ class Timeline:
             since = now
         self._busy[worker] = since, [each for each in steps if each[0] != shard]
 
+    def died(self, worker: str, now: float) -> None:
+        """Record that a worker is dead, unless that is known."""
+        self._dead.setdefault(worker, now)
+        if len(self._dead) > KEPT_DEATHS:
+            del self._dead[next(iter(self._dead))]
+
+    def alive(self, worker: str, now: float) -> None:
+        """Record that a worker is alive. If it was dead, it has returned."""
+        if worker in self._dead:
+            self._deaths.append(Death(worker, self._dead.pop(worker), now))
+
     def stopped(self, now: float) -> None:
         """Record that the job has ended while some workers still compute."""
         for worker, (since, steps) in self._busy.items():
@@ -74,6 +106,15 @@ class Timeline:
         newest = reversed([*islice(reversed(self._spans), most)])
         return [
             Span(name, shard, step, began - start, end - start, lost) for name, shard, step, began, end, lost in newest
+        ]
+
+    def deaths(self, start: float) -> list[Death]:
+        """Return the deaths that lasted beyond `start`, in order, with times relative to `start`."""
+        deaths = [*self._deaths, *(Death(name, died) for name, died in self._dead.items())]
+        return [
+            Death(name, max(0.0, died - start), returned - start)
+            for name, died, returned in sorted(deaths, key=lambda death: death.start)
+            if returned > start
         ]
 
     def unfinished(self, start: float, now: float) -> list[Span]:

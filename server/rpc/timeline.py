@@ -27,6 +27,7 @@ def describe_timeline(run: Controller, request: pb.TimelineRequest) -> pb.Timeli
     if not run.engine.ended:
         reply.unfinished.extend(messages(run.timeline.unfinished(began, run.clock())))
     reply.workers.extend(numbers)
+    reply.deaths.extend(pb.Death(worker=name, start=start, end=end) for name, start, end in run.timeline.deaths(began))
     if most := min(request.max_points, POINTS_PER_REPLY):
         reply.steps[:], reply.losses[:] = run.history.curve(most)
         reply.validations.extend(run.history.some_validations(most))

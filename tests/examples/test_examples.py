@@ -19,6 +19,7 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
+import paramserver as ps
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import load_model
 from paramserver.tabular.readers.formats import open_source
@@ -60,6 +61,9 @@ def test_a_model_of_ones_own_on_tables_finds_the_columns_that_tell_something(tmp
     # Eight cities, three devices and eight hours, most of which tell nothing.
     assert theta["w.keys"].shape == (19,)
     assert 5 <= (theta["w.rows"] == 0).sum() <= 13
+    workers, losses = ps.plot(tmp_path / "run", file=tmp_path / "run.svg").axes
+    assert workers.get_title(loc="left").startswith(f"run: {sum(found['gradient_counts'].values())} gradients")
+    assert losses.lines[0].get_ydata()[-1] == found["loss"]
 
 
 def test_the_modes_are_drawn(tmp_path: Path) -> None:

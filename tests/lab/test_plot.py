@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import math
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,6 +18,9 @@ from matplotlib import pyplot
 from matplotlib.colors import to_hex
 
 import paramserver as ps
+from paramserver.training.directory.run_directory import RunDirectory
+from paramserver.wire.system.processes import kill
+from tests.processes.gate import Gate, slow_model
 
 X = np.random.default_rng(0).normal(size=(400, 5))
 DATA = X, X @ np.arange(5.0)
@@ -64,7 +70,7 @@ def test_there_is_a_bar_for_each_step_and_a_line_for_each_loss() -> None:
         "100% busy",
         "w0",
         "w2",
-        "waits or is away",
+        "computes a gradient\nwaits\n",
         "validation",
     ):
         assert expected in shown
@@ -103,6 +109,96 @@ def test_a_step_that_did_not_count_is_hatched() -> None:
     assert {to_hex(each.get_facecolor()[0]) for each in hatched} == {"#ffffff"}
     assert "does not count" in texts(figure)
     assert "does not count" not in texts(ps.plot(simulate()))
+
+
+def deaths(axes: Any) -> list[tuple[int, float, float]]:
+    """Row, start and end of each line that shows a dead worker."""
+    return [(line.get_ydata()[0], *line.get_xdata()) for line in axes.lines]
+
+
+def test_a_dead_worker_has_a_line_and_a_waiting_one_has_none() -> None:
+    # w2 dies while it waits for w1, so it loses no step.
+    result = simulate([1, ps.SimulatedWorker(4, away=[(6, 10)]), ps.SimulatedWorker(1, away=[(2, math.inf)])])
+    assert list(result.deaths) == [("w2", 2, math.inf), ("w1", 6, 10)]
+    figure = ps.plot(result, window=(0, 20))
+    assert deaths(figure.axes[0]) == [(1, 6, 10), (2, 2, 20)]
+    assert "is dead" in texts(figure)
+    assert "w2 died at 2 s, and 1 more death followed" in texts(figure)
+    assert deaths(ps.plot(result, window=(12, 20)).axes[0]) == [(2, 12, 20)]
+    calm = texts(ps.plot(simulate()))
+    assert "dead" not in calm
+    assert "died" not in calm
+
+
+def test_a_slow_simulated_worker_is_not_dead_when_the_time_is_up() -> None:
+    assert not simulate([1, 1, 20], mode="async", validation=0.2, max_seconds=39).deaths
+
+
+def test_a_worker_that_died_before_its_first_step_has_a_row() -> None:
+    result = simulate([1, 1, 1, ps.SimulatedWorker(1, away=[(5, math.inf)])])
+    assert "w3" not in {span.worker for span in result.timeline}
+    assert deaths(ps.plot(result, window=(0, 20)).axes[0]) == [(3, 5, 20)]
+
+
+def test_a_run_directory_is_drawn_like_its_result_without_loading_code(tmp_path: Path) -> None:
+    result = simulate([1, ps.SimulatedWorker(4, away=[(6, 10), (15, math.inf)]), 1], validation=0.2)
+    run = tmp_path / "lab"
+    with RunDirectory(run) as directory:
+        directory.begin(result.job, tmp_path, 3)
+        directory.append(result.history, result.validations)
+        directory.finish({}, result.summary(), result.timeline, result.deaths)
+    (run / "model.py").write_text("raise SystemExit('the code was loaded')")
+    job = json.loads((run / "job.json").read_text())
+    job["task"]["use"] = f"{(run / 'model.py').as_posix()}:Model"
+    (run / "job.json").write_text(json.dumps(job))
+
+    figure = ps.plot([result, run], {"named": str(run)})
+    own, *read, below = figure.axes
+    assert [axes.get_title(loc="left").partition(":")[0] for axes in (own, *read)] == ["sync", "lab", "named"]
+    for axes in read:
+        assert axes.get_title(loc="left").partition(":")[2] == own.get_title(loc="left").partition(":")[2]
+        assert np.array(bars(axes)) == pytest.approx(np.array(bars(own)))
+        assert deaths(axes) == deaths(own) == [(1, 6, 10), (1, 15, own.get_xlim()[1])]
+    drawn = [list(line.get_ydata()) for line in below.lines]
+    assert drawn.count([point.loss for point in result.history]) == 3
+    assert drawn.count([each.loss for each in result.validations]) == 3
+
+
+def test_a_killed_process_is_dead_in_the_result_and_in_its_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(path for path in sys.path if path))
+    (tmp_path / "gated.py").write_text(slow_model(0))
+    gate = Gate(tmp_path)
+    gate.hold(5)
+    clusters: list[ps.LocalCluster] = []
+
+    def kill_a_worker(update: ps.Update) -> None:
+        if update.status.left:
+            gate.hold(10)
+        elif update.step >= 3 and clusters:
+            kill(clusters.pop().pids()["worker-1"])
+
+    how: dict[str, Any] = {"base": tmp_path, "run": tmp_path / "run", "restarts": 0, "steps": 10, "optimizer": "sgd"}
+    result = ps.train("gated.py:Slow", DATA, workers=2, on_start=clusters.append, progress=kill_a_worker, **how)
+    (death,) = (each for each in result.deaths if each.worker == "worker-1" and each.end == math.inf)
+    assert 0 < death.start < result.seconds
+    (tmp_path / "gated.py").unlink()
+    for axes in ps.plot(result, tmp_path / "run", window=(0, result.seconds)).axes[:2]:
+        assert deaths(axes)[-1] == pytest.approx((1, death.start, result.seconds))
+
+
+def test_a_directory_without_a_readable_run_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ps.RequestError, match="missing is not a directory; the run directory of"):
+        ps.plot(tmp_path / "missing")
+    with pytest.raises(ps.RequestError, match=r"has no job\.json"):
+        ps.plot(tmp_path)
+    simulate(max_seconds=4).save(tmp_path / "model")
+    with pytest.raises(ps.RequestError, match="its training has not ended, or it holds only a saved model"):
+        ps.plot(tmp_path / "model")
+    (tmp_path / "model/result.json").write_text("{")
+    with pytest.raises(ps.RequestError, match="model cannot be read"):
+        ps.plot(tmp_path / "model")
 
 
 def test_a_long_run_with_many_workers_shows_a_part_of_both() -> None:
@@ -157,10 +253,12 @@ def test_errors_say_what_is_expected(tmp_path: Path, monkeypatch: pytest.MonkeyP
         ps.plot(result, file=tmp_path / "a.doc")
     with pytest.raises(ps.RequestError, match=r"window is \(5, 3\); two rising times"):
         ps.plot(result, window=(5, 3))
-    with pytest.raises(ps.RequestError, match=r"plot\(\) got nothing; results of trainings are expected"):
+    with pytest.raises(
+        ps.RequestError, match=r"plot\(\) got nothing; results of trainings or run directories are expected"
+    ):
         ps.plot()
-    with pytest.raises(ps.RequestError, match=r"plot\(\) got list"):
-        ps.plot([result])  # type: ignore[arg-type]
+    with pytest.raises(ps.RequestError, match=r"plot\(\) got TrainedModel; results"):
+        ps.plot([result, result.model])  # type: ignore[list-item]
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     with pytest.raises(ps.RequestError, match=r"needs matplotlib, which is missing: pip install 'paramserver\[plot\]'"):
         ps.plot(result)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import time
@@ -57,6 +58,11 @@ def holders(status: pb.StatusResponse) -> set[str]:
     return {shard.worker for shard in status.shards}
 
 
+def last_death(control: Control, worker: str) -> pb.Death:
+    deaths: list[pb.Death] = [*control.stub.Timeline(pb.TimelineRequest(max_spans=1)).deaths]
+    return [death for death in deaths if death.worker == worker][-1]
+
+
 def seconds_until(control: Control, who: set[str]) -> float:
     began = time.monotonic()
     control.when(lambda status: holders(status) == who)
@@ -93,6 +99,7 @@ def test_a_frozen_worker_is_noticed_after_three_heartbeats_that_fit_its_steps(cl
     assert f"{wait.then}, in {wait.due_s:.1f} s" in wait.reason
     assert seconds_until(control, {"w1"}) < 1.5 + SLACK_S
     assert {w.name: w.state for w in control.status().workers} == {"w0": "silent", "w1": "ready"}
+    assert last_death(control, "w0").end == math.inf
     os.kill(frozen.pid, signal.SIGCONT)
     # Another worker had the shard, and may have been through with the step.
     # A sum of which only a part was counted is refused as stale.
@@ -102,6 +109,7 @@ def test_a_frozen_worker_is_noticed_after_three_heartbeats_that_fit_its_steps(cl
     halves = ["w0", "w0", "w1", "w1"]
     control.when(lambda status: [shard.worker for shard in status.shards] in (halves, halves[::-1]))
     assert time.monotonic() - began < 10
+    until(lambda: last_death(control, "w0").end < math.inf, "the return of w0")
     # Honest workers in their ordinary course are never taken for silent.
     epochs = {s.term for s in control.status().shards}
     version = control.status().version

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from paramserver.client.connection.client import Point, Validation, new_job_id
 from paramserver.models.loading.session_objects import PREFIX, SUFFIX
-from paramserver.server.controller.timeline import Span
+from paramserver.server.controller.timeline import Death, Span
 from paramserver.server.storage.run_state import repair_state, stored_jobs
 from paramserver.tabular.saved_model import DATA, JOB, SCALING, THETA, write_theta
 from paramserver.tabular.training_data import TrainingData
@@ -229,7 +229,11 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         self._history.append(points, validations)
 
     def finish(
-        self, theta: Mapping[str, NDArray[Any]], result: Mapping[str, Any], timeline: Sequence[Span] = ()
+        self,
+        theta: Mapping[str, NDArray[Any]],
+        result: Mapping[str, Any],
+        timeline: Sequence[Span] = (),
+        deaths: Sequence[Death] = (),
     ) -> None:
         """Write the parameters, if there are any, the timeline and, last, the result.
 
@@ -245,7 +249,10 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
             if self._history.unwritten:
                 raise RequestError(f"{self.path / HISTORY}: the last part of the history could not be written")
             if timeline:
-                write_text(self.path / TRACE, chrome_trace(timeline))
+                write_text(self.path / TRACE, chrome_trace(timeline, deaths))
+            else:
+                # The trace of an earlier attempt does not belong to this result.
+                (self.path / TRACE).unlink(missing_ok=True)
             write_text(self.path / RESULT, json.dumps(result, indent=2) + "\n")
 
     def delete_data(self) -> None:

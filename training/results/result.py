@@ -15,17 +15,17 @@ from numpy.typing import NDArray
 from paramserver.client.connection.client import Point, Validation
 from paramserver.client.privacy import Privacy, privacy_of
 from paramserver.models.model import Model
-from paramserver.server.controller.timeline import Span
+from paramserver.server.controller.timeline import Death, Span
 from paramserver.tabular.linear_units import is_converted
-from paramserver.tabular.saved_model import DATA, SCALING, read_saved
+from paramserver.tabular.saved_model import DATA, JOB, SCALING, read_saved
 from paramserver.tabular.training_data import TrainingData
 from paramserver.training.directory.files import RESULT, TRACE
 from paramserver.training.directory.history import as_validation, read_history
 from paramserver.training.progress.callbacks import scores_text
 from paramserver.training.results.loss_plot import losses_png
-from paramserver.training.results.timeline import busy_shares, chrome_trace, short_seconds, timeline_of
+from paramserver.training.results.timeline import busy_shares, chrome_trace, read_trace, short_seconds
 from paramserver.training.results.trained_model import TrainedModel
-from paramserver.wire.errors import NotReady, RequestError
+from paramserver.wire.errors import JobError, NotReady, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.system.new_files import write_text
 
@@ -57,6 +57,8 @@ class Result:
         validations: the scores on the validation data, in order; empty if the job has none.
         timeline: which worker computed which step, and when, as `Client.timeline` returns it; empty if the run was in
             this process. `plot` draws it.
+        deaths: which workers were dead during training, and when. Each has a `worker`, a `start` and an `end` in
+            seconds; `end` is infinite if the worker did not return.
         modes: each mode, keyed by the step at which this client first saw it: `{0: "sync", 120: "async"}` if the mode
             was changed after about 120 steps.
         best: the validation of the parameters in `theta`, which says what epoch they come from; None without validation
@@ -84,6 +86,7 @@ class Result:
     validations: list[Validation] = field(default_factory=list)
     best: Validation | None = None
     timeline: Sequence[Span] = ()
+    deaths: Sequence[Death] = ()
     modes: dict[int, str] = field(default_factory=dict)
     platforms: list[str] = field(default_factory=list)
     unrepeatable: str = ""
@@ -146,7 +149,7 @@ class Result:
         """
         if not self.timeline:
             raise NotReady("the run has no timeline, because it was in this process: train with worker processes")
-        write_text(Path(file), chrome_trace(self.timeline))
+        write_text(Path(file), chrome_trace(self.timeline, self.deaths))
 
     def _trained(self) -> TrainedModel:
         if self.model is None:
@@ -202,21 +205,10 @@ def read_result(run: Path, job: Job, model: Model) -> Result:
     """
     _, encoding, theta = read_saved(run)
     try:
-        summary = json.loads((run / RESULT).read_text(encoding="utf-8"))
         notes = tuple(json.loads((run / DATA).read_text(encoding="utf-8"))["notes"])
-        history, validations = read_history(run)
-        plain = "status", "reason", "metrics", "steps", "seconds", "theta_sha256", "gradient_counts", "bytes_exchanged"
-        return Result(
-            **{name: summary[name] for name in plain},
-            **{name: summary[name] for name in ("cause", "platforms", "unrepeatable") if name in summary},
-            job=job,
-            run=run,
+        return replace(
+            _recorded(run, job),
             theta=theta,
-            history=history,
-            validations=validations,
-            best=summary["best"] and as_validation(summary["best"]),
-            modes={int(step): mode for step, mode in summary["modes"].items()},
-            timeline=timeline_of((run / TRACE).read_text(encoding="utf-8")) if (run / TRACE).exists() else (),
             data=replace(TrainingData.from_stats(job, encoding.stats, encoding.scaling), notes=notes),
             model=TrainedModel(model, job, encoding, theta),
         )
@@ -225,6 +217,46 @@ def read_result(run: Path, job: Job, model: Model) -> Result:
             f"the run in {run} is finished, but its files cannot be read: {error}. Delete its {RESULT} to write them "
             "again from the last snapshot"
         ) from None
+
+
+def read_without_model(run: Path) -> Result:
+    """Return what happened in a run that has ended. This reads no parameters and loads no code.
+
+    Raises:
+        RequestError: if the directory has no run that has ended, or a file is damaged.
+    """
+    if not (run / JOB).is_file():
+        why = f"has no {JOB}" if run.is_dir() else "is not a directory"
+        raise RequestError(f"{run} {why}; the run directory of `paramserver train` or ps.train is expected")
+    if not (run / RESULT).exists():
+        raise RequestError(
+            f"{run} has no {RESULT}: its training has not ended, or it holds only a saved model. Wait until the "
+            "training ends, or name the run directory"
+        )
+    try:
+        return _recorded(run, Job.from_json((run / JOB).read_text(encoding="utf-8")))
+    except (OSError, ValueError, KeyError, TypeError, JobError) as error:
+        raise RequestError(f"the files of the run in {run} cannot be read: {error}") from None
+
+
+def _recorded(run: Path, job: Job) -> Result:
+    """Return the result in a run directory, without the parameters, the data and the model."""
+    summary = json.loads((run / RESULT).read_text(encoding="utf-8"))
+    history, validations = read_history(run)
+    timeline, deaths = read_trace((run / TRACE).read_text(encoding="utf-8")) if (run / TRACE).exists() else ([], [])
+    plain = "status", "reason", "metrics", "steps", "seconds", "theta_sha256", "gradient_counts", "bytes_exchanged"
+    return Result(
+        **{name: summary[name] for name in plain},
+        **{name: summary[name] for name in ("cause", "platforms", "unrepeatable") if name in summary},
+        job=job,
+        run=run,
+        history=history,
+        validations=validations,
+        best=summary["best"] and as_validation(summary["best"]),
+        modes={int(step): mode for step, mode in summary["modes"].items()},
+        timeline=timeline or (),
+        deaths=deaths or (),
+    )
 
 
 def _html(result: Result) -> str:

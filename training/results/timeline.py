@@ -9,15 +9,15 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from paramserver.server.controller.timeline import Span
+from paramserver.server.controller.timeline import Death, Span
 
 #: Maximum number of steps of a worker in a picture. More would be too narrow to tell apart.
 MOST_STEPS = 40
 
 
-def steps_by_worker(timeline: Sequence[Span]) -> dict[str, list[Span]]:
-    """Return the steps of each worker, in the order of the names, with `w2` before `w10`."""
-    found = defaultdict(list)
+def steps_by_worker(timeline: Sequence[Span], deaths: Sequence[Death] = ()) -> dict[str, list[Span]]:
+    """Return the steps of each worker that computed or died, in the order of the names, with `w2` before `w10`."""
+    found: defaultdict[str, list[Span]] = defaultdict(list, {death.worker: [] for death in deaths})
     for span in timeline:
         found[span.worker].append(span)
     return {name: found[name] for name in sorted(found, key=_natural)}
@@ -49,8 +49,8 @@ def readable_seconds(timeline: Sequence[Span]) -> float:
 
 
 def mean_seconds(steps: Sequence[Span]) -> float:
-    """Return how long a step takes on average."""
-    return sum(span.end - span.start for span in steps) / len(steps)
+    """Return how long a step takes on average; infinity if there are no steps."""
+    return sum(span.end - span.start for span in steps) / len(steps) if steps else math.inf
 
 
 def short_seconds(seconds: float) -> str:
@@ -62,13 +62,13 @@ def _natural(name: str) -> list[tuple[int, str]]:
     return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"(\d+)", name)]
 
 
-def chrome_trace(timeline: Sequence[Span]) -> str:
+def chrome_trace(timeline: Sequence[Span], deaths: Sequence[Death] = ()) -> str:
     """Return a timeline as JSON, which Perfetto and chrome://tracing can open: a row for each worker."""
-    return json.dumps({"traceEvents": list(_events(timeline))}, separators=(",", ":")) + "\n"
+    return json.dumps({"traceEvents": list(_events(timeline, deaths))}, separators=(",", ":")) + "\n"
 
 
-def timeline_of(trace: str) -> list[Span]:
-    """Return the timeline that `chrome_trace` has written, to the nanosecond."""
+def read_trace(trace: str) -> tuple[list[Span], list[Death]]:
+    """Return the timeline and the deaths that `chrome_trace` has written, to the nanosecond."""
     events = json.loads(trace)["traceEvents"]
     workers = {each["tid"]: each["args"]["name"] for each in events if each["name"] == "thread_name"}
     spans = [
@@ -80,25 +80,42 @@ def timeline_of(trace: str) -> list[Span]:
             lost=e["name"] != "step",
         )
         for e in events
-        if e["ph"] == "X"
+        if e["ph"] == "X" and e["name"] != "dead"
     ]
-    return sorted(spans, key=lambda span: span.end)
+    deaths = [
+        Death(workers[e["tid"]], e["ts"] / 1e6, (e["ts"] + e["dur"]) / 1e6 if e["args"]["returned"] else math.inf)
+        for e in events
+        if e["name"] == "dead"
+    ]
+    return sorted(spans, key=lambda span: span.end), sorted(deaths, key=lambda death: death.start)
 
 
-def _events(timeline: Sequence[Span]) -> Iterator[dict[str, Any]]:
+def _events(timeline: Sequence[Span], deaths: Sequence[Death]) -> Iterator[dict[str, Any]]:
     yield {"ph": "M", "name": "process_name", "pid": 1, "args": {"name": "workers"}}
-    for row, (worker, spans) in enumerate(steps_by_worker(timeline).items(), start=1):
+    last = max((span.end for span in timeline), default=0.0)
+    for row, (worker, spans) in enumerate(steps_by_worker(timeline, deaths).items(), start=1):
         yield {"ph": "M", "name": "thread_name", "pid": 1, "tid": row, "args": {"name": worker}}
         for span in spans:
-            # Whole nanoseconds, because viewers drop steps that overlap by a rounding error.
-            start, end = round(span.start * 1e9), round(span.end * 1e9)
-            yield {
-                "ph": "X",
-                "name": "step that did not count" if span.lost else "step",
-                "pid": 1,
-                "tid": row,
-                # Microseconds.
-                "ts": start / 1000,
-                "dur": (end - start) / 1000,
-                "args": {"step": span.step, "shard": span.shard},
-            }
+            name = "step that did not count" if span.lost else "step"
+            yield _bar(name, row, span.start, span.end, step=span.step, shard=span.shard)
+        for death in deaths:
+            if death.worker == worker:
+                returned = death.end < math.inf
+                yield _bar(
+                    "dead", row, death.start, death.end if returned else max(last, death.start), returned=returned
+                )
+
+
+def _bar(name: str, row: int, start_s: float, end_s: float, **details: object) -> dict[str, Any]:
+    # Whole nanoseconds, because viewers drop steps that overlap by a rounding error.
+    start, end = round(start_s * 1e9), round(end_s * 1e9)
+    # The format counts in microseconds.
+    return {
+        "ph": "X",
+        "name": name,
+        "pid": 1,
+        "tid": row,
+        "ts": start / 1000,
+        "dur": (end - start) / 1000,
+        "args": details,
+    }

@@ -230,6 +230,7 @@ class TrainingRun:
         # The parameters are here, so the result does not depend on the server any more.
         with suppress(ParamserverError):
             self._update(timeline=client.timeline())
+            self._update(deaths=client.deaths())
         self._update(status=status.state, cause=status.cause, reason=status.reason)
         self._update(steps=step(status), seconds=status.seconds)
         result = self._evaluated(status) if self._result.theta else self._result
@@ -285,7 +286,7 @@ class TrainingRun:
         if not self._is_recorded:
             return
         last = self._result.history[-1] if self._result.history else Point(0, 0, 0.0, 0.0, 0)
-        self._update(status=status, reason=reason, steps=last.step, seconds=last.seconds, timeline=())
+        self._update(status=status, reason=reason, steps=last.step, seconds=last.seconds, timeline=(), deaths=())
         # A failure to write must not hide the original error.
         with suppress(RequestError):
             self._write(self._result)
@@ -298,7 +299,7 @@ class TrainingRun:
         self.directory.write_data(data)
 
     def _write(self, result: Result) -> None:
-        self.directory.finish(result.theta, result.summary(), result.timeline)
+        self.directory.finish(result.theta, result.summary(), result.timeline, result.deaths)
 
     def _follow(
         self, client: Client | InProcessClient, updates: Iterator[Update], progress: Progress | None, ctrl_c: CtrlC

@@ -1279,7 +1279,7 @@ class TimelineRequest(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., max_spans: _Optional[int] = ..., max_points: _Optional[int] = ...) -> None: ...
 
 class TimelineResponse(_message.Message):
-    __slots__ = ("spans", "workers", "job_id", "unfinished", "steps", "losses", "validations")
+    __slots__ = ("spans", "workers", "job_id", "unfinished", "steps", "losses", "validations", "deaths")
     SPANS_FIELD_NUMBER: _ClassVar[int]
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
@@ -1287,6 +1287,7 @@ class TimelineResponse(_message.Message):
     STEPS_FIELD_NUMBER: _ClassVar[int]
     LOSSES_FIELD_NUMBER: _ClassVar[int]
     VALIDATIONS_FIELD_NUMBER: _ClassVar[int]
+    DEATHS_FIELD_NUMBER: _ClassVar[int]
     spans: _containers.RepeatedCompositeFieldContainer[Span]
     workers: _containers.RepeatedScalarFieldContainer[str]
     job_id: str
@@ -1294,7 +1295,18 @@ class TimelineResponse(_message.Message):
     steps: _containers.RepeatedScalarFieldContainer[int]
     losses: _containers.RepeatedScalarFieldContainer[float]
     validations: _containers.RepeatedCompositeFieldContainer[Validation]
-    def __init__(self, spans: _Optional[_Iterable[_Union[Span, _Mapping]]] = ..., workers: _Optional[_Iterable[str]] = ..., job_id: _Optional[str] = ..., unfinished: _Optional[_Iterable[_Union[Span, _Mapping]]] = ..., steps: _Optional[_Iterable[int]] = ..., losses: _Optional[_Iterable[float]] = ..., validations: _Optional[_Iterable[_Union[Validation, _Mapping]]] = ...) -> None: ...
+    deaths: _containers.RepeatedCompositeFieldContainer[Death]
+    def __init__(self, spans: _Optional[_Iterable[_Union[Span, _Mapping]]] = ..., workers: _Optional[_Iterable[str]] = ..., job_id: _Optional[str] = ..., unfinished: _Optional[_Iterable[_Union[Span, _Mapping]]] = ..., steps: _Optional[_Iterable[int]] = ..., losses: _Optional[_Iterable[float]] = ..., validations: _Optional[_Iterable[_Union[Validation, _Mapping]]] = ..., deaths: _Optional[_Iterable[_Union[Death, _Mapping]]] = ...) -> None: ...
+
+class Death(_message.Message):
+    __slots__ = ("worker", "start", "end")
+    WORKER_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    worker: str
+    start: float
+    end: float
+    def __init__(self, worker: _Optional[str] = ..., start: _Optional[float] = ..., end: _Optional[float] = ...) -> None: ...
 
 class Span(_message.Message):
     __slots__ = ("worker", "shard", "step", "start", "end", "lost")

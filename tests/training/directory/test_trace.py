@@ -18,7 +18,9 @@ def test_a_trace_has_each_step_in_the_row_of_its_worker(tmp_path: Path) -> None:
     result.export_chrome_trace(tmp_path / "trace.json")
     events = json.loads((tmp_path / "trace.json").read_text())["traceEvents"]
     names = {event["tid"]: event["args"]["name"] for event in events if event["name"] == "thread_name"}
-    steps = [event for event in events if event["ph"] == "X"]
+    steps = [event for event in events if event["ph"] == "X" and event["name"] != "dead"]
+    dead = [(names[each["tid"]], each["ts"], each["dur"]) for each in events if each["name"] == "dead"]
+    assert dead == [("w0", 700_000, 1_300_000)]
     found = {
         (names[each["tid"]], each["args"]["shard"], each["args"]["step"], each["ts"], each["dur"]) for each in steps
     }

@@ -266,6 +266,10 @@ def test_the_show_kills_a_worker_and_still_reaches_the_closed_form(
     assert run_cli("demo", "--workers", "3") == 0
     rows = [line.split() for line in capsys.readouterr().out.splitlines()]
     assert [row[0] for row in rows if row[-1:] == ["killed"]] == ["worker-1"]
+    # The output is not a terminal, and every note beside a worker's bar is complete.
+    notes = [" ".join(row[2:]) for row in rows if len(row) > 2 and row[0].startswith("worker-") and "█" in row[1]]
+    whole = r"computes|killed|waits( for worker-\d)?|has \d data parts"
+    assert [note for note in notes if not re.fullmatch(whole, note)] == []
     waited = {row[0]: int(row[3].rstrip("%")) for row in rows if row[-3:] == ["of", "the", "time"]}
     assert waited.keys() == {"sync", "ssp", "async"}
     assert waited["async"] < waited["sync"]
