@@ -207,11 +207,14 @@ def _in_files(arguments: Arguments, directory: RunDirectory | Unrecorded, worker
         raise
 
 
-def submit(job: Job, server: Server, run: Path, job_name: str = "", servers: int | None = None) -> Status | Result:
+def submit(
+    job: Job, server: Server, run: Path, job_name: str = "", servers: int | None = None, **settings: Any
+) -> Status | Result:
     """Submit a job as `train` does, and return its status at once; the result if the run is finished already."""
-    check_counts(1, 1 if servers is None else servers)
-    settings: Settings = {} if servers is None else {"partitions": servers}
-    arguments = Arguments(job, dict.fromkeys(("source", "test", "validation")), None, settings, None, None)
+    if servers is not None:
+        check_counts(1, servers)
+        settings["partitions"] = servers
+    arguments = Arguments.of_job(job, **settings)
     with open_run(run, arguments) as directory:
         if (result := finished_result(directory, arguments)) is not None:
             return result

@@ -38,7 +38,10 @@ class _Commands(TyperGroup):
 
 app = typer.Typer(
     cls=_Commands,
-    help="Train numpy models on several processes or machines.",
+    help="Train PyTorch, JAX, numpy and tabular models on several processes or machines. Start with `demo`.",
+    # Plain text wraps better at 80 columns than panels, which also show a type beside every flag.
+    rich_markup_mode=None,
+    context_settings={"max_content_width": 110},
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
@@ -71,14 +74,13 @@ def _root(
 #: `serve` and `work` parse their arguments themselves.
 _FORWARD_ARGUMENTS = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
 
-for _command in (demo, train, run, serve, work, predict, evaluate, status, watch, export, checkpoint, stop):
+# In the order of --help: to begin with, separate processes, a shared server, results, and clusters.
+for _command in (demo, train, serve, work, jobs, status, watch, dashboard, stop, resume):
     app.command(context_settings=_FORWARD_ARGUMENTS if _command in (serve, work) else None)(_command)
-app.command()(resume)
-app.command()(jobs)
-app.command(context_settings={"allow_interspersed_args": False})(launch)
 app.command("set")(set_policy)
-app.command()(plan)
-app.command()(dashboard)
+for _command in (checkpoint, predict, evaluate, export, plan, run):
+    app.command()(_command)
+app.command(context_settings={"allow_interspersed_args": False})(launch)
 app.add_typer(key_app, name="key")
 
 

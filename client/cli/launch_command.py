@@ -26,7 +26,7 @@ from paramserver.wire.transport.handshake import check_key
 def launch(
     script: Annotated[str, typer.Argument(metavar="SCRIPT", help="A Python file that calls paramserver.torch.join.")],
     arguments: Annotated[
-        list[str] | None, typer.Argument(metavar="[ARGUMENTS]", help="The arguments of the script.", show_default=False)
+        list[str] | None, typer.Argument(metavar="ARGUMENTS", help="The arguments of the script.", show_default=False)
     ] = None,
     processes: Annotated[
         str, typer.Option(metavar="N|auto", help="Number of processes. auto: one for each GPU, or else for each core.")

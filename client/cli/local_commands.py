@@ -6,7 +6,7 @@ import json
 import os
 from contextlib import nullcontext
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -36,8 +36,9 @@ def demo(
     servers: Annotated[int, typer.Option(help="Number of server processes that share the parameters.")] = 1,
     as_json: AsJson = False,
 ) -> None:
-    """Show what a parameter server does, in less than a minute: a linear regression with a slow worker and a dead one.
+    """Show what a parameter server does.
 
+    In less than a minute, it trains a linear regression with a slow worker and a dead one.
     With --mode or --json, it only trains and compares the result with the exact solution.
     """
     from paramserver.lab.demo.regression import print_demo, run_demo
@@ -64,6 +65,10 @@ def train(
             help="Number of worker processes. 0: train in this process, for debugging.",
             show_default="one for each core if that saves time, otherwise 0; with --resume: as before",
         ),
+    ] = None,
+    mode: Annotated[
+        str | None,
+        typer.Option(metavar="MODE", help="When workers wait: sync, async or ssp.", show_default="that of the job"),
     ] = None,
     servers: Annotated[
         int | None,
@@ -102,15 +107,18 @@ def train(
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Train a job on this machine, or on a running server. After an interruption, the same command continues."""
+    """Train a job on this machine or on a running server.
+
+    After an interruption, the same command continues.
+    """
     from paramserver.training.directory.files import RESULT, new_run
     from paramserver.training.runs.resume import resume as resume_run
     from paramserver.training.runs.same_job import unfinished_run
     from paramserver.training.train_call import submit
     from paramserver.training.train_call import train as train_job
 
-    if (job_file is None) == (resume is None) or (resume and (server or run)):
-        raise RequestError("give either a job file, or --resume RUN_DIR without --server and --run")
+    if (job_file is None) == (resume is None) or (resume and (server or run or mode)):
+        raise RequestError("give either a job file, or --resume RUN_DIR without --server, --run and --mode")
     if server and transport != "auto":
         raise RequestError(
             "--transport is for workers on this machine; for a running server, start its workers with: "
@@ -122,12 +130,13 @@ def train(
         option = "--detach" if detach else "--name"
         raise RequestError(f"{option} needs --server: without it, the run has a server of its own, which ends with it")
     job, chosen = None if job_file is None else Job.from_toml(job_file), resume or run
+    settings: dict[str, Any] = {} if mode is None else {"mode": mode}
     if job is not None and chosen is None:
-        chosen = unfinished_run(job)
+        chosen = unfinished_run(job, **settings)
     with nullcontext(chosen) if chosen or job is None else new_run(job) as directory:
         assert directory is not None
         if detach and job is not None and server:
-            submitted = submit(job, server, directory, name, servers)
+            submitted = submit(job, server, directory, name, servers, **settings)
             if isinstance(submitted, Result):
                 _print(submitted, as_json)
             else:
@@ -151,6 +160,7 @@ def train(
                         transport=transport,
                         job_name=name,
                         dashboard=dashboard,
+                        **settings,
                     )
         except JobFailed:
             # The file is missing if the disk is full.

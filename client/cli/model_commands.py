@@ -76,13 +76,13 @@ def evaluate(
     run: Annotated[
         str | None,
         typer.Argument(
-            metavar="[RUN_DIR|JOB]",
+            metavar="RUN_DIR|JOB",
             help="The run directory, or the directory of a saved model. With --server: the name or id of a job.",
             show_default=False,
         ),
     ] = None,
     data: Annotated[
-        str | None, typer.Argument(metavar="[DATA]", help="Rows with labels, such as test.csv.", show_default=False)
+        str | None, typer.Argument(metavar="DATA", help="Rows with labels, such as test.csv.", show_default=False)
     ] = None,
     server: Annotated[
         str | None,

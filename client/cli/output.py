@@ -12,9 +12,14 @@ from typing import TYPE_CHECKING, Any
 from paramserver.client.connection.status import JobSummary, Status
 from paramserver.client.progress.status import platforms
 from paramserver.training.results.result import Result
+from paramserver.wire.errors import ModelError
+from paramserver.wire.security.printable import printable
 
 if TYPE_CHECKING:
     from rich.console import Console
+
+#: A result shows the slopes of a linear regression with at most this many features.
+MOST_TERMS = 5
 
 
 def print_json(found: Mapping[str, Any]) -> None:
@@ -30,10 +35,27 @@ def print_result(result: Result) -> None:
         scores = ", ".join(f"{name} {value:.6g}" for name, value in result.best.scores.items())
         print(f"parameters after epoch {result.best.epoch:.4g}, with the best validation score: {scores}")
     print_metrics(result.metrics)
+    if coefficients := _coefficients(result):
+        print(coefficients)
     if result.privacy is not None:
         print(f"privacy: {result.privacy}")
     print(f"θ sha256 {result.theta_sha256 or '–'}")
     print(f"run {result.run}")
+
+
+def _coefficients(result: Result) -> str:
+    """Return the slopes and the intercept of a small linear regression; empty for any other model."""
+    if result.model is None or result.job.task.use != "linear_regression":
+        return ""
+    try:
+        if result.model.linear()[0].size > MOST_TERMS:
+            return ""
+        *slopes, (_, intercept) = result.coefficients.items()
+    except ModelError:
+        # Hashed columns have no coefficients.
+        return ""
+    terms = [f"{'slope' if len(slopes) == 1 else f'slope of {name}'} {value:#.5g}" for name, value in slopes]
+    return printable(", ".join([*terms, f"intercept {intercept:#.5g}"]))
 
 
 def print_metrics(metrics: Mapping[str, float]) -> None:

@@ -24,11 +24,11 @@ Timeout = Annotated[float, typer.Option(metavar="S", help="Seconds to wait if th
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")]
 
 JobName = Annotated[
-    str, typer.Argument(metavar="[JOB]", help="The name or id of a job.", show_default="the current job")
+    str, typer.Argument(metavar="JOB", help="The name or id of a job.", show_default="the current job")
 ]
 OwnJob = Annotated[
     str,
-    typer.Argument(metavar="[JOB]", help="The name or id of a job.", show_default="the current job, if it is yours"),
+    typer.Argument(metavar="JOB", help="The name or id of a job.", show_default="the current job, if it is yours"),
 ]
 
 TIMEOUT_S = 10.0

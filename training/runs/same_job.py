@@ -65,14 +65,14 @@ def finished_result(directory: RunDirectory | Unrecorded, arguments: Arguments) 
     return TrainingRun(job, directory, arguments.access).earlier_result()
 
 
-def unfinished_run(job: Job) -> Path | None:
+def unfinished_run(job: Job, **settings: Any) -> Path | None:
     """Return the newest unfinished run of a job in `runs/` that no process uses; None if there is none."""
     for path in runs_of(job):
         with suppress(OSError, ValueError, RequestError):
             before = read_origin(path).identity
             if RunDirectory.is_done(path) or RunDirectory.is_in_use(path):
                 continue
-            if not differences(before, identity_of(Arguments.of_job(job), before.first_length)):
+            if not differences(before, identity_of(Arguments.of_job(job, **settings), before.first_length)):
                 return path
     return None
 
