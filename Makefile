@@ -13,10 +13,14 @@ export PYTHONDONTWRITEBYTECODE :=
 .PHONY: help setup demo test test-all oldest accounting simulate long machines compose kubernetes monitoring browser windows bench network memory clicks durability peers frameworks experiments chaos kills large-csv leaks soak check lint types proto check-proto clean
 .PHONY: portable check-links workflow
 
-help: ## show the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
+# Targets marked with ### are those that a newcomer needs first.
+help:
+	@echo "To begin with:"
+	@awk -F':.* ### ' '/^[a-z-]+:.* ### /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@printf '\nFurther checks, measurements and tools:\n'
+	@awk -F':.* ## ' '/^[a-z-]+:.* ## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-setup: $(READY) ## create .venv with everything that demo and tests need
+setup: $(READY) ### create .venv with everything that demo and tests need
 
 # A .venv that is there keeps its interpreter: another one over it would make a mixture of both. Compiling all packages,
 # most of which are never imported, would double the time.
@@ -27,13 +31,13 @@ $(READY): pyproject.toml
 	$(BIN)/python -m pip install --quiet --no-compile --editable '.[all]' --group dev
 	touch $(READY)
 
-demo: $(READY) ## show what a parameter server does: 1 server and 4 workers as processes (under a minute)
+demo: $(READY) ### show what a parameter server does: 1 server and 4 workers as processes (under a minute)
 	$(BIN)/paramserver demo
 
 # Long tests stand next to each other, so whichever half is done first takes tests over from the other.
 PARALLEL := -n 2 --dist worksteal
 
-test: $(READY) ## run the whole test suite, on two cores
+test: $(READY) ### run the tests (five minutes on two cores)
 	$(BIN)/python -m pytest $(PARALLEL)
 
 portable: $(READY) ## the tests that also run on macOS and Windows
@@ -151,7 +155,7 @@ soak: $(READY) ## SECONDS (an hour) of jobs with kill -9 of workers: flat memory
 leaks: $(READY) ## 200 kill -9 of workers that share memory: does anything stay behind?
 	$(BIN)/python -m benchmarks.soak --kills 200 --pause 0.3
 
-check: check-links lint types check-proto ## the links, lint, types and the stub check
+check: check-links lint types check-proto ### the links, lint, types and the stub check
 
 # Git for Windows checks out links as text files, and a tree that is committed from a copy of those keeps them.
 LINKS := v1 wire models server worker tabular frameworks client training lab

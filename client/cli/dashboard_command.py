@@ -28,7 +28,10 @@ def dashboard(
         Path | None, typer.Option(metavar="PATH", help="Write the address of the page to this file when it is ready.")
     ] = None,
 ) -> None:
-    """Show a server in the browser: the loss, the workers, the jobs, and what is wrong. The page only reads."""
+    """Show a server in the browser.
+
+    The page shows the loss, the workers, the jobs, and what is wrong. It only reads.
+    """
     check_installed()
     from paramserver.client.dashboard.web import serve
 

@@ -51,7 +51,7 @@ def key(
         typer.Option(metavar="DIR", help="Write a certificate for other tools, such as grpcurl, to this directory."),
     ] = None,
 ) -> None:
-    """Print your key, or add, list and revoke the named keys of a server.
+    """Print your key, or manage the named keys of a server.
 
     Keep your key secret: anyone who has it can do everything that you can. Give other people a named key instead.
     """

@@ -57,9 +57,10 @@ def launch(
     module: Annotated[bool, typer.Option("-m", "--module", help="SCRIPT is a module, as with python -m.")] = False,
     insecure: Annotated[bool, typer.Option("--insecure", help="Turn off encryption and the key.")] = False,
 ) -> None:
-    """Run your own PyTorch script in several processes, and restart those that are killed.
+    """Run your own PyTorch script in several processes.
 
-    Options come before the script. After an interruption, the same command continues.
+    Processes that are killed are restarted. Options come before the script. After an interruption, the same
+    command continues.
     """
     count, arguments = _count(processes, threads), arguments or []
     _check(script, module, server, listen)

@@ -188,8 +188,9 @@ def run(
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Train a job as one of several processes (ranks), started by srun, mpirun, torchrun or Kubernetes.
+    """Train a job under srun, mpirun, torchrun or Kubernetes.
 
+    Each process that they start is a rank.
     Rank 0 runs the server and prints the result. The ranks of each machine share one worker, and end with the job.
     The same command continues an interrupted run, also on fewer or more machines.
     """

@@ -23,9 +23,7 @@ Server = Annotated[str, typer.Option(metavar="ADDR", help="Address of the server
 Timeout = Annotated[float, typer.Option(metavar="S", help="Seconds to wait if the server does not answer.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")]
 
-JobName = Annotated[
-    str, typer.Argument(metavar="JOB", help="The name or id of a job.", show_default="the current job")
-]
+JobName = Annotated[str, typer.Argument(metavar="JOB", help="The name or id of a job.", show_default="the current job")]
 OwnJob = Annotated[
     str,
     typer.Argument(metavar="JOB", help="The name or id of a job.", show_default="the current job, if it is yours"),
@@ -55,7 +53,7 @@ def jobs(
     timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
 ) -> None:
-    """List the finished, running and waiting jobs of a server, in the order in which they run."""
+    """List the jobs of a server, in the order in which they run."""
     with Client(server, timeout) as client:
         found = client.jobs()
     hidden = 0 if show_all or as_json else max(0, sum(job.state in ENDED for job in found) - RECENT_JOBS)
@@ -147,8 +145,9 @@ def export(
     timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
 ) -> None:
-    """Write a job's parameters to a file: the latest or, with data.validation, those with the best validation score.
+    """Write a job's parameters to a file.
 
+    These are the latest ones or, with data.validation, those with the best validation score.
     The parameters of a built-in linear model apply to the data as it is. If another model was trained on standardised
     data, the means and deviations are written to NAME.scaling.npz.
     """
@@ -241,7 +240,7 @@ def resume(
     timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
 ) -> None:
-    """Continue a stopped or failed job from the server's snapshot, after the jobs that are waiting."""
+    """Continue a stopped or failed job. It waits behind the jobs that are already in the queue."""
     with client_of(job, server, timeout) as client:
         if not client.resume(None, job):
             raise NotReady(f"the server has no snapshot of job {job}: run its `paramserver train` command again")

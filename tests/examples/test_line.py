@@ -1,0 +1,58 @@
+"""The README's separate processes fit the textbook's line, with the commands that it prints."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+from paramserver.client.cli.app import app
+from tests.processes.cluster import Cluster, until
+
+ROOT = Path(__file__).parents[2]
+README = (ROOT / "README.md").read_text(encoding="utf-8")
+
+
+def test_a_server_and_two_workers_print_slope_and_intercept_in_sync_and_async(tmp_path: Path) -> None:
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    workers = re.findall(r"^    paramserver (work .*)", README, re.MULTILINE)
+    [(train, printed)] = re.findall(r"\$ paramserver (train examples/line.*)\n…\n(.*)", README)
+    cluster = Cluster(tmp_path)
+    try:
+        # The default port may be in use.
+        control = cluster.server()
+        for command in workers:
+            cluster.start("client.cli", *shlex.split(command), "--server", control.address)
+        until(lambda: len(control.status().workers) == 2, "both workers")
+        for mode, options in (("sync", []), ("async", ["--mode", "async"])):
+            arguments = shlex.split(train.replace("127.0.0.1:50051", control.address))
+            status, said = cluster.run("client.cli", *arguments, *options)
+            assert status == 0, said
+            assert printed in said.splitlines()
+            assert ('"async"' in control.status().job_json) == (mode == "async")
+    finally:
+        cluster.end()
+
+
+def test_the_readme_is_short_and_its_times_are_the_measured_ones() -> None:
+    assert len(README.splitlines()) < 170
+    performance = (ROOT / "docs/performance.md").read_text(encoding="utf-8")
+    rows = re.findall(r"^\| (\d × \d) \| (\S+) s \| (\S+) s \| (\S+) s \|", README, re.MULTILINE)
+    assert len(rows) == 4
+    for machines, *times in rows:
+        cells = next(line for line in performance.splitlines() if line.startswith(f"| {machines} |")).split("|")
+        assert [*map(float, times)] == pytest.approx([float(cells[column]) for column in (2, 3, 5)], abs=0.0051)
+
+
+def test_the_help_cuts_off_no_summary_and_gives_flags_no_type(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    for command in ([], ["train"]):
+        app([*command, "--help"], prog_name="paramserver", standalone_mode=False)
+    said = capsys.readouterr().out
+    assert "--json " in said
+    assert "<bool>" not in said
+    assert not [line for line in said.splitlines()[1:] if line.endswith("...")]
