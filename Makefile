@@ -11,7 +11,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo test test-all oldest accounting simulate long machines compose kubernetes monitoring browser windows bench network memory clicks durability peers frameworks experiments chaos kills large-csv leaks soak check lint types proto check-proto clean
-.PHONY: portable check-links workflow
+.PHONY: portable check-links workflow course
 
 # Targets marked with ### are those that a newcomer needs first.
 help:
@@ -129,6 +129,10 @@ EXPERIMENTS := stragglers backup_workers delays compression local_steps byzantin
 
 experiments: $(READY) ## repeat the studies of docs/experiments.md and docs/choosing.md (about twenty minutes)
 	@for name in $(EXPERIMENTS); do echo "$$name" && $(BIN)/python -m experiments.$$name --write || exit 1; done
+
+NOTEBOOKS ?= examples/course/*.ipynb
+course: $(READY) ## execute the notebooks of examples/course, and store them with their outputs (about a minute)
+	$(BIN)/python examples/course/execute.py $(NOTEBOOKS)
 
 durability: $(READY) ## what snapshots and the log cost, and how soon a death is made good (some minutes)
 	$(BIN)/python -m benchmarks.durability --write
