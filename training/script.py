@@ -12,6 +12,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import NoReturn
 
+from paramserver.client.launch.notes import NOTES_VARIABLE
 from paramserver.client.launch.ranks import server_of_script
 from paramserver.wire.system.processes import start_again
 from paramserver.worker.replica.peers import FellBehind
@@ -67,7 +68,7 @@ def restart(reason: str) -> NoReturn:
     """Replace this process with a new start of the same command.
 
     Raises:
-        FellBehind: if there is no script, and inside `without_restart`.
+        FellBehind: if there is no script or the system cannot do this, and inside `without_restart`.
     """
     if not _may_restart.get():
         raise FellBehind(reason)
@@ -77,4 +78,5 @@ def restart(reason: str) -> NoReturn:
     sys.stdout.flush()
     sys.stderr.flush()
     os.chdir(_STARTED_IN)
-    start_again()
+    start_again(is_supervised=NOTES_VARIABLE in os.environ)
+    raise FellBehind(f"{reason}. On this system, only `paramserver launch` can restart a script: start it again")

@@ -57,7 +57,7 @@ class Runner:
         self._executor = executor or ThreadPoolExecutor(max_workers=1, thread_name_prefix="compute")
         self.last_step_s = math.inf
         #: Measures the computing time that is reported to the server.
-        self.clock: Callable[[], float] = time.monotonic
+        self.clock: Callable[[], float] = time.perf_counter
 
     def begin_job(self, job: Job, access: Access) -> GradientComputation:
         """Return the computation of a new job."""

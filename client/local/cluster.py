@@ -14,12 +14,13 @@ from paramserver.client.local.process import MAX_RESTARTS, LocalProcess, Supervi
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.wire.errors import JobFailed, RequestError, nearest
 from paramserver.wire.security.keys import ensure_signing_key, key_beside, new_key, use_key_for, write_key
+from paramserver.wire.system.processes import LONGEST_START_S
 from paramserver.wire.system.temporary import TemporaryFolder
 from paramserver.wire.tensors.partitions import ALONE, Place
 from paramserver.worker.session import TRANSPORTS
 
 #: How long a process may take to start.
-START_S = 30.0
+START_S = LONGEST_START_S
 #: Time between SIGTERM and SIGKILL.
 GRACE_S = 5.0
 #: Workers alternate between the transports auto and stream.

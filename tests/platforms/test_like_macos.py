@@ -41,3 +41,7 @@ def test_children_end_with_their_parent(macos: OtherSystem) -> None:
 
 def test_a_worker_with_two_processes_trains_beside_a_linux_worker(macos: OtherSystem) -> None:
     macos.check_a_worker_beside_a_linux_worker()
+
+
+def test_a_server_that_is_stopped_saves_a_last_snapshot(macos: OtherSystem) -> None:
+    macos.run("checks.py", "last_snapshot")

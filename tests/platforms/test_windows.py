@@ -35,7 +35,7 @@ def _installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         # Wine shows the root of Linux as the drive Z.
         base.run("-m", "venv", "--system-site-packages", "--without-pip", f"Z:{SCRIPTS.parent}")
         pip = OtherSystem([WINE / "wine", SCRIPTS / "python.exe", "-m", "pip"], {}, folder)
-        pip.run("install", "--isolated", "--no-index", Path(wheel).name)
+        pip.run("install", "--isolated", "--no-index", "--no-compile", Path(wheel).name)
         yield
     finally:
         subprocess.run([WINE / "stop"], check=False)

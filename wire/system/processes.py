@@ -13,12 +13,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 from paramserver.wire.system import parent_death
 
 if sys.platform == "win32":
     from paramserver.wire.system import windows_processes
+
+#: How long a Python process may take to start. On Windows, a virus scanner reads each library when it is first loaded.
+LONGEST_START_S = 180.0 if sys.platform == "win32" else 30.0
 
 #: Options of `Popen` for a child that Ctrl-C in the terminal does not reach.
 OWN_SESSION: dict[str, Any]
@@ -69,12 +72,15 @@ def pipe_selector() -> selectors.BaseSelector:
     return selectors.DefaultSelector()
 
 
-def start_again() -> NoReturn:
-    """Replace this process with a new start of the same command. On Windows, this process waits for the new one."""
-    if sys.platform == "win32":
-        windows_processes.exit_as(subprocess.call([sys.executable, *sys.orig_argv[1:]]))
-    else:
+def start_again(is_supervised: bool) -> None:
+    """Replace this process with a new start of the same command. This returns only if that is impossible.
+
+    Windows cannot replace a process. There, the process kills itself if a supervisor will then restart it.
+    """
+    if sys.platform != "win32":
         os.execv(sys.executable, sys.orig_argv)
+    if is_supervised:
+        kill(os.getpid())
 
 
 @cache

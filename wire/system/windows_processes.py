@@ -23,7 +23,7 @@ import time
 import weakref
 from collections.abc import Mapping, Sequence
 from ctypes.wintypes import HANDLE
-from typing import Any, NoReturn
+from typing import Any
 
 from paramserver.wire.system.parent_death import EVENT_VARIABLE
 
@@ -119,11 +119,6 @@ def _can_read(descriptor: int) -> bool:
         return bool(_winapi.PeekNamedPipe(msvcrt.get_osfhandle(descriptor))[0])
     except BrokenPipeError:
         return True
-
-
-def exit_as(status: int) -> NoReturn:
-    """End this process at once with the exit status of another, which has 32 bits and no sign."""
-    os._exit(ctypes.c_int(status).value)
 
 
 def _checked(result: int) -> int:

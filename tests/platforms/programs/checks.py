@@ -1,4 +1,4 @@
-"""Checks that run in the Python of another system: `python checks.py NAME`, in a folder that also has gated.py."""
+"""Checks that run in the Python of another system: `python checks.py NAME`, in a folder that also has small_models.py."""
 
 import os
 import sys
@@ -25,7 +25,7 @@ def until(condition):
 
 def train(**settings):
     x = np.random.default_rng(0).normal(size=(200, 3))
-    return ps.train("gated.py:Line", (x, x @ [1.0, 2.0, 3.0]), steps=60, shards=2, progress=False, **settings)
+    return ps.train("small_models.py:Line", (x, x @ [1.0, 2.0, 3.0]), steps=60, shards=2, progress=False, **settings)
 
 
 def survives(victims):
@@ -66,7 +66,7 @@ def last_snapshot():
     """Stop a server long before its next snapshot is due."""
     job = ps.Job.from_dict(
         {
-            "task": {"use": "gated.py:Line"},
+            "task": {"use": "small_models.py:Line"},
             "data": {"source": "builtin:linear", "shards": 1},
             "train": {"steps": 60},
             "server": {"snapshot_every_s": 86_400},
@@ -75,14 +75,18 @@ def last_snapshot():
     Path("closed").touch()
     with LocalCluster(1, state=Path("state").absolute()) as cluster, ps.Client(cluster.address) as client:
         client.submit(job)
-        until(lambda: client.status().finished_steps == 10)
+        until(lambda: list(client.status().clock) == [10])
     assert max(steps for _, steps in stored_jobs(Path("state"))) == 10
 
 
 def growing_table():
-    rows = (f"u{number},i{number % 700},{number % 5 + 1}" for number in range(3000))
-    Path("ratings.csv").write_text("\n".join(["user,item,rating", *rows]), encoding="utf-8")
-    result = ps.train("matrix_factorization", "ratings.csv", label="rating", steps=20, workers=0, progress=False)
+    """Print the hash of a model whose table outgrows many pages, and whose data passes through the cache."""
+    rows = (f"{number},{number % 5 + 0.5}" for number in range(3000))
+    Path("rows.csv").write_text("\n".join(["x,y", *rows]), encoding="utf-8")
+    result = ps.train(
+        "small_models.py:Lookup", "rows.csv", label="y", epochs=2, standardize=True, workers=0, progress=False
+    )
+    assert len(result.theta["w.keys"]) > 1000
     print(result.theta_sha256)
 
 
