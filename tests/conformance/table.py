@@ -81,8 +81,8 @@ def tally(name: str, **train: Any) -> Feature:
 
 
 WORDS = {
-    "task": {"use": "tests.server.sparsetask:TwoTables", "options": {}},
-    "data": {"source": "tests.server.sparsetask:words", "batch_size": 16},
+    "task": {"use": "tests.server.sparse_tasks:TwoTables", "options": {}},
+    "data": {"source": "tests.server.sparse_tasks:words", "batch_size": 16},
 }
 CLICKS = {
     "task": {"use": "sparse_logistic_regression", "options": {}},
@@ -95,7 +95,7 @@ CLICKS = {
 }
 NEXT_DAY = {
     "task": {"use": "factorization_machine", "options": {"rank": 3}, "start": YESTERDAY},
-    "data": {"source": "tests.server.sparsetask:words", "batch_size": 16},
+    "data": {"source": "tests.server.sparse_tasks:words", "batch_size": 16},
 }
 LEARNING = {
     "train": {"local_steps": 2, "local_update": "difference", "local_learning_rate": 0.3},
@@ -215,7 +215,7 @@ FEATURES = [
     rounds(
         "factorization-machine",
         task={"use": "factorization_machine", "options": {"rank": 3, "l2": 0.01}},
-        data={"source": "tests.server.sparsetask:words", "batch_size": 16},
+        data={"source": "tests.server.sparse_tasks:words", "batch_size": 16},
         optimizer={"name": "adagrad"},
     ),
     rounds("tables-from-yesterday", **NEXT_DAY, optimizer={"name": "ftrl", "l1": 0.003}),

@@ -1,7 +1,7 @@
 """The work of the event loop for one worker hardly grows with the number of workers.
 
-Counted are the instructions of the interpreter, not seconds. A loop over all workers within one call of a C function,
-such as `min`, takes microseconds and is not counted.
+The tests count interpreter instructions, not seconds. A loop over all workers within one call of a C function, such as
+`min`, takes microseconds and is not counted.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def test_all_clients_that_watch_share_one_status() -> None:
     asyncio.run(run())
 
 
-def test_a_round_on_several_servers_does_not_look_at_all_pulls_for_each_report() -> None:
+def test_a_round_on_several_servers_does_not_scan_all_pulls_for_each_report() -> None:
     def cost(workers: int) -> float:
         job = Job.from_dict(
             {"task": {"use": "x"}, "data": {"source": "x", "shards": workers}, "server": {"partitions": 2}}

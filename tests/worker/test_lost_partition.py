@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tests.in_process import at_once
-from tests.server.severalservers import DEADLINE_S, Servers
+from tests.server.several_servers import DEADLINE_S, Servers
 
 
 def test_it_begins_anew_with_all_of_them(monkeypatch: pytest.MonkeyPatch) -> None:

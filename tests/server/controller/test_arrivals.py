@@ -1,4 +1,4 @@
-"""What counts is what every server has."""
+"""A gradient counts only after every server has received it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def arrive(arrivals: Arrivals[GradientHeader], c: GradientHeader) -> GradientHea
 
 
 @given(data=st.data(), partitions=st.integers(2, 5), shards=st.integers(1, 4))
-def test_a_gradient_is_given_out_once_when_the_last_server_has_it(
+def test_a_gradient_is_released_once_when_the_last_server_has_it(
     data: st.DataObject, partitions: int, shards: int
 ) -> None:
     arrivals = Arrivals[GradientHeader](partitions)
@@ -41,7 +41,7 @@ def test_reports_of_another_lease_step_or_version_do_not_count() -> None:
     assert arrivals.reported(GradientId.of(header()), 1) == header()
 
 
-def test_what_is_forgotten_has_to_come_again_everywhere() -> None:
+def test_a_forgotten_gradient_must_arrive_at_every_server_again() -> None:
     arrivals = Arrivals[GradientHeader](2)
     c = header()
     arrive(arrivals, c)
@@ -49,7 +49,7 @@ def test_what_is_forgotten_has_to_come_again_everywhere() -> None:
     assert not arrivals.is_waited_for("w")
     assert arrivals.reported(GradientId.of(c), 1) is None
     assert arrive(arrivals, c) == c
-    # One step only, and leases up to a term only.
+    # `forget` affects only one step, and only leases up to the given term.
     for term, step in ((1, 1), (2, 2)):
         arrive(arrivals, header(term=term, step=step))
     arrivals.forget(shard=0, term=1, step=2)
@@ -76,6 +76,6 @@ def test_a_copy_that_comes_before_the_decision_is_not_waited_for() -> None:
     assert arrive(arrivals, c) is None
     assert not arrivals.is_waited_for("w")
     arrivals.decided(c)
-    # Refused since the policy changed, and computed again.
+    # The push was refused because the policy changed, and is computed again.
     assert arrivals.reported(GradientId.of(c), 1) is None
     assert arrive(arrivals, c) == c

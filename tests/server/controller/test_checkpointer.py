@@ -1,4 +1,4 @@
-"""Snapshots that fail are told, and tried again until one is there."""
+"""A failed snapshot is reported and retried until it succeeds."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def often(**changes: Any) -> Job:
 
 
 class Saved(Logged):
-    """A training whose snapshots are taken by its checkpointer alone."""
+    """A training in which only the checkpointer takes snapshots."""
 
     def look(self) -> None:
         self.checkpointer.save_if_due()
@@ -37,7 +37,7 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.001)
 
 
-def test_a_copy_that_fails_once_does_not_end_the_snapshots(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshots_continue_after_one_failed_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     training = Saved(tmp_path / "state", often(train__steps=1_000_000))
     snapshot, has_memory = Controller.snapshot, True
 
@@ -72,7 +72,7 @@ def test_a_copy_that_fails_once_does_not_end_the_snapshots(tmp_path: Path, monke
     asyncio.run(scenario())
 
 
-def test_the_last_theta_is_saved_once_there_is_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_last_theta_is_saved_once_there_is_disk_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     save, is_full = StateDirectory.save, True
 
     def saved(directory: StateDirectory, snapshot: Any, common: int | None = None) -> Any:

@@ -1,4 +1,4 @@
-"""OnChannel a stream the chunks of vectors are longer: fewer messages for the same bytes."""
+"""Chunks are longer on a data channel, so the same bytes need fewer messages."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ def make_store(size: int, shards: int, wire: str = "full") -> Store:
         (20 * CHUNK, 64, 4),
     ],
 )
-def test_chunks_are_as_long_as_leaves_enough_of_them_in_a_round(size: int, shards: int, times: int) -> None:
+def test_chunk_size_grows_only_while_a_round_has_enough_chunks(size: int, shards: int, times: int) -> None:
     store = make_store(size, shards)
     assert (store.chunk_for(False), store.chunk_for(True)) == (CHUNK, times * CHUNK)
     assert store.describe(shared=False).chunk_bytes == times * CHUNK_BYTES
 
 
 @pytest.mark.parametrize("wire", ["full", "bf16"])
-def test_theta_is_cut_for_both_ways_and_is_the_same_on_both(wire: str) -> None:
+def test_theta_is_the_same_in_the_chunks_of_both_transports(wire: str) -> None:
     store = make_store(7 * CHUNK + 5, 4, wire)
     unit = CHUNK if wire == "full" else 2 * CHUNK
     read = []
@@ -85,7 +85,7 @@ class Pushing:
         tensors = Layout([("t", (self.size,))], "float32").to_proto()
         self.take(np.zeros(self.size, np.float32), initial=pb.Initial(shard=0, term=1, tensors=tensors))
         self.take(pull=pb.PullWork())
-        #: Where the chunks of θ begin as it was sent: what came before it has no offset.
+        #: The offsets of the chunks of θ. The messages before θ have no offset.
         self.starts = [message.work.offset for message in self.sent if message.work.offset]
         session._outbox.clear()
 
@@ -107,7 +107,7 @@ class Pushing:
 
 
 @pytest.mark.parametrize(("session", "times", "other"), [(Session, 1, 2), (OnChannel, 2, 1)], ids=["stream", "beside"])
-def test_theta_goes_and_pushes_come_in_the_chunks_of_their_way_and_in_no_others(
+def test_theta_and_pushes_must_use_the_chunk_size_of_their_transport(
     session: type[Session], times: int, other: int
 ) -> None:
     worker = Pushing(session(pb.Join(protocol=PROTOCOL, worker="w")))
@@ -125,7 +125,7 @@ def test_theta_goes_and_pushes_come_in_the_chunks_of_their_way_and_in_no_others(
 
 
 @pytest.mark.parametrize("hears", [True, False])
-def test_who_is_in_the_middle_of_a_message_is_not_silent(hears: bool) -> None:
+def test_a_worker_in_the_middle_of_a_message_is_not_silent(hears: bool) -> None:
     worker = Pushing(OnChannel(pb.Join(protocol=PROTOCOL, worker="w")))
     state = worker.run.engine.workers["w"]
     for _ in range(10):

@@ -23,13 +23,13 @@ from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job
 from tests.in_process import Training, at_once, read_snapshots
 from tests.jobs import make_job
-from tests.server.severalservers import Servers
+from tests.server.several_servers import Servers
 from tests.single_process import DEADLINE_S
 
 Sections = dict[str, dict[str, Any]]
 
 VALIDATED = {"validation": "builtin:linear", "batch_size": 0, "validate_every": 3}
-WORDS = {"source": "tests.server.sparsetask:words", "batch_size": 0}
+WORDS = {"source": "tests.server.sparse_tasks:words", "batch_size": 0}
 JOBS: dict[str, Sections] = {
     "adam": {"optimizer": {"name": "adam"}},
     "validation": {"data": VALIDATED, "optimizer": {"name": "sgd", "momentum": 0.9, "learning_rate": 0.3}},
@@ -42,8 +42,8 @@ JOBS: dict[str, Sections] = {
     "small gradient": {"data": {"batch_size": 0}, "optimizer": {"learning_rate": 0.7}, "stop": {"tolerance": 0.5}},
     "flat loss": {"data": {"batch_size": 0}, "optimizer": {"learning_rate": 1e-4}, "stop": {"tolerance": 0.01}},
     "tables": {
-        "task": {"use": "tests.server.sparsetask:LogisticRows"},
-        "data": WORDS | {"validation": "tests.server.sparsetask:words", "validate_every": 3},
+        "task": {"use": "tests.server.sparse_tasks:LogisticRows"},
+        "data": WORDS | {"validation": "tests.server.sparse_tasks:words", "validate_every": 3},
         "optimizer": {"name": "adagrad", "learning_rate": 0.5},
     },
     "privacy": {"data": {"batch_of": "step"}, "privacy": {"noise": 1.0}},
@@ -90,7 +90,7 @@ def outcome(snapshot: Snapshot) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", JOBS)
-def test_a_job_that_is_made_longer_at_any_step_ends_as_an_undisturbed_one(
+def test_a_job_that_is_extended_at_any_step_ends_like_an_undisturbed_one(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A private job that was done draws a new secret. Nothing else may differ.
@@ -103,7 +103,7 @@ def test_a_job_that_is_made_longer_at_any_step_ends_as_an_undisturbed_one(
 
 
 @pytest.mark.parametrize("name", JOBS)
-def test_a_job_that_is_stopped_at_any_step_ends_as_an_undisturbed_one(name: str) -> None:
+def test_a_job_that_is_stopped_at_any_step_ends_like_an_undisturbed_one(name: str) -> None:
     job = job_of(name, STEPS)
     expected = outcome(trained(beginning(job)))
     for version in range(STEPS + 1):
@@ -127,7 +127,7 @@ def test_a_shorter_job_is_refused_with_both_lengths() -> None:
             continued(snapshot, job_of("adam", 4))
 
 
-def test_a_switched_policy_stays_with_the_new_length() -> None:
+def test_a_switched_policy_is_kept_when_the_job_is_extended() -> None:
     done = trained(beginning(job_of("adam", 3)))
     switched = replace(done, train=done.job.train.model_copy(update={"mode": "async"}))
     run = Controller(continued(switched, job_of("adam", 6)), {}, time.monotonic, 0, load_nothing)

@@ -1,4 +1,4 @@
-"""What a controller with remote partitions waits for, and what it no longer waits for."""
+"""When a controller waits for remote partitions, and when it stops waiting."""
 
 from __future__ import annotations
 
@@ -46,10 +46,10 @@ def waiting(run: Controller) -> asyncio.Future[pb.FollowResponse]:
     return answer
 
 
-def test_the_first_theta_of_a_worker_that_died_does_not_hold_up_the_next_one_of_its_name() -> None:
+def test_the_initial_theta_of_a_dead_worker_does_not_block_a_new_worker_of_the_same_name() -> None:
     run = controller(Remote())
     run.feed(ev.Joined("w0"))
-    # It is in here, and not on the other server.
+    # θ has arrived at this server, but not at the other one.
     run.feed(ev.Initialised("w0", 0, run.engine.shards[0].term))
     run.feed(ev.Pulled("w0"))
     assert not run.engine.workers["w0"].assigned
@@ -85,13 +85,13 @@ def test_a_lost_answer_abandons_the_controller_and_does_not_fail_the_job() -> No
     asyncio.run(scenario())
 
 
-def test_a_job_that_makes_room_for_the_next_sends_no_more_commands() -> None:
+def test_a_job_that_is_being_replaced_sends_no_more_commands() -> None:
     async def scenario() -> None:
         run, sent = controller(Remote()), []
         answer = waiting(run)
         released = asyncio.create_task(run.release_remotes())
         await asyncio.sleep(0)
-        # It comes before the room is made, and would be sent after it.
+        # The command is queued before the job is replaced, and would be sent afterwards.
         asked = run.between_events(lambda: sent.append("command"))
         answer.set_result(pb.FollowResponse())
         await released
@@ -104,7 +104,7 @@ def test_a_job_that_makes_room_for_the_next_sends_no_more_commands() -> None:
 
 
 @pytest.mark.parametrize(("kept", "best"), [((5, 5), 5), ((5, 7), 0), ((0, 5), 0)])
-def test_the_best_theta_is_given_up_if_the_servers_keep_parts_of_different_ones(
+def test_the_best_theta_is_discarded_if_the_servers_hold_different_versions_of_it(
     kept: tuple[int, int], best: int
 ) -> None:
     run = controller(*(Remote(partition, version) for partition, version in enumerate(kept, start=1)))

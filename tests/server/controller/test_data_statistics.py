@@ -1,4 +1,4 @@
-"""What the shard statistics of all shards come to."""
+"""Combining the statistics of all shards into dataset statistics."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.in_process import Training, at_once
 from tests.shard_rows import rows_of_shard
 
 #: A source whose rows are wider from the fifth on, as where shards come from files of different width.
-UNLIKE = """
+UNEVEN_WIDTHS = """
 import numpy as np
 
 def load(start, stop):
@@ -42,7 +42,7 @@ class Mean:
 
 
 def make_job(folder: Path, **data: Any) -> Job:
-    (folder / "unlike_data.py").write_text(UNLIKE)
+    (folder / "unlike_data.py").write_text(UNEVEN_WIDTHS)
     (folder / "mean_task.py").write_text(TASK)
     return Job.from_dict(
         {
@@ -59,7 +59,7 @@ def test_rows_of_different_width_end_the_job_with_both_sides_named(tmp_path: Pat
         Training(make_job(tmp_path, standardize=standardize), access=Access.unrestricted()).finish(at_once).run.engine
     )
     assert engine.phase == "failed"
-    # The kind is how a client knows that the request was wrong, and not the run.
+    # The kind tells a client that the request was wrong, and not the run.
     assert engine.failure == "data"
     assert "row 6, counted from 0: 3 features found, but the first row has 2" in engine.reason
 
@@ -118,14 +118,14 @@ def test_shards_of_different_data_are_refused_with_both_sides_named(
         ([{"classes": 2}, {"classes": 0}], 0, []),
     ],
 )
-def test_the_classes_are_the_different_labels_of_all_shards(
+def test_the_classes_are_the_distinct_labels_of_all_shards(
     shards: list[dict[str, Any]], classes: int, labels: list[int]
 ) -> None:
     stats, _ = combine(*shards)
     assert (stats.classes, list(stats.labels)) == (classes, labels)
 
 
-def test_the_columns_of_another_site_are_brought_into_the_order_of_the_first() -> None:
+def test_the_columns_of_another_site_are_reordered_to_match_the_first() -> None:
     one = {
         "columns": ["age", "town", "born"],
         "features": 3,
@@ -149,7 +149,7 @@ def test_the_columns_of_another_site_are_brought_into_the_order_of_the_first() -
     assert total.mean.tolist() == [2, 0, 3]
 
 
-def test_of_many_categories_the_most_frequent_of_all_shards_have_a_feature() -> None:
+def test_only_the_most_frequent_categories_of_all_shards_get_a_feature() -> None:
     names = [f"name {number:04}" for number in range(1200)]
     once = pb.Categories(column=0, values=names, counts=[1] * len(names))
     again = pb.Categories(column=0, values=names[100:], counts=[1] * (len(names) - 100))
@@ -159,12 +159,12 @@ def test_of_many_categories_the_most_frequent_of_all_shards_have_a_feature() -> 
     assert (few.values, few.rest) == (names[:100], False)
 
 
-def test_a_note_of_several_shards_is_told_once() -> None:
+def test_a_note_from_several_shards_is_reported_once() -> None:
     stats, _ = combine({"notes": ["A.", "B."], "left_out_rows": 1}, {"notes": ["B.", "C."], "left_out_rows": 2})
     assert (list(stats.notes), stats.left_out_rows) == (["A.", "B.", "C."], 3)
 
 
-def test_warnings_of_workers_are_few_short_notes_of_different_kinds() -> None:
+def test_warnings_of_workers_are_shortened_deduplicated_and_limited() -> None:
     stats = pb.DatasetStats(rows=3, notes=["A guess about 3 rows."])
     longer = with_warnings(stats, ["250 values", "251 values", "other" * 1000])
     assert [*longer.notes] == ["A guess about 3 rows.", "250 values", ("other" * 1000)[:500]]
@@ -192,7 +192,7 @@ def test_moments_are_combined_if_the_job_asks_for_them(standardize: bool) -> Non
 
 
 @pytest.mark.parametrize(("large", "other"), [(1e160, 0.0), (-1e300, 1e300), (1e200, 1.0)])
-def test_values_too_far_apart_for_a_deviation_end_the_job_at_once(tmp_path: Path, large: float, other: float) -> None:
+def test_values_whose_deviation_overflows_end_the_job_at_once(tmp_path: Path, large: float, other: float) -> None:
     # Within each shard the second feature is constant, so its deviation is 0 there.
     (tmp_path / "far_apart.py").write_text(
         f"import numpy as np\nx = np.full((8, 2), [1, {other}])\nx[{rows_of_shard(8, 2, 0)}, 1] = {large}\n"

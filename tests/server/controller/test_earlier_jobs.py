@@ -25,7 +25,7 @@ from paramserver.wire.transport.framing import decode_server_message, whole
 from paramserver.worker.identity import Identity
 from paramserver.worker.session import WorkerSession
 from tests.jobs import make_job
-from tests.server.severalservers import LocalStream
+from tests.server.several_servers import LocalStream
 from tests.single_process import DEADLINE_S
 
 DONE = End("done", "all 3 steps are complete")
@@ -66,7 +66,7 @@ async def ended(jobs: JobManager, job_id: str, wanted: Job) -> Controller:
 
 
 async def broken(jobs: JobManager, job_id: str) -> End:
-    """Let a job fail that has a snapshot."""
+    """Make a job fail after it has a snapshot."""
     await jobs.queue.submit(job_id, job(steps=10**9))
     run = jobs.run
     assert run is not None
@@ -77,7 +77,7 @@ async def broken(jobs: JobManager, job_id: str) -> End:
 
 
 async def told(jobs: JobManager, job_id: str) -> tuple[str, str]:
-    """Return what a worker is told that comes back after a job."""
+    """Return the message for a worker that reconnects after its job has ended."""
     session = Session(pb.Join(protocol=PROTOCOL, worker="late", job_id=job_id))
     jobs.join(session)
     message, _ = decode_server_message(whole((await session.next_answer())[0]))
@@ -100,7 +100,7 @@ def test_each_job_keeps_its_end_and_its_parameters(tmp_path: Path) -> None:
             run = await jobs.find("broken")
             assert run is not None
             assert End(run.engine.phase, run.engine.reason, run.engine.failure) == failed
-            # Submitted again, it would have a store of its own.
+            # If the job were started again, it would have a new store.
             await jobs.queue.submit("first", job())
             assert jobs.run is not None
             assert jobs.run.job_id == "last"
@@ -115,7 +115,7 @@ def test_each_job_keeps_its_end_and_its_parameters(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_a_result_that_is_gone_is_an_error_and_no_reason_to_train_again(tmp_path: Path) -> None:
+def test_a_missing_result_is_an_error_and_does_not_restart_training(tmp_path: Path) -> None:
     async def scenario(state: Path | None, durability: str) -> None:
         async with serving(state) as jobs:
             await ended(jobs, "first", job(durability=durability))

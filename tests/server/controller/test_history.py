@@ -15,13 +15,13 @@ def history(*steps: int) -> History:
     return found
 
 
-def test_columns_end_where_they_are_asked_to() -> None:
+def test_history_columns_end_at_the_requested_point() -> None:
     found = history(1, 2, 3, 5)
     assert found.columns(until=4)["step"].tolist() == [1, 2, 3]
     assert History.of(found.columns()).after(2) == found.after(2)
 
 
-def test_a_long_history_keeps_its_beginning_its_recent_points_and_some_of_each_part_between() -> None:
+def test_a_long_history_keeps_its_start_its_recent_points_and_a_sample_of_the_rest() -> None:
     steps = 5 * MAX_POINTS
     found = history(*range(1, MAX_POINTS + 1))
     assert found.columns()["step"].tolist() == list(range(1, MAX_POINTS + 1)), "a short one is complete"

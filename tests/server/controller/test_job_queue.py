@@ -170,7 +170,7 @@ def test_a_waiting_job_whose_file_is_damaged_fails_and_the_next_one_starts(tmp_p
     asyncio.run(scenario())
 
 
-def test_a_longer_job_that_is_stopped_while_it_waits_is_not_reported_as_done(tmp_path: Path) -> None:
+def test_an_extended_job_that_is_stopped_in_the_queue_is_not_reported_as_done(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(tmp_path) as jobs:
             await ended(jobs, "a", job())
@@ -189,7 +189,7 @@ def test_a_longer_job_that_is_stopped_while_it_waits_is_not_reported_as_done(tmp
     asyncio.run(scenario())
 
 
-def test_a_job_that_has_just_ended_continues_behind_the_waiting_ones(tmp_path: Path) -> None:
+def test_a_job_that_has_just_ended_continues_at_the_end_of_the_queue(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(tmp_path) as jobs:
             await jobs.queue.submit("a", ENDLESS)
@@ -220,7 +220,7 @@ def test_the_list_forgets_the_oldest_finished_jobs(tmp_path: Path, monkeypatch: 
     asyncio.run(scenario())
 
 
-def test_a_damaged_list_stops_the_server_and_without_it_the_results_stay_readable(tmp_path: Path) -> None:
+def test_a_damaged_job_list_stops_the_server_and_results_are_readable_without_the_list(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(tmp_path) as jobs:
             for job_id in "ab":

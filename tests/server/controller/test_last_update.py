@@ -18,7 +18,7 @@ from paramserver.wire.tensors.layout import Array
 from paramserver.worker.compute import Gradient, GradientComputation
 from tests.in_process import Training, at_once
 from tests.server.controller.test_tables_in_training import make_job
-from tests.server.severalservers import train
+from tests.server.several_servers import train
 from tests.server.storage import test_wal
 
 STEPS = 3
@@ -37,7 +37,7 @@ def job(**train_keys: Any) -> Job:
     )
 
 
-def overflows_at_last(place: int) -> Any:
+def overflows_in_last_step(place: int) -> Any:
     """Return the computation of a gradient that makes one element of θ infinite in the last step."""
 
     async def compute(
@@ -56,7 +56,7 @@ def overflows_at_last(place: int) -> Any:
 
 @pytest.mark.parametrize("mode", ["sync", "async", "ssp"])
 def test_a_job_is_not_done_if_its_last_update_overflows(mode: str) -> None:
-    engine = Training(job(mode=mode), access=Access.unrestricted()).finish(overflows_at_last(0)).run.engine
+    engine = Training(job(mode=mode), access=Access.unrestricted()).finish(overflows_in_last_step(0)).run.engine
     assert (engine.phase, engine.failure) == ("failed", "not_finite")
     assert engine.reason.startswith("the run diverged: lower learning_rate=1e+30")
     assert "holds -inf at element 0" in engine.reason
@@ -66,10 +66,10 @@ def test_a_job_is_not_done_if_its_last_update_overflows(mode: str) -> None:
 def test_each_of_several_servers_checks_its_part(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
     size = sum(
         values.size
-        for values in Training(job(), access=Access.unrestricted()).finish(overflows_at_last(0)).theta.values()
+        for values in Training(job(), access=Access.unrestricted()).finish(overflows_in_last_step(0)).theta.values()
     )
     for place in range(size):
-        compute = overflows_at_last(place)
+        compute = overflows_in_last_step(place)
         with pytest.raises(AssertionError, match=r"the run diverged: .* holds -inf at element"):
             train(monkeypatch, job(), count, computes={"a": compute, "b": compute})
 
@@ -79,9 +79,9 @@ class Logged(test_wal.Logged):
         self.checkpointer.save_if_due()
 
 
-def test_a_restarted_server_finds_it_again(tmp_path: Path) -> None:
+def test_a_restarted_server_detects_the_overflow_again(tmp_path: Path) -> None:
     logged = job(mode="async").model_copy(update={"server": ServerSection(durability="log")})
-    training = Logged(tmp_path, logged).finish(overflows_at_last(0))
+    training = Logged(tmp_path, logged).finish(overflows_in_last_step(0))
     assert training.run.engine.phase == "failed"
 
     async def restart() -> str:
@@ -114,5 +114,5 @@ def test_a_job_is_not_done_if_the_server_fails_at_its_last_update(monkeypatch: p
         return apply(store, version, *arguments)
 
     monkeypatch.setattr(Store, "apply", fail)
-    engine = Training(job(), access=Access.unrestricted()).finish(overflows_at_last(0)).run.engine
+    engine = Training(job(), access=Access.unrestricted()).finish(overflows_in_last_step(0)).run.engine
     assert (engine.phase, engine.reason) == ("failed", "the server failed at version 3: MemoryError: no room")

@@ -1,4 +1,4 @@
-"""What a worker sent before it heard of a new job is about the old one."""
+"""Messages that a worker sent before it heard of a new job belong to the old job."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ JOB = Job.from_dict({"task": {"use": "t"}, "data": {"source": "d", "shards": 1}}
 
 
 class TwoJobs:
-    """A worker whose stream has just gone from one job to the next."""
+    """A worker whose stream has just moved from one job to the next."""
 
     def __init__(self) -> None:
         self.session = Session(pb.Join(protocol=PROTOCOL, worker="w"))
@@ -49,7 +49,7 @@ LATE = {
 
 
 @pytest.mark.parametrize("late", LATE.values(), ids=LATE)
-def test_what_belongs_to_the_job_before_changes_nothing(late: dict[str, object]) -> None:
+def test_messages_of_the_previous_job_change_nothing(late: dict[str, object]) -> None:
     jobs = TwoJobs()
     jobs.take(**late)
     assert jobs.works == 0
@@ -58,7 +58,7 @@ def test_what_belongs_to_the_job_before_changes_nothing(late: dict[str, object])
     assert jobs.works == 1
 
 
-def test_the_first_job_of_a_stream_needs_no_name() -> None:
+def test_messages_for_the_first_job_of_a_stream_need_no_job_id() -> None:
     session = Session(pb.Join(protocol=PROTOCOL, worker="w"))
     run = Controller(Snapshot("job", JOB), {"w": session}, clock=lambda: 0.0, term=0, load=load_nothing)
     run.welcome(session)
@@ -66,7 +66,7 @@ def test_the_first_job_of_a_stream_needs_no_name() -> None:
     assert run.engine.shards[0].busy
 
 
-def test_memory_that_a_worker_offered_too_late_is_not_looked_for() -> None:
+def test_shared_memory_that_is_offered_too_late_is_not_opened() -> None:
     """The worker has heard that the job is over, and has freed its memory."""
     session = Session(pb.Join(protocol=PROTOCOL, worker="w"))
     run = Controller(Snapshot("job", JOB), {"w": session}, clock=lambda: 0.0, term=0, load=load_nothing)

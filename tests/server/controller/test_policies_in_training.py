@@ -1,4 +1,4 @@
-"""Backup workers, bounded delay and a policy that changes, against one process that does the same."""
+"""Backup workers, bounded delay and policy switches, compared with a replay in one process."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def recorded(training: Training) -> list[ev.Apply]:
 
 
 def replay(job: Job, applied: list[ev.Apply]) -> dict[str, np.ndarray]:
-    """Make the recorded updates in one process, every gradient at the version that it names."""
+    """Replay the recorded updates in one process, computing each gradient at its recorded version."""
     _, computation = initialise(job)
     versions = [computation.initial(0)]
     for update in applied:
@@ -64,7 +64,7 @@ def assert_same(theta: dict[str, np.ndarray], expected: dict[str, np.ndarray]) -
         np.testing.assert_allclose(theta[name], value, rtol=1e-12, err_msg=name)
 
 
-def test_a_backup_worker_does_not_wait_for_who_is_late_and_never_applies_what_comes_late() -> None:
+def test_with_a_backup_worker_a_round_does_not_wait_for_a_straggler_or_apply_its_gradient() -> None:
     job = make_job(backup_workers=1)
     training = Training(job)
     applied = recorded(training)
@@ -81,7 +81,7 @@ def test_a_backup_worker_does_not_wait_for_who_is_late_and_never_applies_what_co
 
 
 @pytest.mark.parametrize("mode", ["async", "ssp"])
-def test_what_is_older_than_max_delay_is_computed_again_at_a_fresh_theta(mode: str) -> None:
+def test_a_gradient_older_than_max_delay_is_recomputed_at_a_fresh_theta(mode: str) -> None:
     job = make_job(mode=mode, staleness=100, max_delay=4)
     training = Training(job)
     applied = recorded(training)
@@ -95,7 +95,7 @@ def test_what_is_older_than_max_delay_is_computed_again_at_a_fresh_theta(mode: s
     assert_same(training.theta, replay(job, applied))
 
 
-def test_without_a_bound_the_same_workers_are_later_than_that() -> None:
+def test_without_max_delay_the_same_workers_exceed_that_delay() -> None:
     training = Training(make_job(mode="async"))
     applied = recorded(training)
     training.finish(at_once, at_once, at_once, slower(40))
@@ -103,8 +103,8 @@ def test_without_a_bound_the_same_workers_are_later_than_that() -> None:
     assert not refusals(training)
 
 
-def test_the_policy_changes_in_the_middle_and_every_step_still_counts_once() -> None:
-    """Through every mode, with workers of different speed, so that rounds are open and shards apart at the switches."""
+def test_every_step_counts_once_across_policy_switches() -> None:
+    """Workers differ in speed, so each switch finds open rounds and shards at different steps."""
     plan: dict[int, dict[str, str | int]] = {
         5: {"mode": "async", "max_delay": 6},
         40: {"mode": "ssp", "staleness": 1},
@@ -138,8 +138,8 @@ def test_the_policy_changes_in_the_middle_and_every_step_still_counts_once() -> 
     assert training.run.submitted == job
 
 
-def test_a_snapshot_after_a_switch_goes_on_under_the_new_policy() -> None:
-    """Also where shards are apart when rounds begin, and the first rounds are of those that are behind."""
+def test_a_snapshot_after_a_switch_continues_under_the_new_policy() -> None:
+    """This also holds if shards are at different steps, so that the first rounds include only those behind."""
     kept: list[Snapshot] = []
 
     def switch(training: Training) -> None:
@@ -189,7 +189,7 @@ def test_a_wrong_policy_is_refused_and_changes_nothing(changes: dict[str, Any], 
         ({"max_dely": 1}, "did you mean"),
     ],
 )
-def test_a_job_that_cannot_work_is_refused(train: dict[str, Any], told: str) -> None:
+def test_a_job_with_an_impossible_policy_is_refused(train: dict[str, Any], told: str) -> None:
     with pytest.raises(JobError, match="(?i)" + told):
         make_job(**train)
 
@@ -218,7 +218,7 @@ def push(engine: Engine, shard: int, step: int = 0, version: int = 0) -> list[ev
     )
 
 
-def test_who_is_late_for_a_round_is_told_and_goes_on_with_the_round_of_the_others() -> None:
+def test_a_straggler_is_refused_and_joins_the_current_round() -> None:
     engine = engine_in_training(backup_workers=2)
     assert not any(isinstance(effect, ev.Apply) for effect in push(engine, 3))
     (wait, *_) = engine.waits(0.0)
@@ -235,7 +235,7 @@ def test_who_is_late_for_a_round_is_told_and_goes_on_with_the_round_of_the_other
     assert (grant.version, grant.assignments[0].step) == (1, 1)
 
 
-def test_a_refusal_for_age_names_the_numbers_and_the_step_comes_again() -> None:
+def test_a_stale_gradient_is_refused_with_the_numbers_and_its_step_is_reassigned() -> None:
     engine = engine_in_training(mode="async", max_delay=1)
     push(engine, 0)
     push(engine, 1)
@@ -248,7 +248,7 @@ def test_a_refusal_for_age_names_the_numbers_and_the_step_comes_again() -> None:
     assert (grant.version, grant.assignments[0].step) == (2, 0)
 
 
-def test_a_switch_takes_the_open_round_back_and_recalls_what_is_being_computed() -> None:
+def test_a_switch_discards_the_open_round_and_recalls_running_assignments() -> None:
     engine = engine_in_training()
     push(engine, 0)
     push(engine, 2)
@@ -256,7 +256,7 @@ def test_a_switch_takes_the_open_round_back_and_recalls_what_is_being_computed()
     train = make_job(mode="async").train
     *taken_back, restage = engine.handle(ev.PolicyChanged(train, BUILT_IN), 0.0)
     assert restage == ev.SwitchPolicy(train)
-    # Who had pushed is told, or it would take the same work for a repetition.
+    # A worker that had pushed gets a refusal. Otherwise it would skip the same work as a duplicate.
     assert [(e.worker, e.shard, e.step, e.code) for e in taken_back if isinstance(e, ev.Refuse)] == [
         ("w0", 0, 0, ev.Code.STALE),
         ("w2", 2, 0, ev.Code.STALE),

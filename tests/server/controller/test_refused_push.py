@@ -1,4 +1,4 @@
-"""A push that is refused for its numbers leaves no trace in the sum of the round."""
+"""A push with invalid values is refused and does not change the sum of the round."""
 
 from __future__ import annotations
 
@@ -59,11 +59,11 @@ BAD = [{"samples": 0}, {"loss": float("nan")}, {"version": 1}]
 
 
 @pytest.mark.parametrize("numbers", BAD, ids=str)
-def test_the_right_push_afterwards_counts_alone(numbers: dict[str, float]) -> None:
+def test_only_the_valid_push_after_a_refused_one_counts(numbers: dict[str, float]) -> None:
     training = Training()
     training.push(0, 1000.0, **numbers)
     assert training.run.engine.workers["w"].rejected == {"numbers": 1}
-    # What was refused is given up, and assigned anew.
+    # The refused step is assigned again.
     training.pull()
     training.push(0, 1.0)
     training.push(1, 2.0)
@@ -73,7 +73,7 @@ def test_the_right_push_afterwards_counts_alone(numbers: dict[str, float]) -> No
 
 
 @pytest.mark.parametrize("numbers", BAD, ids=str)
-def test_who_keeps_sending_wrong_numbers_gets_no_more_work(numbers: dict[str, float]) -> None:
+def test_a_worker_that_keeps_sending_invalid_values_gets_no_more_work(numbers: dict[str, float]) -> None:
     training = Training()
     for _ in range(3):
         training.push(0, 1000.0, **numbers)

@@ -1,4 +1,4 @@
-"""Codecs that keep a part of each gradient for the next push: the residual lives and dies with its worker."""
+"""Codecs with error feedback: a residual is lost when its worker dies."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def disturbed(asked: Job, plan: dict[int, str]) -> tuple[Training, list[int]]:
     return training, versions
 
 
-def test_without_residuals_the_number_of_workers_does_not_show() -> None:
+def test_without_residuals_the_result_does_not_depend_on_the_number_of_workers() -> None:
     wire = {"push": "int8", "pull": "bf16"}
     alone = undisturbed(wire)
     assert bits(Training(job(wire), access=Access.unrestricted()).finish(at_once, at_once, at_once)) == bits(alone)
@@ -87,7 +87,7 @@ def test_without_residuals_the_number_of_workers_does_not_show() -> None:
 
 @pytest.mark.parametrize("wire", WIRES, ids=str)
 @pytest.mark.parametrize("policy", [{}, {"mode": "async"}, {"backup_workers": 1}], ids=str)
-def test_a_worker_that_dies_takes_its_residuals_along_and_no_step(wire: dict[str, Any], policy: dict[str, Any]) -> None:
+def test_a_dead_worker_loses_its_residuals_but_no_step(wire: dict[str, Any], policy: dict[str, Any]) -> None:
     plan = {8: "b", 9: "a", 20: "b'"}
     training, versions = disturbed(job(wire, **policy), plan)
     assert not plan
@@ -101,7 +101,7 @@ PUSH_BYTES = {TOP_K: 4 + 4, SIGN: 4 + 3 * 4, "int8": 4 + 65}
 
 
 @pytest.mark.parametrize("wire", WIRES, ids=str)
-def test_the_server_counts_the_bytes_that_travel(wire: dict[str, Any]) -> None:
+def test_the_server_counts_the_transferred_bytes(wire: dict[str, Any]) -> None:
     training = undisturbed(wire)
     (session,) = training.sessions.values()
     exact = 37 // wire["exact_every"] if "exact_every" in wire else 0

@@ -1,4 +1,4 @@
-"""Whole trainings with tables: against one process with a dict of rows, for any number of workers, in every mode."""
+"""Training with embedding tables in every mode, compared with one process that keeps its rows in a dict."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ SHARDS = 3
 
 def make_job(task: str = "LogisticRows", **sections: Any) -> Job:
     base: dict[str, Any] = {
-        "task": {"use": f"tests.server.sparsetask:{task}"},
-        "data": {"source": "tests.server.sparsetask:words", "shards": SHARDS, "batch_size": 32},
+        "task": {"use": f"tests.server.sparse_tasks:{task}"},
+        "data": {"source": "tests.server.sparse_tasks:words", "shards": SHARDS, "batch_size": 32},
         "train": {"dtype": "float64", "steps": 12},
         "optimizer": {"name": "ftrl", "learning_rate": 0.5, "l1": 0.003},
     }
@@ -53,7 +53,7 @@ def tables(training: Training) -> dict[str, dict[int, list[float]]]:
     return found
 
 
-def by_hand(job: Job) -> tuple[float, dict[int, float]]:
+def reference_ftrl(job: Job) -> tuple[float, dict[int, float]]:
     """FTRL logistic regression after McMahan et al. 2013, algorithm 1, on the mean gradient of a round."""
     computation = GradientComputation(job, access=Access.unrestricted())
     for shard in range(SHARDS):
@@ -105,7 +105,7 @@ CLICKS = {
 )
 def test_a_training_equals_one_process_with_a_dict_of_weights(job: Job) -> None:
     training = Training(job, access=Access.unrestricted()).finish(at_once, at_once)
-    bias, weights = by_hand(job)
+    bias, weights = reference_ftrl(job)
     found = tables(training)["w"]
     assert training.theta["b"][0] == pytest.approx(bias, rel=1e-10)
     assert set(found) == set(weights)
@@ -117,7 +117,7 @@ def test_a_training_equals_one_process_with_a_dict_of_weights(job: Job) -> None:
 
 
 @pytest.mark.parametrize("mode", ["sync", "async"])
-def test_a_gradient_is_clipped_as_that_of_the_same_model_without_a_table(mode: str) -> None:
+def test_a_gradient_is_clipped_as_in_the_same_model_without_a_table(mode: str) -> None:
     sections: dict[str, Any] = {"train": {"mode": mode}, "optimizer": {"name": "sgd", "l1": 0.0, "clip_norm": 0.05}}
     found = Training(make_job(**sections), access=Access.unrestricted()).finish(at_once)
     dense = (
@@ -172,7 +172,7 @@ def test_every_mode_learns(train: dict[str, Any]) -> None:
 
 
 def test_recovery_from_any_snapshot_gives_the_same_bits() -> None:
-    # A round names few rows, so that which of the others are forgotten is told by their age.
+    # A round uses few rows, so the others are evicted by age.
     server, data = {"table_max_rows": 40}, {"batch_size": 2}
     job = make_job("TwoTables", data=data, optimizer={"name": "adam", "l1": 0.0}, server=server)
     whole = Training(job, access=Access.unrestricted())
@@ -198,9 +198,9 @@ def test_recovery_from_any_snapshot_gives_the_same_bits() -> None:
         assert again.theta["b"].tobytes() == whole.theta["b"].tobytes()
 
 
-def test_many_keys_travel_in_many_messages(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_keys_are_split_into_several_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     expected = Training(make_job(), access=Access.unrestricted()).finish(at_once)
-    # As if a chunk held 8 rows: more messages than may wait for their answers at once.
+    # With 8 rows in a chunk, there are more messages than may be unanswered at once.
     monkeypatch.setattr("paramserver.worker.exchange.server.in_blocks", lambda count, _size: in_blocks(count, 8))
     found = Training(make_job(), access=Access.unrestricted())
     asked: list[str] = []
@@ -211,7 +211,7 @@ def test_many_keys_travel_in_many_messages(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.parametrize("mode", ["sync", "async"])
-def test_messages_that_come_twice_change_nothing(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_duplicate_messages_change_nothing(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every message about rows, and every answer, arrives twice."""
     job = make_job("TwoTables", train={"mode": mode})
     expected = Training(job, access=Access.unrestricted()).finish(at_once)
@@ -244,8 +244,8 @@ def test_messages_that_come_twice_change_nothing(mode: str, monkeypatch: pytest.
     assert not refusals(found)
 
 
-def test_a_worker_whose_step_is_recalled_while_it_asks_for_rows_goes_on() -> None:
-    """The policy changes between a worker's question and the answer."""
+def test_a_worker_continues_if_its_step_is_recalled_while_it_pulls_rows() -> None:
+    """The policy changes between a worker's request and the answer."""
     training = Training(make_job(train={"mode": "async"}), access=Access.unrestricted())
     changes = iter([{"mode": "ssp"}, {"mode": "sync"}, {"mode": "async"}, {"mode": "sync"}])
     asked = 0
@@ -263,7 +263,7 @@ def test_a_worker_whose_step_is_recalled_while_it_asks_for_rows_goes_on() -> Non
     assert "invalid" not in refusals(training)
 
 
-def test_a_task_with_other_tables_than_the_job_began_with_is_named() -> None:
+def test_a_task_whose_tables_differ_from_those_of_the_job_is_reported() -> None:
     training = Training(make_job(), access=Access.unrestricted())
 
     training.on_message = lambda t: (
@@ -275,7 +275,7 @@ def test_a_task_with_other_tables_than_the_job_began_with_is_named() -> None:
 
 
 class Handwritten:
-    """A run in its first round with one worker that says what the test says."""
+    """A run in its first round, with one worker whose messages the test chooses."""
 
     def __init__(self, **initial: Any) -> None:
         self.session = Session(pb.Join(protocol=PROTOCOL, worker="w"))
@@ -324,7 +324,7 @@ class Handwritten:
         self.say(*values, keys=keys, push_rows=pb.PushRows(**fields))
 
 
-def test_rows_come_as_they_were_asked_for_and_change_with_the_push() -> None:
+def test_rows_are_returned_as_requested_and_updated_by_the_push() -> None:
     hand = Handwritten()
     keys = np.array([-3, 8])
     hand.ask(keys)
@@ -352,14 +352,14 @@ def test_rows_come_as_they_were_asked_for_and_change_with_the_push() -> None:
         (lambda h: (h.push_rows([1], 1, 2), h.push()), "1 rows of tables came, the push names 0"),
     ],
 )
-def test_what_breaks_the_contract_is_refused_with_its_reason(bad: Callable[[Handwritten], Any], reason: str) -> None:
+def test_invalid_row_messages_are_refused_with_the_reason(bad: Callable[[Handwritten], Any], reason: str) -> None:
     hand = Handwritten()
     bad(hand)
     refusals = [message.refusal for message, _ in hand.answers() if message.HasField("refusal")]
     assert [refusal.code for refusal in refusals] == [pb.Refusal.CODE_INVALID]
     assert reason in refusals[0].reason
     assert hand.rejected == {"not_finite" if "nan" in reason else "malformed": 1}
-    # The step is asked for again and then counts, with nothing of what was wrong.
+    # The step is assigned again and then counts, without any of the invalid rows.
     hand.say(pull=pb.PullWork())
     hand.push()
     assert hand.run.engine.version == 1
@@ -367,7 +367,7 @@ def test_what_breaks_the_contract_is_refused_with_its_reason(bad: Callable[[Hand
     assert hand.run.store.tables.counts == {"w": 0}
 
 
-def test_rows_for_work_that_is_not_ones_own_are_passed_over() -> None:
+def test_rows_for_unassigned_work_are_ignored() -> None:
     hand = Handwritten()
     for name in ({"term": 99}, {"step": 1}, {"shard": 7}):
         hand.ask([1], **name)
@@ -387,13 +387,13 @@ def test_rows_for_work_that_is_not_ones_own_are_passed_over() -> None:
         ({"tables": [pb.Table(name="w", dim=1, scale=float("inf"))]}, "scale = inf"),
     ],
 )
-def test_tables_that_cannot_be_end_the_job_with_the_reason(initial: dict[str, Any], reason: str) -> None:
+def test_invalid_tables_end_the_job_with_the_reason(initial: dict[str, Any], reason: str) -> None:
     hand = Handwritten(**initial)
     assert hand.run.engine.phase == "failed"
     assert reason in hand.run.engine.reason
 
 
-def test_training_begins_once_the_rows_that_a_table_starts_with_are_complete() -> None:
+def test_training_begins_once_all_initial_rows_have_arrived() -> None:
     hand = Handwritten(rows=3)
     hand.begin([-3, 8], 1, 2, 3, 4)
     # The second one is a duplicate.
@@ -408,7 +408,7 @@ def test_training_begins_once_the_rows_that_a_table_starts_with_are_complete() -
     assert (hand.run.store.tables.rows_of(0, unknown) == initial_rows(0, "w", Table(2, 0.5), unknown, np.float64)).all()
 
 
-def test_a_worker_that_takes_over_sends_all_first_rows_again() -> None:
+def test_a_worker_that_takes_over_sends_all_initial_rows_again() -> None:
     hand = Handwritten(rows=2)
     hand.begin([1], 1, 1)
     fields = {"tensors": [pb.Tensor(name="b", shape=[1])], "tables": [pb.Table(name="w", dim=2, scale=0.5)]}
@@ -429,14 +429,14 @@ def test_a_worker_that_takes_over_sends_all_first_rows_again() -> None:
         ({}, (1, 2, np.inf, 4), "holds inf in column 0 of the row of key 8"),
     ],
 )
-def test_wrong_first_rows_end_the_job_with_the_reason(fields: dict[str, int], values: Any, reason: str) -> None:
+def test_invalid_initial_rows_end_the_job_with_the_reason(fields: dict[str, int], values: Any, reason: str) -> None:
     hand = Handwritten(rows=2)
     hand.begin([-3, 8], *values, **fields)
     assert hand.run.engine.phase == "failed"
     assert reason in hand.run.engine.reason
 
 
-def test_first_rows_of_a_job_without_tables_are_refused() -> None:
+def test_initial_rows_are_refused_in_a_job_without_tables() -> None:
     hand = Handwritten(tables=[], rows=1)
     hand.begin([1], 1, 1)
     assert "but the job has no tables" in hand.run.engine.reason

@@ -1,4 +1,4 @@
-"""A worker is cut off for not reading, never for how much it has to be told at once."""
+"""A worker is disconnected if it does not read, but never because of a burst of messages."""
 
 from __future__ import annotations
 
@@ -54,13 +54,13 @@ class Training:
         self.run.take(self.session, message, memoryview(np.array(values, "<f8").tobytes()))
 
     def read(self) -> list[pb.TrainResponse]:
-        """Return what the worker was told since the last time."""
+        """Return the messages sent to the worker since the last call."""
         answers = [*self.session._outbox]
         self.session._outbox.clear()
         return [decode_server_message(data)[0] for answer in answers for data in answer]
 
 
-def test_a_worker_is_told_of_a_round_of_many_shards_at_once() -> None:
+def test_acknowledgements_of_many_shards_at_once_do_not_disconnect_a_worker() -> None:
     training = Training()
     training.push(range(SHARDS))
     assert not training.session.closed
@@ -68,7 +68,7 @@ def test_a_worker_is_told_of_a_round_of_many_shards_at_once() -> None:
     assert told == list(range(SHARDS))
 
 
-def test_a_switch_of_policy_may_take_many_steps_back() -> None:
+def test_a_policy_switch_may_recall_many_steps_at_once() -> None:
     training = Training()
     training.push(range(SHARDS - 1))
     training.run.set_policy({"mode": "ssp"})
@@ -77,7 +77,7 @@ def test_a_switch_of_policy_may_take_many_steps_back() -> None:
     assert sorted(refused) == list(range(SHARDS - 1))
 
 
-def test_a_worker_that_never_reads_is_cut_off_before_it_costs_much_memory() -> None:
+def test_a_worker_that_never_reads_is_disconnected_before_it_costs_much_memory() -> None:
     cuts: list[int] = []
     session = Session(pb.Join(protocol=PROTOCOL, worker="w"), cut=lambda: cuts.append(1))
     sent = 0

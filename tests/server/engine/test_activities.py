@@ -1,4 +1,4 @@
-"""What the engine says that each worker does."""
+"""The activity that the engine reports for each worker."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_in_a_round_every_worker_computes_or_waits_for_the_slowest() -> None:
     }
 
 
-def test_of_many_late_workers_those_that_compute_longest_are_named_first() -> None:
+def test_the_stragglers_that_have_computed_longest_are_listed_first() -> None:
     names = [f"w{number}" for number in range(9)]
     cluster = training(*names, shards=9, mode="ssp", staleness=1)
     for second, name in enumerate(names[::-1], 1):
@@ -46,7 +46,7 @@ def test_an_async_worker_never_waits_and_has_finished_at_the_end() -> None:
     assert activities(cluster.engine) == {}, "the job is over"
 
 
-def test_a_shard_stats_that_no_worker_can_make_is_awaited_from_nobody() -> None:
+def test_statistics_of_a_shard_that_no_worker_can_read_are_not_awaited_from_any_worker() -> None:
     cluster = Cluster(shards=2)
     cluster.join("a", accepts=frozenset({0}))
     assert activities(cluster.engine)["a"].work == "the statistics step"

@@ -37,7 +37,7 @@ def test_a_slower_machine_gets_fewer_shards_and_more_when_it_has_recovered() -> 
     assert cluster.counts == {"fast": 4, "slow": 4}
 
 
-def test_shards_follow_the_number_of_processes_if_speed_is_to_be_ignored() -> None:
+def test_balancing_by_processes_ignores_speed() -> None:
     cluster = VirtualCluster(Machine("a"), Machine("b", transfer_s=1.0, processes=3), shards=8, balance="processes")
     cluster.run(MINUTE_S)
     assert cluster.counts == {"a": 2, "b": 6}
@@ -85,7 +85,7 @@ def test_a_link_that_becomes_slow_costs_at_most_a_tenth_of_a_minute() -> None:
     assert cluster.run(MINUTE_S) >= 0.9 * VirtualCluster(*equal(2, transfer_s=0.05)).run(MINUTE_S)
 
 
-def test_a_machine_without_shards_is_tried_again_and_returns_when_it_has_recovered() -> None:
+def test_a_machine_without_shards_is_probed_and_gets_shards_again_after_it_recovers() -> None:
     slow = Machine("slow", transfer_s=3.0)
     cluster = VirtualCluster(*equal(2), slow)
     cluster.run(MINUTE_S)
@@ -99,7 +99,7 @@ def test_a_machine_without_shards_is_tried_again_and_returns_when_it_has_recover
 
 
 @pytest.mark.parametrize("slowdown", [30, 100])
-def test_steps_that_are_slow_on_every_machine_are_not_passed_around(slowdown: int) -> None:
+def test_steps_that_are_slow_on_every_machine_do_not_move_shards(slowdown: int) -> None:
     def rounds(balance: str) -> int:
         cluster = VirtualCluster(
             *equal(3), balance=balance, noise=0.2, slowdown=lambda step: slowdown if step % 10 == 9 else 1
@@ -144,7 +144,7 @@ def test_the_slow_machine_continues_when_the_fast_ones_have_died() -> None:
     cluster.kill("w0")
     cluster.kill("w1")
     assert cluster.run(2 * MINUTE_S) >= 14
-    # Its step time decides on the heartbeats again.
+    # Its step time determines the heartbeat interval again.
     assert cluster.engine.workers["slow"].heartbeat_s > 1
 
 
@@ -194,7 +194,7 @@ def test_false_claims_of_a_worker_cost_little(claim: dict[str, float]) -> None:
     assert seconds.total <= MINUTE_S
 
 
-def test_a_worker_weighs_at_most_as_much_as_one_with_a_process_for_each_shard() -> None:
+def test_a_worker_counts_at_most_one_process_for_each_shard() -> None:
     cluster = VirtualCluster(Machine("liar", claimed_processes=2**32 - 1), Machine("honest", processes=4))
     cluster.run(20)
     assert cluster.counts["honest"] >= 8

@@ -1,4 +1,4 @@
-"""How long the engine waits: adapted to the steps, for each kind of trouble, and to an end that was announced."""
+"""The engine's deadlines adapt to the step time and the kind of failure, and expire when announced."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Cluster:
         return effects
 
     def turn(self, worker: str, took_s: float = 0.0) -> list[ev.Effect]:
-        """The worker takes its time for all that it has, pushes and pulls."""
+        """Let the worker compute all its assignments in the given time, then push and pull."""
         self.now += took_s
         version, assignments = self.work.pop(worker)
         effects = []
@@ -92,7 +92,7 @@ class Cluster:
         return next((e for e in self.log if isinstance(e, ev.End)), None)
 
 
-def of_any(*names: str) -> list[ev.Joined]:
+def joins(*names: str) -> list[ev.Joined]:
     return [ev.Joined(name) for name in names]
 
 
@@ -101,7 +101,7 @@ def worker(step_s: float = 0.0, heartbeat_s: float = 1.0, assigned: int = 1) -> 
 
 
 @given(st.lists(st.floats(1e-6, 1e4), min_size=1, max_size=5), st.floats(0.1, 100))
-def test_heartbeats_are_as_long_as_the_slowest_step_within_their_bounds(turns: list[float], lease_s: float) -> None:
+def test_the_heartbeat_interval_follows_the_slowest_step_within_its_bounds(turns: list[float], lease_s: float) -> None:
     deadlines = Deadlines(ServerSection(lease_s=lease_s))
     longest = lease_s / HEARTBEATS_PER_LEASE
     assert deadlines.heartbeat_s == deadlines.longest_heartbeat_s == longest
@@ -113,7 +113,7 @@ def test_heartbeats_are_as_long_as_the_slowest_step_within_their_bounds(turns: l
     assert silence == pytest.approx(min(lease_s, HEARTBEATS_PER_LEASE * deadlines.heartbeat_s))
 
 
-def test_who_is_gone_does_not_set_the_pace_and_the_last_pace_stays() -> None:
+def test_the_step_time_ignores_dead_workers_and_is_kept_when_no_worker_is_left() -> None:
     deadlines = Deadlines(ServerSection())
     slow, fast = worker(2.0), worker(0.001)
     deadlines.measure([slow, fast], START)
@@ -125,7 +125,7 @@ def test_who_is_gone_does_not_set_the_pace_and_the_last_pace_stays() -> None:
     assert deadlines.step_s == 0.001
 
 
-def test_the_time_for_a_turn_grows_with_what_was_given_and_with_the_workers_own_pace() -> None:
+def test_the_deadline_of_a_turn_grows_with_the_assignments_and_the_step_time_of_the_worker() -> None:
     deadlines = Deadlines(ServerSection(stuck_s=STUCK_S))
     assert deadlines.compute_s(worker()) == STUCK_FACTOR * STUCK_S, "nothing is known yet"
     deadlines.measure([worker(0.001)], START)
@@ -135,8 +135,8 @@ def test_the_time_for_a_turn_grows_with_what_was_given_and_with_the_workers_own_
     assert deadlines.compute_s(worker(7.0)) == STUCK_FACTOR * 7.0, "a worker that is slow for good is not stuck"
 
 
-def test_a_worker_is_told_of_shorter_heartbeats_once_it_has_shown_its_pace() -> None:
-    cluster = Cluster(*of_any("a", "b"))
+def test_a_worker_gets_a_shorter_heartbeat_interval_once_its_step_time_is_known() -> None:
+    cluster = Cluster(*joins("a", "b"))
     for _ in range(2):
         cluster.turn("a", 0.01)
         cluster.turn("b", 0.01)
@@ -151,7 +151,7 @@ def test_a_worker_is_told_of_shorter_heartbeats_once_it_has_shown_its_pace() -> 
 
 
 def test_silence_is_noticed_after_three_adaptive_heartbeats() -> None:
-    cluster = Cluster(*of_any("a", "b"))
+    cluster = Cluster(*joins("a", "b"))
     for _ in range(3):
         cluster.turn("a", 0.01)
         cluster.turn("b", 0.01)
@@ -164,7 +164,7 @@ def test_silence_is_noticed_after_three_adaptive_heartbeats() -> None:
 
 
 def test_a_worker_that_only_sends_heartbeats_is_replaced_and_gets_work_again_when_it_asks() -> None:
-    cluster = Cluster(*of_any("stuck", "b"))
+    cluster = Cluster(*joins("stuck", "b"))
     cluster.turn("b", 0.1)
     cluster.feed(ev.Tick())
     (wait,) = cluster.engine.waits(cluster.now)
@@ -179,7 +179,7 @@ def test_a_worker_that_only_sends_heartbeats_is_replaced_and_gets_work_again_whe
     assert STUCK_S <= cluster.now - since <= STUCK_S + 1.0
     assert "worker stuck is stuck: it has computed for" in revoked.reason
     assert cluster.holders() == ["b", "b"]
-    # A sign of life is no sign of work.
+    # Heartbeats do not count as progress.
     cluster.feed(ev.Heartbeat("stuck"))
     for _ in range(3):
         cluster.turn("b", 0.1)
@@ -190,7 +190,7 @@ def test_a_worker_that_only_sends_heartbeats_is_replaced_and_gets_work_again_whe
 
 
 def test_a_worker_that_never_asks_for_work_is_replaced_too() -> None:
-    cluster = Cluster(*of_any("b"))
+    cluster = Cluster(*joins("b"))
     cluster.turn("b", 0.1)
     cluster.feed(ev.Joined("mute"))
     cluster.turn("b", 0.1)
@@ -200,8 +200,8 @@ def test_a_worker_that_never_asks_for_work_is_replaced_too() -> None:
     assert cluster.holders() == ["b", "b"]
 
 
-def test_who_takes_a_shard_over_has_time_to_read_it() -> None:
-    cluster = Cluster(*of_any("a", "b", "c"), shards=3)
+def test_a_worker_that_takes_over_a_shard_gets_time_to_read_it() -> None:
+    cluster = Cluster(*joins("a", "b", "c"), shards=3)
     for _ in range(3):
         for name in "abc":
             cluster.turn(name, 0.1)
@@ -218,8 +218,8 @@ def test_who_takes_a_shard_over_has_time_to_read_it() -> None:
     assert cluster.wait_for(reader, "b", "c", limit_s=2 * STUCK_S).shard == 0
 
 
-def test_nobody_is_called_stuck_whom_nobody_could_replace() -> None:
-    cluster = Cluster(*of_any("alone"))
+def test_a_worker_is_not_declared_stuck_if_no_other_could_replace_it() -> None:
+    cluster = Cluster(*joins("alone"))
     cluster.turn("alone", 0.1)
     for _ in range(int(10 * STUCK_S)):
         cluster.wait_until_deadline("alone")
@@ -227,7 +227,7 @@ def test_nobody_is_called_stuck_whom_nobody_could_replace() -> None:
     assert {wait.then for wait in cluster.engine.waits(cluster.now)} == {
         "no other worker can take it over, and the job fails if it does not finish"
     }
-    cluster = Cluster(*of_any("a", "b"))
+    cluster = Cluster(*joins("a", "b"))
     cluster.turn("a", 0.1)
     cluster.turn("b", 0.1)
     for _ in range(int(10 * STUCK_S)):
@@ -237,7 +237,7 @@ def test_nobody_is_called_stuck_whom_nobody_could_replace() -> None:
 
 @pytest.mark.parametrize("names", ["a", "ab"])
 def test_a_step_that_hangs_on_every_worker_fails_the_job_at_the_announced_time(names: str) -> None:
-    cluster = Cluster(*of_any(*names))
+    cluster = Cluster(*joins(*names))
     for name in names:
         cluster.turn(name, 0.1)
     cluster.feed(ev.Tick())
@@ -262,8 +262,8 @@ def test_with_a_backup_worker_a_worker_that_hangs_does_not_end_the_job() -> None
     assert cluster.ended() is None
 
 
-def test_a_long_step_is_not_stuck_where_steps_are_long() -> None:
-    cluster = Cluster(*of_any("slow", "fast"))
+def test_a_long_step_is_not_stuck_if_all_steps_are_long() -> None:
+    cluster = Cluster(*joins("slow", "fast"))
     cluster.turn("fast", 0.1)
     cluster.turn("slow", 4 * STUCK_S)
     cluster.turn("fast", 0.1)
@@ -273,8 +273,8 @@ def test_a_long_step_is_not_stuck_where_steps_are_long() -> None:
     assert "slow" in cluster.holders()
 
 
-def test_a_late_push_of_a_stuck_worker_teaches_the_pace_so_that_it_is_not_replaced_for_ever() -> None:
-    cluster = Cluster(*of_any("slow", "fast"))
+def test_a_late_push_updates_the_step_time_so_a_slow_worker_is_not_replaced_forever() -> None:
+    cluster = Cluster(*joins("slow", "fast"))
     cluster.turn("fast", 0.1)
     since = cluster.now
     cluster.wait_for("slow", "slow", "fast", limit_s=3 * STUCK_S)
@@ -295,17 +295,17 @@ def test_a_shard_that_only_failed_workers_may_read_ends_the_job_with_the_reason(
     assert end.reason == "every worker that can read shard 1 has failed; worker p: its disk is gone"
 
 
-def test_a_shard_that_another_may_read_does_not_end_the_job_even_while_that_one_is_away() -> None:
-    cluster = Cluster(*of_any("a", "b"), ev.Joined("c", frozenset({1})))
+def test_a_shard_does_not_fail_the_job_while_a_worker_that_can_read_it_is_away() -> None:
+    cluster = Cluster(*joins("a", "b"), ev.Joined("c", frozenset({1})))
     cluster.feed(ev.Failed("b", "no memory"))
     assert cluster.ended() is None
-    cluster = Cluster(ev.Joined("a", frozenset({0})), *of_any("b"), ev.Joined("c", frozenset({1})))
+    cluster = Cluster(ev.Joined("a", frozenset({0})), *joins("b"), ev.Joined("c", frozenset({1})))
     cluster.feed(ev.Left("b", "its connection broke"))
     cluster.feed(ev.Failed("c", "no memory"))
     assert cluster.ended() is None, "b may come back"
 
 
-def test_with_a_backup_worker_the_round_goes_on_without_what_nobody_can_read() -> None:
+def test_with_a_backup_worker_rounds_continue_without_an_unreadable_shard() -> None:
     cluster = Cluster(ev.Joined("a", frozenset({0})), ev.Joined("p", frozenset({1}), frozenset({1})), backup_workers=1)
     cluster.feed(ev.Failed("p", "its disk is gone"))
     assert cluster.ended() is None
@@ -314,7 +314,7 @@ def test_with_a_backup_worker_the_round_goes_on_without_what_nobody_can_read() -
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_a_shard_that_finds_no_worker_fails_the_job_at_the_announced_time(workers: int) -> None:
+def test_a_shard_without_a_worker_fails_the_job_at_the_announced_time(workers: int) -> None:
     cluster = Cluster(*[ev.Joined("a", frozenset({0}))][:workers])
     assert cluster.engine.phase == "statistics"
     wait = cluster.engine.waits(cluster.now)[-1]
@@ -329,7 +329,7 @@ def test_a_shard_that_finds_no_worker_fails_the_job_at_the_announced_time(worker
     assert end == ev.End("failed", f"shard {workers} waited 100.0 s for a worker to join")
 
 
-def test_a_job_without_workers_that_get_there_in_time_trains_as_if_nothing_had_been() -> None:
+def test_a_job_continues_if_a_worker_joins_before_the_timeout() -> None:
     cluster = Cluster()
     for _ in range(3):
         cluster.now += ABSENT_S - 1
@@ -341,8 +341,8 @@ def test_a_job_without_workers_that_get_there_in_time_trains_as_if_nothing_had_b
     assert cluster.ended() is None
 
 
-def test_counts_of_workers_that_left_stay_and_their_number_is_bounded() -> None:
-    cluster = Cluster(*of_any("a"))
+def test_counters_of_departed_workers_are_kept_up_to_a_limit() -> None:
+    cluster = Cluster(*joins("a"))
     for number in range(MAX_LEFT + 20):
         name = f"w{number}"
         cluster.feed(ev.Joined(name))
@@ -350,7 +350,7 @@ def test_counts_of_workers_that_left_stay_and_their_number_is_bounded() -> None:
         cluster.feed(ev.Left(name, "gone"))
     assert len(cluster.engine.leases.left) == MAX_LEFT
     assert cluster.engine.leases.rejected() == {"not_finite": MAX_LEFT + 20}
-    # Who comes back goes on counting, and has every chance again.
+    # A worker that returns keeps its counters, and its earlier failures are forgiven.
     cluster.feed(ev.Joined("w119"))
     assert cluster.engine.workers["w119"].rejected == {"not_finite": 1}
     assert cluster.engine.workers["w119"].faults == 0
@@ -359,14 +359,14 @@ def test_counts_of_workers_that_left_stay_and_their_number_is_bounded() -> None:
 
 
 def test_a_parked_worker_says_why_it_waits() -> None:
-    cluster = Cluster(*of_any("a", "b"), mode="ssp", staleness=1)
+    cluster = Cluster(*joins("a", "b"), mode="ssp", staleness=1)
     for _ in range(2):
         cluster.turn("b", 0.1)
     assert why_they_wait(cluster.engine) == {"b": "shard 1 at step 2 waits: slowest shard 0 is at 0, staleness bound 1"}
 
 
-def test_a_worker_whose_tensors_are_travelling_is_neither_silent_nor_stuck() -> None:
-    cluster = Cluster(*of_any("near", "far"), mode="async")
+def test_a_worker_is_neither_silent_nor_stuck_during_a_transfer() -> None:
+    cluster = Cluster(*joins("near", "far"), mode="async")
     for name in ("near", "far"):
         cluster.turn(name, 0.1)
     holders, end = cluster.holders(), cluster.now + 2 * ABSENT_S

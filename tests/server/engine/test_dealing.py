@@ -1,4 +1,4 @@
-"""The arithmetic of dealing out shards, against a search through all deals."""
+"""The assignment of shards to workers, compared with an exhaustive search."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def test_a_round_costs_one_pull_each_sum_and_the_shards_of_the_busiest_process()
 
 
 @given(st.lists(st.tuples(st.integers(1, 9), st.integers(1, 3)), min_size=1, max_size=3), st.integers(1, 9))
-def test_no_deal_is_faster_if_transfers_are_free(machines: list[tuple[int, int]], shards: int) -> None:
+def test_no_assignment_is_faster_if_transfers_are_free(machines: list[tuple[int, int]], shards: int) -> None:
     speeds = {f"w{number}": Speed(0.0, *machine) for number, machine in enumerate(machines)}
     deal = fastest_deal(sum_tree(shards), speeds, range(shards))
     assert sorted(shard for held in deal.values() for shard in held) == list(range(shards))
@@ -38,7 +38,7 @@ def test_slow_links_get_whole_subtrees_and_the_slowest_gets_nothing() -> None:
 
 
 @given(st.lists(st.sampled_from("abc-"), min_size=1, max_size=24))
-def test_trading_keeps_the_shards_and_their_numbers_and_changes_nothing_in_vain(holders: list[str]) -> None:
+def test_swapping_shards_keeps_their_counts_and_happens_only_if_it_saves_sums(holders: list[str]) -> None:
     tree = sum_tree(len(holders))
     # The shards marked "-" cannot move.
     deal = {name: [s for s, holder in enumerate(holders) if holder == name] for name in "abc" if name in holders}

@@ -84,7 +84,7 @@ class Fleet:
         (Kind.VALIDATION, 0, 2, "the validation before step 2 of shard 0"),
     ],
 )
-def test_what_kills_its_workers_ends_the_job(kind: Kind, shard: int, step: int, what: str, workers: int) -> None:
+def test_a_step_that_kills_its_workers_ends_the_job(kind: Kind, shard: int, step: int, what: str, workers: int) -> None:
     fleet = Fleet(workers, validation="x", validate_every=1)
     deaths = fleet.train_with_poison(kind, shard, step)
     assert fleet.engine.phase == "failed"
@@ -111,7 +111,7 @@ def test_a_job_without_workers_says_at_which_step_the_last_ones_died() -> None:
     assert "(w1 was lost at step 1)" in reason()
 
 
-def test_workers_that_say_goodbye_are_not_dead() -> None:
+def test_workers_that_leave_cleanly_do_not_count_as_dead() -> None:
     fleet = Fleet(2)
     assert fleet.train_with_poison(Kind.GRADIENT, 3, 5, died=False) > 2 * MAX_DEATHS
     assert not fleet.engine.ended

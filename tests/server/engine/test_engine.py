@@ -1,4 +1,4 @@
-"""What the engine promises, one promise per test."""
+"""The guarantees of the engine, one per test."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ START = 100.0
 
 
 class Cluster:
-    """An engine and honest workers, one call per act."""
+    """An engine and honest workers. Each method is one action."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class Cluster:
         return GradientHeader(worker, shard, term, step, version, 1, 1.0)._replace(**change)
 
     def finish(self, worker: str, loss: float = 1.0, samples: int = 1) -> list[ev.Effect]:
-        """The worker does all that it was granted and pulls again; returns the effects of all that."""
+        """Let the worker do all its assignments and pull again. Return the effects."""
         version, assignments = self.granted.pop(worker, (0, ()))
         effects = []
         for kind, shard, term, step in assignments:
@@ -112,7 +112,7 @@ def refusals(effects: list[ev.Effect]) -> list[Code]:
     return [e.code for e in effects if isinstance(e, ev.Refuse)]
 
 
-def test_a_job_shard_statss_every_shard_then_initialises_then_trains() -> None:
+def test_a_job_collects_statistics_then_initialises_then_trains() -> None:
     cluster = Cluster(shards=2)
     cluster.join("a", "b")
     assert [a.kind for w in "ab" for a in cluster.granted[w][1]] == [Kind.STATISTICS] * 2
@@ -128,7 +128,7 @@ def test_a_job_shard_statss_every_shard_then_initialises_then_trains() -> None:
     assert {w: [a.shard for a in cluster.granted[w][1]] for w in "ab"} == {"a": [0], "b": [1]}
 
 
-def test_a_sync_round_is_applied_once_whole_and_in_shard_order() -> None:
+def test_a_sync_round_is_applied_once_in_full_and_in_shard_order() -> None:
     cluster = training("a", "b", "c", shards=3)
     for worker in "ca":
         assert not any(isinstance(e, ev.Apply) for e in cluster.finish(worker))
@@ -149,7 +149,7 @@ def test_the_same_push_twice_counts_once_and_gets_the_same_answer() -> None:
     assert cluster.engine.version == 0, "a retry must not stand in for the shard that is missing"
 
 
-def test_a_push_for_the_shard_of_another_is_refused_even_with_the_right_epoch() -> None:
+def test_a_push_for_the_shard_of_another_worker_is_refused_even_with_the_right_term() -> None:
     cluster = training("a", "b")
     header = cluster.header("a")._replace(worker="b")
     assert refusals(cluster.feed(ev.Pushed((header,)))) == [Code.FENCED]
@@ -165,7 +165,7 @@ def test_a_push_that_was_not_assigned_never_counts() -> None:
     assert cluster.engine.clocks == [1, 0]
 
 
-def test_the_close_of_a_round_asks_nobody_for_the_next() -> None:
+def test_closing_a_round_does_not_assign_the_next_step() -> None:
     cluster = training("a", "b", backup_workers=1)
     late, guessed = cluster.header("b"), cluster.header("b", step=1, version=1)
     together = cluster.feed(ev.Pushed((cluster.header("a"),)))
@@ -175,7 +175,7 @@ def test_the_close_of_a_round_asks_nobody_for_the_next() -> None:
     assert cluster.engine.clocks == [1, 1]
 
 
-def test_the_last_step_ends_the_job_for_all_that_comes_in_the_same_message() -> None:
+def test_gradients_after_the_last_step_in_the_same_message_are_refused() -> None:
     cluster = training("a", shards=1, steps=1)
     good = cluster.header("a")
     effects = cluster.feed(ev.Pushed((good, good, *[good._replace(shard=7)] * 3), pull=True))
@@ -184,7 +184,7 @@ def test_the_last_step_ends_the_job_for_all_that_comes_in_the_same_message() -> 
     assert cluster.engine.phase == "done"
 
 
-def test_what_comes_in_the_message_that_fails_a_worker_does_not_count() -> None:
+def test_the_rest_of_a_message_that_fails_its_worker_does_not_count() -> None:
     cluster = training("liar", "honest", shards=4)
     first, second = (cluster.header("liar", which) for which in range(2))
     effects = cluster.feed(ev.Pushed((*[first._replace(shard=7)] * 3, first, second), pull=True))
@@ -204,7 +204,7 @@ def test_what_comes_in_the_message_that_fails_a_worker_does_not_count() -> None:
         ({"shard": 2}, "shard 2 does not exist; the job has 2"),
     ],
 )
-def test_wrong_numbers_are_refused_with_the_numbers(change: dict[str, Any], said: str) -> None:
+def test_invalid_numbers_in_a_push_are_refused_and_quoted(change: dict[str, Any], said: str) -> None:
     cluster = training("a", "b")
     (refusal,) = [e for e in cluster.feed(ev.Pushed((cluster.header("a", **change),))) if isinstance(e, ev.Refuse)]
     assert refusal.code is Code.INVALID
@@ -212,13 +212,13 @@ def test_wrong_numbers_are_refused_with_the_numbers(change: dict[str, Any], said
     assert cluster.engine.clocks == [0, 0]
 
 
-def test_with_local_steps_a_gradient_may_see_every_row_as_often() -> None:
+def test_with_local_steps_a_gradient_may_count_each_row_once_per_local_step() -> None:
     cluster = training("a", "b", local_steps=3)
     assert refusals(cluster.feed(ev.Pushed((cluster.header("a", samples=3 * ROWS),)))) == []
     assert refusals(cluster.feed(ev.Pushed((cluster.header("b", samples=3 * ROWS + 1),)))) == [Code.INVALID]
 
 
-def test_a_silent_worker_that_speaks_again_gets_a_shard_with_the_next_push() -> None:
+def test_a_silent_worker_that_returns_gets_a_shard_with_the_next_push() -> None:
     cluster = training("a", "b")
     cluster.now = START + 5
     cluster.finish("b")
@@ -231,7 +231,7 @@ def test_a_silent_worker_that_speaks_again_gets_a_shard_with_the_next_push() -> 
 
 
 @pytest.mark.parametrize(("heard", "stop"), [(1015.1, {}), (START, {"max_seconds": 2.3})], ids=["lease", "limit"])
-def test_a_tick_at_the_deadline_is_not_asked_for_again(heard: float, stop: dict[str, float]) -> None:
+def test_a_tick_at_the_deadline_moves_the_deadline_forward(heard: float, stop: dict[str, float]) -> None:
     cluster = training("a", **stop)
     cluster.now = heard
     cluster.feed(ev.Tick())
@@ -260,7 +260,7 @@ def test_a_silent_worker_loses_its_leases_at_the_deadline_and_not_before() -> No
     assert assignment.shard == 0
     assert assignment.step == old.step, "the same step is computed again"
     assert assignment.term > old.term
-    # The zombie wakes up: what it computed is too late.
+    # The worker wakes up, but its gradient is too late.
     (refusal,) = [e for e in cluster.feed(ev.Pushed((old,))) if isinstance(e, ev.Refuse)]
     assert refusal.code is Code.FENCED
     assert f"term {assignment.term} belongs to b" in refusal.reason
@@ -275,7 +275,7 @@ def test_a_worker_that_leaves_is_replaced_at_once_without_a_tick() -> None:
     assert [a.shard for a in cluster.granted["b"][1]] == [0]
 
 
-def test_a_gradient_outlives_the_worker_that_made_it() -> None:
+def test_a_gradient_still_counts_after_its_worker_dies() -> None:
     cluster = training("a", "b")
     cluster.finish("a")
     cluster.feed(ev.Left("a", "killed"))
@@ -283,7 +283,7 @@ def test_a_gradient_outlives_the_worker_that_made_it() -> None:
     assert [c.worker for c in update.gradients] == ["a", "b"]
 
 
-def test_a_late_joiner_gets_work_from_the_busiest() -> None:
+def test_a_late_joiner_gets_work_from_the_busiest_worker() -> None:
     cluster = training("a", shards=4)
     cluster.feed(ev.Joined("late"))
     assert cluster.shards_of("late") == set(), "what is being computed stays where it is"
@@ -297,7 +297,7 @@ def test_a_late_joiner_gets_work_from_the_busiest() -> None:
     assert len(cluster.granted["late"][1]) == 2
 
 
-def test_no_worker_reads_what_one_that_joins_meanwhile_can_read() -> None:
+def test_unread_shards_go_to_a_worker_that_joins_while_others_are_read() -> None:
     cluster = Cluster(shards=4)
     cluster.join("a")
     (first,) = cluster.granted["a"][1]
@@ -306,7 +306,7 @@ def test_no_worker_reads_what_one_that_joins_meanwhile_can_read() -> None:
     assert first.shard in cluster.shards_of("a"), "what is being read stays where it is"
     assert len(cluster.shards_of("b")) == 2
     cluster.to_training()
-    # The same when a server that was started again goes on with a job.
+    # The same holds when a restarted server continues a job.
     state = cluster.engine.state(cluster.now)
     assert state is not None
     cluster.engine = Engine.restored(cluster.engine._job, BUILT_IN, state, cluster.engine.term, cluster.now)
@@ -322,7 +322,7 @@ def test_no_worker_reads_what_one_that_joins_meanwhile_can_read() -> None:
     assert sorted(shard for _, shard in read) == [0, 1, 2, 3]
 
 
-def test_shards_that_few_can_read_go_to_those_and_pinned_ones_wait_for_their_own() -> None:
+def test_shards_go_to_workers_that_can_read_them_and_pinned_shards_wait_for_their_worker() -> None:
     cluster = Cluster(shards=3)
     cluster.join("a", accepts=frozenset({0, 1}))
     assert cluster.shards_of("a") == {0, 1}
@@ -340,7 +340,7 @@ def test_shards_that_few_can_read_go_to_those_and_pinned_ones_wait_for_their_own
     assert cluster.shards_of("p") == {2}
 
 
-def test_pinning_takes_a_shard_from_one_who_cannot_read_it() -> None:
+def test_pinning_takes_a_shard_from_a_worker_that_cannot_read_it() -> None:
     cluster = Cluster(shards=2)
     cluster.join("a")
     cluster.join("p", accepts=frozenset({1}), pinned=frozenset({1}))
@@ -366,7 +366,7 @@ def test_async_never_waits() -> None:
         cluster.finish("fast")
     assert cluster.engine.clocks == [20, 0]
     assert cluster.engine.staleness == {0: 20}
-    # The slow one computed at version 0; that is counted, and said.
+    # The slow worker computed at version 0. The engine counts and reports this staleness.
     cluster.finish("slow")
     assert cluster.engine.staleness == {0: 20, 20: 1}
 
@@ -382,7 +382,7 @@ def test_policies_explain_a_wait_with_its_numbers() -> None:
     assert why_it_waits(sync, [1, 0, 1, 0], 2, [1, 3]) == "shard 2 at step 1 waits: round 0 misses shards 1, 3"
 
 
-def test_a_wait_says_who_since_when_and_what_comes_next() -> None:
+def test_a_wait_reports_the_worker_the_start_time_and_the_next_action() -> None:
     cluster = training("a", "b")
     cluster.now = START + 2
     cluster.finish("b")
@@ -419,7 +419,7 @@ def test_a_run_that_diverges_names_the_learning_rate_and_no_shard(mode: str) -> 
     assert cluster.engine.reason.endswith("; worker b: the loss is inf")
 
 
-def test_a_worker_that_keeps_lying_gets_no_more_work() -> None:
+def test_a_worker_that_keeps_sending_invalid_pushes_gets_no_more_work() -> None:
     cluster = training("liar", "honest")
     for number in range(1, 4):
         assert cluster.engine.workers["liar"].failure == ""
@@ -454,7 +454,7 @@ def test_the_loss_is_weighted_by_samples() -> None:
     assert (progress.step, progress.version) == (1, 1)
 
 
-def test_training_stops_when_the_loss_has_been_calm_for_patience_rounds_in_a_row() -> None:
+def test_training_stops_when_the_loss_is_flat_for_patience_rounds_in_a_row() -> None:
     calm_and_back = [1.0, 0.9999, 0.9998, 0.5, 0.49999, 0.49998, 0.49997, 0.4]
     end, rounds = run_with_losses(calm_and_back, tolerance=1e-3, patience=3)
     assert rounds == 7
@@ -470,7 +470,7 @@ def test_training_stops_when_the_gradient_norm_has_been_small_for_patience_round
     ]
 
 
-def test_training_stops_at_the_time_limit_even_if_nobody_moves() -> None:
+def test_training_stops_at_the_time_limit_even_if_no_worker_pushes() -> None:
     cluster = training("a", shards=1, max_seconds=4.0)
     assert cluster.engine.next_deadline() <= START + 4
     cluster.now = START + 4
@@ -494,7 +494,7 @@ def test_after_the_end_pushes_are_refused_and_nothing_else_happens() -> None:
     assert cluster.engine.next_deadline() == math.inf
 
 
-def test_epochs_continue_above_those_of_the_job_before() -> None:
+def test_lease_terms_continue_above_those_of_the_previous_job() -> None:
     job = Job.from_dict({"task": {"use": "anything"}, "data": {"source": "anywhere"}})
     engine = Engine(job, BUILT_IN, term=41)
     engine.handle(ev.Joined("a"), 0.0)

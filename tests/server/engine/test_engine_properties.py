@@ -1,7 +1,7 @@
-"""The engine against a naive model of the promise: what was assigned counts once, and nothing else ever does.
+"""The engine, compared with a naive model: each assigned gradient counts once, and no other gradient counts.
 
-The model does not know how the engine decides. It keeps the assignments that were sent out and not yet used up,
-says which gradients must count because of them, what θ must be updated with, and who may be given work.
+The model does not know how the engine decides. It tracks the open assignments. From those it derives which gradients
+must count, which updates θ must get, and which workers may get work.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ MAX_BAD_PUSHES = 3
 NAMES = [f"w{i}" for i in range(6)]
 ROWS = 50
 
-#: What a connected worker does next, mostly its work.
-ACTS = ["work"] * 12 + ["work and pull"] * 20 + ["pull"] * 8 + ["heartbeat", "heartbeat", "leave", "fail"]
+#: The next action of a connected worker. Most of the time it works.
+ACTIONS = ["work"] * 12 + ["work and pull"] * 20 + ["pull"] * 8 + ["heartbeat", "heartbeat", "leave", "fail"]
 
 
-#: In what a gradient may differ from what was asked for.
+#: The fields in which a gradient may differ from its assignment.
 CHANGES = ["next round", "later", "earlier", "term", "version", "shard", "samples", "loss"]
 
 
@@ -76,14 +76,14 @@ def as_sum(gradients: list[GradientHeader]) -> GradientHeader:
 
 
 class Naive:
-    """What any engine must do, kept in plain dicts and found out from events and effects alone."""
+    """The behaviour required of any engine, derived only from events and effects and kept in plain dicts."""
 
     def __init__(self, policy: PolicyChoice, shards: int, total: int) -> None:
         self.policy, self.shards, self.total = policy, shards, total
         self.open: dict[int, Ticket] = {}
-        #: Shards whose open assignment is of a policy before.
+        #: Shards whose open assignment was made under an earlier policy.
         self.recalled: set[int] = set()
-        #: What rounds closed without.
+        #: The gradients that closed rounds left out.
         self.missed: set[tuple[int, int]] = set()
         self.switched = False
         self.counted: dict[tuple[int, int], GradientHeader] = {}
@@ -98,12 +98,12 @@ class Naive:
         self.connected: dict[str, tuple[frozenset[int] | None, frozenset[int]]] = {}
         self.last_heard: dict[str, float] = {}
         self.silent: set[str] = set()
-        #: How often each was told to give a sign of life.
+        #: The heartbeat interval that each worker was given.
         self.heartbeat_s: dict[str, float] = {}
-        #: Since when each owes a pull.
+        #: The time since which each worker's pull is due.
         self.owes_since: dict[str, float] = {}
         self.stuck: set[str] = set()
-        #: What those could read that ever were here.
+        #: The shards that each worker can read, including workers that have left.
         self.readers: dict[str, frozenset[int] | None] = {}
         self.failed: set[str] = set()
         self.invalid: dict[str, int] = defaultdict(int)
@@ -177,7 +177,7 @@ class Naive:
         return 0 <= self.version - c.version <= (self.policy.max_delay or math.inf)
 
     def switch(self, policy: PolicyChoice) -> None:
-        """What is not applied does not count; what is being computed will not."""
+        """Discard the gradients that are not applied yet, and those still being computed."""
         self.counted = {name: c for name, c in self.counted.items() if name in self.applied}
         self.pushes = {name: c for name, c in self.pushes.items() if name in self.applied}
         self.recalled = set(self.open) if self.training else set()
@@ -203,7 +203,7 @@ class Naive:
 
 
 class EngineMachine(RuleBasedStateMachine):
-    """Workers that come, go, sleep, lie and repeat themselves, against one engine."""
+    """One engine with workers that join, leave, sleep, and send invalid or duplicate messages."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -211,7 +211,7 @@ class EngineMachine(RuleBasedStateMachine):
         self.tickets: list[Ticket] = []
         self.pushed: list[GradientHeader] = []
         self.in_hand: dict[str, list[Ticket]] = defaultdict(list)
-        #: True while an event is checked: what fails there must not be hidden by the teardown.
+        #: True while an event is checked, so that the teardown does not hide a failure.
         self.checking = False
         self.is_dealt_by_speed = False
 
@@ -240,12 +240,12 @@ class EngineMachine(RuleBasedStateMachine):
         self.model = Naive(policy, shards, total)
         for name in NAMES[:workers]:
             self.join(name, None, frozenset(), processes)
-        # Half of the runs begin where it gets interesting.
+        # Half of the runs skip ahead to training.
         if started and workers:
             self.bring_to_training()
 
     def feed(self, event: ev.Event) -> list[ev.Effect]:
-        """Let both handle an event and compare everything that has a right answer."""
+        """Pass an event to the engine and the model, and compare the results."""
         model = self.model
         over, failed = model.over, set(model.failed)
         self.checking = True
@@ -264,7 +264,7 @@ class EngineMachine(RuleBasedStateMachine):
         return effects
 
     def check_gradients(self, event: ev.Pushed, effects: list[ev.Effect]) -> None:
-        """Each is kept or refused in its turn, after whatever follows from those before it in the same message."""
+        """Check that the gradients of a message are handled in order, each after the previous one's effects."""
         model = self.model
         answers = [index for index, effect in enumerate(effects) if isinstance(effect, ev.Accept | ev.Refuse)]
         assert len(answers) == len(event.gradients)
@@ -315,13 +315,13 @@ class EngineMachine(RuleBasedStateMachine):
             assert refusal.code in (Code.FENCED, Code.GAP, Code.STALE, Code.INVALID)
         if refusal.code is Code.STALE and not c.rest:
             assert c.shard in model.recalled or model.version - c.version > model.policy.max_delay > 0
-        # A push that breaks the contract uses up the assignment of the one who sent it, and of nobody else.
+        # An invalid push uses up only the assignment of its sender.
         ticket = model.open.get(c.shard)
         if refusal.code is Code.INVALID and ticket is not None and ticket.worker == c.worker:
             self.forget(ticket)
 
     def give_up(self, worker: str) -> None:
-        """A pull gives up what the worker was assigned and did not push."""
+        """A pull abandons the assignments that the worker has not pushed."""
         self.model.asked.add(worker)
         self.model.stuck.discard(worker)
         for shard in [s for s, ticket in self.model.open.items() if ticket.worker == worker]:
@@ -439,12 +439,12 @@ class EngineMachine(RuleBasedStateMachine):
             model.failed.discard(worker)
             model.asked.discard(worker)
             model.invalid[worker] = 0
-        # The stream before is gone, and with it what was still to be computed for it.
+        # The previous stream is closed, and its open assignments are dropped.
         self.in_hand[worker].clear()
         self.feed(ev.Joined(worker, accepts, pinned, processes=processes))
 
     @precondition(lambda self: self.model.connected)
-    @rule(acts=st.lists(st.tuples(st.integers(0, len(NAMES) - 1), st.sampled_from(ACTS)), min_size=1, max_size=6))
+    @rule(acts=st.lists(st.tuples(st.integers(0, len(NAMES) - 1), st.sampled_from(ACTIONS)), min_size=1, max_size=6))
     def act(self, acts: list[tuple[int, str]]) -> None:
         for position, act in acts:
             connected = sorted(self.model.connected)
@@ -484,7 +484,7 @@ class EngineMachine(RuleBasedStateMachine):
         self.feed(ev.Heartbeat(worker))
 
     def work(self, worker: str, fused: bool) -> None:
-        """An honest worker finishes what it was told longest ago, or all that it was told at once."""
+        """An honest worker finishes its oldest assignment, or all that it got together."""
         in_hand = self.in_hand[worker]
         if fused and in_hand and all(ticket.assignment.kind is Kind.GRADIENT for ticket in in_hand):
             gradients = tuple(self.added(list(map(self.header, in_hand))))
@@ -550,15 +550,15 @@ class EngineMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.tickets)
     @rule(data=st.data(), change=st.sampled_from(["none", "later", "earlier", "term", "version", "shard"]))
-    def push_what_was_once_asked_for(self, data: st.DataObject, change: str) -> None:
+    def push_an_earlier_assignment(self, data: st.DataObject, change: str) -> None:
         c = self.changed(self.header(data.draw(st.sampled_from(self.tickets[-12:]))), data, change)
         if c.worker in self.model.connected:
             self.refused_or_counted(c)
 
     @precondition(lambda self: self.model.training and self.model.open)
     @rule(data=st.data(), change=st.sampled_from([*CHANGES, "version", "worker"]))
-    def push_almost_what_is_asked_for(self, data: st.DataObject, change: str) -> None:
-        """What would count, changed in one thing."""
+    def push_an_altered_assignment(self, data: st.DataObject, change: str) -> None:
+        """Push a valid gradient with one field changed."""
         ticket = data.draw(st.sampled_from(list(self.model.open.values())))
         c = self.changed(self.header(ticket), data, change)
         if c.worker in self.model.connected:
@@ -566,8 +566,8 @@ class EngineMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.model.connected and self.tickets)
     @rule(data=st.data(), pull=st.booleans())
-    def push_anything_together(self, data: st.DataObject, pull: bool) -> None:
-        """Whatever the worker or another was ever asked for, as often as it likes, changed in up to two things."""
+    def push_arbitrary_gradients(self, data: st.DataObject, pull: bool) -> None:
+        """Push any earlier assignments of any worker, with repeats, and with up to two fields changed."""
         worker = data.draw(st.sampled_from(sorted(self.model.connected)))
         known = [*self.tickets[-8:], *(t for t in self.model.open.values() if t.worker == worker)]
         change = st.sampled_from(["none", "none", *CHANGES])
@@ -659,9 +659,9 @@ class EngineMachine(RuleBasedStateMachine):
     @rule()
     def tick(self) -> None:
         for worker, heard in self.model.last_heard.items():
-            # As many heartbeats as it was told, and never longer than a lease.
+            # The limit is a number of the worker's heartbeat intervals, and at most a lease.
             limit_s = min(LEASE_S, HEARTBEATS_PER_LEASE * self.model.heartbeat_s.get(worker, math.inf))
-            # The sum, as the engine has it: a difference could round to less.
+            # Add as the engine does, because a difference could round to less.
             if worker in self.model.connected and not self.model.over and self.now >= heard + limit_s:
                 self.model.silent.add(worker)
         self.feed(ev.Tick())
@@ -683,7 +683,7 @@ class EngineMachine(RuleBasedStateMachine):
             assert ev.SwitchPolicy(train) in effects
 
     @invariant()
-    def what_is_counted_is_told(self) -> None:
+    def reported_counts_match_the_model(self) -> None:
         if hasattr(self, "model"):
             assert self.engine.samples == sum(c.samples for c in self.model.counted.values())
             assert self.engine.staleness.total() == len(self.model.counted)
@@ -738,8 +738,8 @@ class EngineMachine(RuleBasedStateMachine):
                 assert all((count + 1) / processes >= highest for count, processes in loads)
 
     @invariant()
-    def nobody_waits_in_vain(self) -> None:
-        """Whoever asked has no shard that could proceed; whatever shard is free has nobody to take it."""
+    def no_worker_waits_needlessly(self) -> None:
+        """No waiting worker has a shard that could proceed, and no free shard has a worker that could take it."""
         model = self.model
         if model.over:
             return

@@ -1,4 +1,4 @@
-"""An engine that is thrown away at any moment and restored from an earlier state: the same end as undisturbed."""
+"""An engine that crashes at any moment and is restored from an earlier state ends like an undisturbed one."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def make_job(mode: str, backup_workers: int = 0, **stop: Any) -> Job:
 
 @dataclass
 class World:
-    """One engine, workers that answer what they are asked, and a θ that shows every gradient and its order."""
+    """One engine, honest workers, and a θ that records every gradient and its order."""
 
     job: Job
     engine: Engine
@@ -55,7 +55,7 @@ class World:
                 case ev.Apply(_, step, gradients):
                     for c in gradients:
                         self.counted.append((c.shard, c.step))
-                        # Neither commutative nor associative: the order shows.
+                        # This update is neither commutative nor associative, so the order affects the result.
                         self.theta = math.fsum([self.theta * 0.9, c.loss]) / (1 + 0.01 * step)
                 case ev.Progress(step, version, loss, samples):
                     self.progress[step] = (version, loss, samples)
@@ -76,7 +76,8 @@ class World:
             case ev.Kind.INITIAL:
                 self.feed(ev.Initialised(worker, a.shard, a.term))
             case ev.Kind.GRADIENT:
-                # In sync mode a gradient depends on θ; elsewhere on its name alone, so that the sum is exact.
+                # In sync mode a gradient depends on θ. Otherwise it depends only on shard and step, so the sum is
+                # exact.
                 at = self.theta if self.job.train.mode == "sync" else 0.0
                 loss = math.sin(a.shard * 7 + a.step) + 2 + 0.1 * at
                 self.feed(ev.Pushed((ev.GradientHeader(worker, a.shard, a.term, a.step, version, 4, loss),)))
@@ -87,7 +88,7 @@ class World:
 
 @dataclass
 class Saved:
-    """What a snapshot would hold, gone through JSON as on the disk."""
+    """The content of a snapshot, after a round trip through JSON."""
 
     text: str
     theta: float
@@ -104,7 +105,7 @@ def save(world: World) -> Saved | None:
 
 def restore(world: World, saved: Saved | None) -> World:
     """Return a new world after a crash, with nothing but what was saved."""
-    # Every start gives epochs above all that were given before.
+    # After each restart, lease terms are higher than all earlier ones.
     term, now = world.engine.term + 1000, world.now + 100.0
     if saved is None:
         return World(world.job, Engine(world.job, BUILT_IN, term), now)
@@ -137,7 +138,7 @@ def undisturbed(job: Job) -> World:
 @settings(max_examples=150, deadline=None)
 @given(seed=st.integers(0, 2**32 - 1))
 @pytest.mark.parametrize("stop", [{}, {"tolerance": 0.2, "patience": 2}, {"target_loss": 2.2}], ids=str)
-def test_in_sync_a_crash_at_any_moment_leaves_no_trace(seed: int, stop: dict[str, Any]) -> None:
+def test_in_sync_a_crash_at_any_moment_does_not_change_the_result(seed: int, stop: dict[str, Any]) -> None:
     job = make_job("sync", **stop)
     world, calm = run(job, random.Random(seed).randrange), undisturbed(job)
     assert world.theta == calm.theta
@@ -179,7 +180,7 @@ def test_with_a_backup_worker_every_round_is_applied_once(seed: int) -> None:
     assert world.engine.samples == 4 * len(world.counted)
 
 
-def test_what_was_promised_to_a_dead_server_is_refused_by_the_next() -> None:
+def test_a_push_under_a_lease_from_before_a_restart_is_refused() -> None:
     job = make_job("sync")
     world = World(job, Engine(job, BUILT_IN))
     world.join()
@@ -193,7 +194,7 @@ def test_what_was_promised_to_a_dead_server_is_refused_by_the_next() -> None:
     assert refusal.code is ev.Code.FENCED
 
 
-def test_time_goes_on_where_it_stopped_and_pinned_shards_wait_for_their_worker() -> None:
+def test_after_a_restore_the_clock_continues_and_pinned_shards_wait_for_their_worker() -> None:
     job = make_job("async", max_seconds=1000)
     world = World(job, Engine(job, BUILT_IN))
     world.feed(ev.Joined("a", None, frozenset({1})))

@@ -121,7 +121,7 @@ def test_no_interval_is_missed_by_rounding() -> None:
     assert [step for step in range(12) if validation.is_due(step)] == [7, 8, 9, 10, 11]
 
 
-def test_early_stopping_ends_training_at_the_validation_that_is_one_too_many() -> None:
+def test_early_stopping_ends_training_when_patience_runs_out() -> None:
     training = Training(make_job(9, early_stopping=2), 0.5, 0.6, 0.4, 0.4, math.nan)
     training.join("a", "b")
     training.finish()
@@ -133,7 +133,7 @@ def test_early_stopping_ends_training_at_the_validation_that_is_one_too_many() -
 
 
 def with_score(training: Training, name: str, *values: float) -> None:
-    """Let every validation of a training find another score beside its loss."""
+    """Make every validation report another score besides its loss."""
     scored, left = training.scored, iter(values)
     training.scored = lambda worker, loss: scored(worker, loss)._replace(metrics=((name, next(left)),))  # type: ignore[method-assign]
 
@@ -151,7 +151,7 @@ def test_any_score_can_decide_which_theta_is_the_best(watch: str, name: str, sig
     )
 
 
-def test_a_score_that_the_validation_lacks_ends_the_job_with_a_list() -> None:
+def test_a_missing_score_ends_the_job_and_lists_the_available_ones() -> None:
     training = Training(make_job(watch="auc"), 0.5)
     with_score(training, "rmse", 1.0)
     training.join("a")
@@ -184,7 +184,7 @@ def test_another_worker_repeats_a_validation_that_was_not_sent() -> None:
     assert late not in [effect.scored for effect in training.effects if isinstance(effect, ev.Validated)]
 
 
-def test_scores_of_a_former_holder_and_repeated_ones_do_not_count() -> None:
+def test_duplicate_scores_and_scores_from_an_old_lease_do_not_count() -> None:
     training = Training(make_job(2), 0.5, 0.4)
     training.join("a", "b")
     first = training.until(Kind.VALIDATION)
@@ -198,7 +198,7 @@ def test_scores_of_a_former_holder_and_repeated_ones_do_not_count() -> None:
 def test_without_rounds_nothing_changes_theta_during_the_last_validation() -> None:
     training = Training(make_job(1, "async"), 0.5)
     training.join("a", "b")
-    # Shard 1 has a step more to go than the job needs.
+    # Shard 1 has one more step than the job needs.
     last = training.until(Kind.VALIDATION)
     version = training.engine.version
     assert training.engine.clocks == [4, 4]
@@ -248,7 +248,7 @@ def pass_time(training: Training, seconds: float) -> None:
         training.feed(ev.Tick())
 
 
-def test_another_worker_repeats_a_validation_that_hangs_and_then_it_may_take_longer() -> None:
+def test_a_hanging_validation_is_repeated_by_another_worker_with_a_longer_deadline() -> None:
     training = Training(make_job(2), 0.5, 0.4)
     training.join("a", "b")
     first, other = until_only_one_validates(training)
@@ -299,7 +299,7 @@ def test_a_worker_that_validates_may_be_silent_for_longer() -> None:
     assert min(interval for _, interval in intervals) < longest
 
 
-def test_the_job_fails_if_nobody_comes_for_the_last_validation() -> None:
+def test_the_job_fails_if_no_worker_joins_for_the_last_validation() -> None:
     training = Training(make_job(1))
     training.join("a")
     training.feed(ev.Left(training.until(Kind.VALIDATION), "killed"))
@@ -310,7 +310,7 @@ def test_the_job_fails_if_nobody_comes_for_the_last_validation() -> None:
 
 
 @pytest.mark.parametrize("is_last", [False, True])
-def test_a_restored_engine_goes_on_where_the_validations_were(is_last: bool) -> None:
+def test_a_restored_engine_continues_its_validations(is_last: bool) -> None:
     job = make_job(1 if is_last else 3, early_stopping=2)
     training = Training(job, 0.5)
     training.join("a")

@@ -1,4 +1,4 @@
-"""The parts of a worker's turn, and the bottleneck that they name."""
+"""The parts of a worker's turn, and the bottleneck derived from them."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from paramserver.server.engine.times import Seconds, bottleneck, split_turn
     ("timing", "expected"),
     [
         (Timing(4.0, 101.0), Seconds(computing=4.0, sending=5.0, receiving=1.0, waiting=2.0)),
-        # It has not said in this turn when θ arrived.
+        # In this turn, the worker has not reported when θ arrived.
         (Timing(4.0, 99.0), Seconds(computing=4.0, sending=3.0, receiving=3.0, waiting=2.0)),
         (Timing(0.0, 0.0), Seconds(computing=10.0, waiting=2.0)),
         (None, Seconds(computing=10.0, waiting=2.0)),
     ],
 )
-def test_what_is_not_computing_is_transfer(timing: Timing | None, expected: Seconds) -> None:
+def test_time_not_spent_computing_counts_as_transfer(timing: Timing | None, expected: Seconds) -> None:
     assert split_turn(2.0, 100.0, timing, 110.0) == expected
 
 
@@ -46,5 +46,5 @@ def test_the_bottleneck_is_named(a: Seconds, b: Seconds, expected: str) -> None:
     assert bottleneck({"a": a, "b": b}).startswith(expected)
 
 
-def test_nothing_is_named_before_the_first_turn() -> None:
+def test_no_bottleneck_is_reported_before_the_first_turn() -> None:
     assert bottleneck({}) == bottleneck({"a": Seconds()}) == ""

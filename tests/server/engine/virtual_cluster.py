@@ -35,7 +35,7 @@ class Machine:
     #: Seconds from joining to its first pull, and further seconds for its first gradient.
     start_s: float = 0.001
     compile_s: float = 0.0
-    #: What it claims about its link, its processes (None: the truth) and its seconds of computing (None: the truth).
+    #: The link speed, processes and computing time that the worker reports. None means the true value.
     bytes_per_s: float = 0.0
     claimed_processes: int | None = None
     claimed_computing_s: float | None = None

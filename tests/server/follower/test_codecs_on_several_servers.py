@@ -1,4 +1,4 @@
-"""Gradients that travel encoded to several servers: read as a single one reads them, whoever dies."""
+"""Compressed gradients decode the same on several servers as on one, even if processes are killed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from paramserver.wire.tensors.codecs import chunk_elements
 from paramserver.wire.tensors.layout import GRID, Layout
 from paramserver.wire.tensors.partitions import parts_of
 from paramserver.worker.exchange.compression import Encoder
-from tests.server.severalservers import train
+from tests.server.several_servers import train
 
 WIRES: list[dict[str, Any]] = [
     {"push": "bf16", "pull": "bf16"},
@@ -49,8 +49,8 @@ def make_job(wire: dict[str, Any], **sections: Any) -> Job:
 
 @pytest.mark.parametrize("wire", WIRES, ids=lambda wire: wire["push"])
 @pytest.mark.parametrize("partitions", [2, 3, 5])
-def test_every_part_is_read_as_the_whole_would_be(wire: dict[str, Any], partitions: int) -> None:
-    """Parts are cut within blocks, tensors and rows of matrices; a chunk holds less than most of them."""
+def test_each_partition_decodes_its_part_as_a_single_server_would(wire: dict[str, Any], partitions: int) -> None:
+    """Partitions begin within blocks, tensors and matrix rows. Most of them are longer than a chunk."""
     shapes = [("a", (7,)), ("m", (300, 700)), ("b", (GRID + 5,)), ("n", (3, 5, 7)), ("z", ())]
     layout = Layout(shapes, "float32")
     job = make_job(wire, server={"partitions": partitions})
@@ -80,7 +80,7 @@ def test_every_part_is_read_as_the_whole_would_be(wire: dict[str, Any], partitio
 
 
 @pytest.mark.parametrize("wire", WIRES, ids=lambda wire: wire["push"])
-def test_a_server_without_a_part_of_a_small_theta_hears_of_gradients(
+def test_a_server_with_an_empty_partition_is_still_told_of_gradients(
     monkeypatch: pytest.MonkeyPatch, wire: dict[str, Any]
 ) -> None:
     use = f"{__name__}:Mean"
@@ -89,12 +89,12 @@ def test_a_server_without_a_part_of_a_small_theta_hears_of_gradients(
 
 
 @pytest.mark.parametrize("wire", WIRES, ids=lambda wire: wire["push"])
-def test_whoever_dies_the_bits_are_those_of_one_server(
+def test_killing_any_process_gives_the_bits_of_one_server(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, wire: dict[str, Any]
 ) -> None:
     job = make_job(wire, server={"snapshot_every_s": 0.01})
     expected = train(monkeypatch, job, 1)
-    deeds = {
+    actions = {
         2: lambda servers: servers.kill_worker("b"),
         4: lambda servers: servers.kill(1),
         5: lambda servers: servers.kill_worker("a"),
@@ -102,4 +102,4 @@ def test_whoever_dies_the_bits_are_those_of_one_server(
     }
     for shares in (False, True):
         folder = tmp_path / str(shares)
-        assert train(monkeypatch, job, 3, folder, deeds, shares=shares) == expected
+        assert train(monkeypatch, job, 3, folder, actions, shares=shares) == expected

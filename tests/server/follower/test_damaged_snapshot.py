@@ -1,4 +1,4 @@
-"""Several servers, one of which can no longer read its snapshots: none starts the job again or deletes a file."""
+"""If one of several servers cannot read its snapshots, no server restarts the job or deletes a file."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import Job
 from tests.in_process import at_once
 from tests.server.follower.test_lost_state import until
-from tests.server.severalservers import DEADLINE_S, Servers
+from tests.server.several_servers import DEADLINE_S, Servers
 from tests.server.storage.test_fresh_start import flip
 from tests.server.storage.test_wal import job
 
@@ -25,7 +25,7 @@ def files(folder: Path) -> list[str]:
 
 @pytest.mark.parametrize("durability", ["snapshot", "log"])
 @pytest.mark.parametrize("damaged", [0, 1])
-def test_a_damaged_snapshot_is_not_taken_for_an_absent_one(
+def test_a_damaged_snapshot_is_not_mistaken_for_a_missing_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, durability: str, damaged: int
 ) -> None:
     tables = job(train__steps=1_000_000, server__durability=durability).model_dump()
@@ -50,13 +50,13 @@ def test_a_damaged_snapshot_is_not_taken_for_an_absent_one(
             newest = max((tmp_path / str(damaged)).glob("*.safetensors"))
             flip(newest)
 
-            # The servers look again at what they have when one is lost.
+            # When a server is lost, the others check their snapshots again.
             for call in servers._calls[0]:
                 call.cancel()
             await until(lambda: f"snapshot {newest} is damaged" in servers.coordinator.waits_for)
         finally:
             await servers.close()
-        # A server that is started again refuses by itself.
+        # A restarted server refuses on its own.
         with pytest.raises(StateError, match="nothing was deleted"):
             StateDirectory(tmp_path / str(damaged))
         assert files(tmp_path) == before

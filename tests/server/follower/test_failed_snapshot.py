@@ -12,7 +12,7 @@ from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import Job
 from tests.in_process import at_once
 from tests.server.follower.test_lost_state import until
-from tests.server.severalservers import DEADLINE_S, Servers
+from tests.server.several_servers import DEADLINE_S, Servers
 from tests.server.storage.test_wal import job
 
 

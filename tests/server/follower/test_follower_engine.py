@@ -47,7 +47,7 @@ def test_a_gradient_that_has_arrived_is_accepted() -> None:
     assert push(engine, c) == [ev.Accept(0, 0)]
 
 
-def test_a_higher_epoch_takes_over_and_a_lower_one_is_refused() -> None:
+def test_a_higher_term_takes_over_and_a_lower_one_is_refused() -> None:
     engine = make_engine()
     push(engine, header(term=1, worker="dead"))
     again = header(term=3, worker="heir")
@@ -57,7 +57,7 @@ def test_a_higher_epoch_takes_over_and_a_lower_one_is_refused() -> None:
     assert push(engine, header(shard=1, term=2)) != []
 
 
-def test_what_was_applied_is_a_duplicate() -> None:
+def test_an_applied_gradient_is_refused_as_a_duplicate() -> None:
     engine = make_engine(shards=1)
     c = header()
     push(engine, c)
@@ -68,7 +68,7 @@ def test_what_was_applied_is_a_duplicate() -> None:
     assert refused(push(engine, header(step=1, version=2))) is Code.INVALID
 
 
-def test_an_update_waits_for_its_gradients_and_everything_behind_it_waits_too() -> None:
+def test_an_update_waits_for_its_gradients_and_blocks_later_commands() -> None:
     engine = make_engine()
     first, second = header(shard=0), header(shard=1)
     apply = ev.Apply(1, 1, (first, second))
@@ -76,13 +76,13 @@ def test_an_update_waits_for_its_gradients_and_everything_behind_it_waits_too() 
     push(engine, first)
     assert engine.command(apply) == []
     assert engine.command(pb.Save()) == []
-    # Of another version, thus perhaps of other values.
+    # This gradient has another version, so its values may differ.
     assert engine.version == 0
     effects = push(engine, second)
     assert effects == [ev.Accept(1, 0), apply, pb.Save(), SendParameters("w")]
 
 
-def test_an_update_takes_no_other_computation_of_the_step() -> None:
+def test_an_update_uses_only_the_exact_gradient_that_was_ordered() -> None:
     engine = make_engine(shards=1, mode="async")
     for step in range(2):
         c = header(step=step, version=step)
@@ -96,7 +96,7 @@ def test_an_update_takes_no_other_computation_of_the_step() -> None:
     assert push(engine, fresh) == [ev.Accept(0, 2), Measure(apply), apply]
 
 
-def test_parameters_are_supplied_when_they_have_the_version() -> None:
+def test_a_pull_is_answered_when_its_version_is_reached() -> None:
     engine = make_engine(shards=1)
     assert engine.fetch(Fetch("a", 0)) == [SendParameters("a")]
     assert engine.fetch(Fetch("b", 1)) == []
@@ -108,7 +108,7 @@ def test_parameters_are_supplied_when_they_have_the_version() -> None:
     assert engine.command(apply) == [apply, SendParameters("b")]
 
 
-def test_after_the_end_parameters_are_supplied_and_nothing_is_taken() -> None:
+def test_after_the_end_pulls_are_answered_and_pushes_are_refused() -> None:
     engine = make_engine(shards=1)
     end = ev.End("done", "enough")
     assert engine.command(end) == [end]
@@ -124,7 +124,7 @@ def test_a_push_for_an_unknown_shard_is_invalid() -> None:
 
 @given(seed=st.integers(0, 2**32), shards=st.integers(1, 4), rounds=st.integers(1, 5))
 def test_in_any_order_of_arrival_the_updates_are_those_of_the_coordinator(seed: int, shards: int, rounds: int) -> None:
-    """Orders come in order, gradients in any order before and after; some come again under a higher term."""
+    """Commands arrive in order, and gradients in any order. Some gradients are repeated under a higher term."""
     chance = random.Random(seed)
     engine = make_engine(shards)
     applied: list[ev.Apply] = []
@@ -146,7 +146,7 @@ def test_in_any_order_of_arrival_the_updates_are_those_of_the_coordinator(seed: 
         assert engine.clocks == [step + 1] * shards
 
 
-def test_leases_of_the_job_before_mean_nothing() -> None:
+def test_leases_of_the_previous_job_are_ignored() -> None:
     engine = FollowerEngine(Job.from_dict({"task": {"use": "linear_regression"}, "data": {"source": "x.npz"}}), term=7)
     engine.prepare(total_steps=10)
     refusal = engine.check("w", 0, 7, 0)
@@ -155,7 +155,7 @@ def test_leases_of_the_job_before_mean_nothing() -> None:
     assert engine.check("w", 0, 8, 0) is None
 
 
-def test_a_pull_that_comes_late_does_not_take_the_place_of_a_newer_one() -> None:
+def test_a_late_pull_does_not_replace_a_newer_one() -> None:
     engine = make_engine()
     assert engine.fetch(Fetch("w", 1, number=2)) == []
     assert engine.fetch(Fetch("w", 0, number=1)) == []
@@ -164,8 +164,8 @@ def test_a_pull_that_comes_late_does_not_take_the_place_of_a_newer_one() -> None
     assert [supply.worker for supply in supplied] == ["w"]
 
 
-def test_a_newer_pull_takes_the_place_of_one_for_a_later_version() -> None:
-    """The worker asked ahead, and was then given another shard of the round that is not over."""
+def test_a_newer_pull_replaces_a_prefetch_of_a_later_version() -> None:
+    """The worker prefetched the next version, and was then given another shard of the open round."""
     engine = make_engine()
     assert engine.fetch(Fetch("w", 1, number=1)) == []
     assert engine.fetch(Fetch("w", 0, number=2)) == [SendParameters("w")]

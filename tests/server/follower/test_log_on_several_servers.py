@@ -1,4 +1,4 @@
-"""Logs of several servers: all go back to the newest version that each can reach, and never below what was safe."""
+"""Several servers roll back to the newest version that all their logs reach, and never below a durable one."""
 
 from __future__ import annotations
 
@@ -45,17 +45,17 @@ from tests.server.storage.test_wal import job, opened
         ([[(7, 7)], [(4, 4)]], None),
         # Logs that end at different versions.
         ([[(4, 9)], [(4, 7)], [(4, 8)]], 7),
-        # Each from a snapshot of its own.
+        # Each server starts from a different snapshot.
         ([[(6, 9)], [(4, 7)]], 7),
-        # One has a snapshot that is later than what another has at all, and goes back to the one before.
+        # One server's newest snapshot is beyond the other's log, so it uses the previous snapshot.
         ([[(8, 9), (4, 9)], [(4, 6)]], 6),
-        # The log does not lead to the newer snapshot.
+        # The log does not reach the newer snapshot.
         ([[(8, 9), (4, 5)], [(4, 7)]], 5),
         ([[(8, 9)], [(4, 7)]], None),
         ([[(4, 4)], []], None),
     ],
 )
-def test_all_go_back_to_the_newest_version_that_each_can_reach(
+def test_servers_roll_back_to_the_newest_version_that_all_can_reach(
     reaches: list[list[tuple[int, int]]], version: int | None
 ) -> None:
     assert newest_common(reaches) == version
@@ -67,7 +67,7 @@ def record(version: int, squares: float | None = None) -> Record:
 
 
 def segment(folder: Path, serial: int, base: int, last: int, safe: int) -> tuple[SegmentName, Path]:
-    """Write a segment with the gradients behind `base` up to `last`, which says that up to `safe` all is safe."""
+    """Write a segment with the gradients after `base` up to `last`, marked as durable up to `safe`."""
     name = SegmentName(serial, "0123abcd", base, bytes([serial] * 8))
     pieces = [*opening(name, job().train, base)]
     for version in range(base + 1, last + 1):
@@ -81,26 +81,26 @@ def versions(found: Any) -> list[int]:
     return [record.version for record, _ in found]
 
 
-def test_what_others_do_not_have_is_void_once_all_have_gone_back(tmp_path: Path) -> None:
+def test_a_rollback_discards_records_that_other_servers_lack(tmp_path: Path) -> None:
     first = segment(tmp_path, 1, base=0, last=9, safe=9)
     assert versions(records(0, [first])) == list(range(1, 10))
     assert versions(records(0, [first], until=6)) == list(range(1, 7))
-    # Others had version 6 only, so that the next segment goes on from there.
+    # The other servers only had version 6, so the next segment continues from there.
     second = segment(tmp_path, 2, base=6, last=8, safe=7)
     found = list(records(0, [first, second]))
     assert versions(found) == list(range(1, 9))
-    # A second time, and the first two of the segment before are void too.
+    # A second rollback also discards the first two records of the previous segment.
     third = segment(tmp_path, 3, base=6, last=6, safe=6)
     assert versions(records(0, [first, second, third])) == list(range(1, 7))
 
 
-def test_what_was_safe_here_and_is_missing_is_an_error(tmp_path: Path) -> None:
+def test_a_missing_durable_record_is_an_error(tmp_path: Path) -> None:
     name, file = segment(tmp_path, 1, base=0, last=5, safe=7)
     with pytest.raises(StateError, match=r"up to version 7 of θ were acknowledged.*only up to version 5"):
         list(records(0, [(name, file)]))
 
 
-def test_behind_rounds_an_older_snapshot_leads_nowhere_and_need_not(tmp_path: Path) -> None:
+def test_a_log_gap_from_sync_rounds_is_an_error_only_for_the_newest_snapshot(tmp_path: Path) -> None:
     before, after = segment(tmp_path, 1, base=0, last=3, safe=3), segment(tmp_path, 2, base=8, last=9, safe=9)
     assert reach(8, [before, after]) == 9
     assert reach(0, [before, after], is_newest=False) == 3
@@ -114,7 +114,7 @@ def test_the_squared_norm_over_all_servers_is_part_of_a_record(squares: float | 
     assert read_record(frame).squares == squares
 
 
-def test_an_update_is_replayed_with_the_norm_of_the_time() -> None:
+def test_an_update_is_replayed_with_its_recorded_norm() -> None:
     clipped = job(optimizer__name="sgd", optimizer__clip_norm=1.0, train__dtype="float64")
     clipped = Job.from_dict(clipped.model_dump() | {"server": {"partitions": 2}})
     part, gradient = divide(Layout([("w", (4,))], "float64"), 2)[0], np.array([3.0, 4.0])
@@ -138,7 +138,7 @@ def test_an_update_is_replayed_with_the_norm_of_the_time() -> None:
     np.testing.assert_allclose(before.theta, -0.1 * gradient / 13.0)
 
 
-def test_a_version_is_safe_when_it_is_on_all_disks(tmp_path: Path) -> None:
+def test_a_version_is_durable_when_it_is_on_all_disks(tmp_path: Path) -> None:
     async def scenario() -> None:
         directory = StateDirectory(tmp_path / "state")
         run = Controller(Snapshot("job", job()), {}, lambda: 0.0, 0, load=load_nothing)
@@ -163,7 +163,7 @@ def test_a_version_is_safe_when_it_is_on_all_disks(tmp_path: Path) -> None:
         log.reported(2, 2, "")
         await waiting
         assert not wanted
-        # One that cannot write holds up all.
+        # One server that cannot write delays all of them.
         log.reported(1, 2, "the log cannot be written: full")
         assert wanted
         log.append(Apply(3, 3, (record(3).header,)), 0.0, store)
@@ -183,7 +183,7 @@ def test_the_snapshot_that_leads_to_the_common_version_is_kept(tmp_path: Path) -
     directory = StateDirectory(tmp_path / "state")
     for version in (4, 6):
         directory.save(snapshot(version))
-    # All went back to version 9, by their logs.
+    # All servers rolled back to version 9 through their logs.
     directory.save(snapshot(12), common=9)
     assert kept(directory) == [12, 6]
     directory.save(snapshot(15), common=12)
@@ -191,7 +191,7 @@ def test_the_snapshot_that_leads_to_the_common_version_is_kept(tmp_path: Path) -
     directory.close()
 
 
-def test_snapshots_that_not_all_have_are_forgotten(tmp_path: Path) -> None:
+def test_snapshots_that_some_servers_lack_are_removed(tmp_path: Path) -> None:
     directory = StateDirectory(tmp_path / "state")
     for version in (4, 6):
         directory.save(snapshot(version))

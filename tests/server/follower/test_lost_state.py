@@ -1,4 +1,4 @@
-"""Several servers of which one comes back without its state: the others keep theirs, and say what is missing."""
+"""If one of several servers restarts without its state, the others keep theirs and report what is missing."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.compute import Gradient, GradientComputation
 from tests.in_process import at_once
-from tests.server.severalservers import DEADLINE_S, Servers, train
+from tests.server.several_servers import DEADLINE_S, Servers, train
 from tests.server.storage.test_wal import job
 
 COUNT = 3
@@ -32,8 +32,8 @@ async def until(condition: Callable[[], bool]) -> None:
         await asyncio.sleep(0.001)
 
 
-class Lost(Servers):
-    """Servers that share θ, and can lose their state directories and have them back."""
+class ServersWithLostState(Servers):
+    """Servers that share θ, whose state directories can be removed and restored."""
 
     def lose(self, number: int) -> None:
         """Start a server again with an empty directory."""
@@ -42,7 +42,7 @@ class Lost(Servers):
         self.kill(number)
 
     def find(self, number: int) -> None:
-        """Start it again with the one that it had."""
+        """Restart the server with its original directory."""
         assert self._folder is not None
         shutil.rmtree(self._folder / str(number))
         (self._folder / f"{number}-away").rename(self._folder / str(number))
@@ -54,7 +54,7 @@ class Lost(Servers):
 
 @pytest.fixture
 def reads(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
-    """Return which snapshots were read; it fills up later."""
+    """Return a list that records which snapshots are read."""
     found: list[Path] = []
     read = snapshots._read
 
@@ -84,7 +84,7 @@ def test_nothing_is_deleted_because_one_server_has_lost_its_state(
                 await may_go_on.wait()
             return await at_once(computation, theta, shard, step, out)
 
-        servers = Lost(COUNT, tmp_path)
+        servers = ServersWithLostState(COUNT, tmp_path)
         monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
         try:
             await until(lambda: servers.coordinator.followers.is_open)
@@ -102,7 +102,7 @@ def test_nothing_is_deleted_because_one_server_has_lost_its_state(
             )
             with pytest.raises(Unreachable, match="partition 1 at 1 has no readable state"):
                 await servers.coordinator.queue.submit("next", Job.from_dict(plain))
-            # However often the coordinator tries, nobody reads the same files again.
+            # The coordinator's retries do not read the same files again.
             seen = len(reads)
             for _ in range(3):
                 cluster = servers.coordinator.cluster
@@ -112,7 +112,7 @@ def test_nothing_is_deleted_because_one_server_has_lost_its_state(
             servers.find(1)
             await until(lambda: servers.coordinator.followers.is_open)
 
-            # The coordinator itself: it has no job then, and names those who have.
+            # If the coordinator lost its state, it has no job and names the servers that have one.
             servers.lose(0)
             await until(servers.says("the coordinator has no job", f"version {middle} of job job"))
             servers.find(0)
@@ -132,7 +132,9 @@ def test_nothing_is_deleted_because_one_server_has_lost_its_state(
     assert {name: values.tobytes() for name, values in found.items()} == undisturbed
 
 
-def test_the_state_of_another_server_is_not_taken_for_ones_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_server_refuses_the_state_directory_of_another_server(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     tables = job(train__mode="sync", server__durability="snapshot", optimizer__name="sgd").model_dump()
     tables["server"]["partitions"] = COUNT
 
@@ -152,7 +154,7 @@ def test_the_state_of_another_server_is_not_taken_for_ones_own(tmp_path: Path, m
     (tmp_path / "x").rename(tmp_path / "2")
 
     async def scenario() -> None:
-        servers = Lost(COUNT, tmp_path)
+        servers = ServersWithLostState(COUNT, tmp_path)
         monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
         try:
             async with asyncio.timeout(DEADLINE_S):

@@ -14,7 +14,7 @@ from paramserver.models.model import Params
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.compute import Gradient, GradientComputation
 from tests.in_process import at_once
-from tests.server.severalservers import Call, Deed, Servers, train
+from tests.server.several_servers import Action, Call, Servers, train
 
 #: θ is cut at 65,536, in the middle of the one tensor.
 SIZE = 100_000
@@ -65,27 +65,27 @@ def test_no_descriptor_stays_open_for_workers_that_are_gone(monkeypatch: pytest.
         found.append(len(os.listdir("/proc/self/fd")))
 
     found: list[int] = []
-    deeds: dict[int, Deed] = {version: lambda servers: servers.kill_worker("b") for version in range(6, 36, 2)}
-    deeds |= {9: count, 35: count}
+    actions: dict[int, Action] = {version: lambda servers: servers.kill_worker("b") for version in range(6, 36, 2)}
+    actions |= {9: count, 35: count}
     # Nobody else takes a shard meanwhile, and keeps a slot for it.
-    train(monkeypatch, job, 2, deeds=deeds, computes={"b": at_once}, shares=True)
+    train(monkeypatch, job, 2, actions=actions, computes={"b": at_once}, shares=True)
     early, late = found
     assert late == early
 
 
-def test_whoever_shares_memory_and_takes_over_from_whom_the_bits_are_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_takeovers_with_and_without_shared_memory_give_the_same_bits(monkeypatch: pytest.MonkeyPatch) -> None:
     job = make_job(train={"steps": 12})
     expected = train(monkeypatch, job, 1)
-    deeds: dict[int, Deed] = {
+    actions: dict[int, Action] = {
         2: lambda servers: servers.workers["b"].cancel(),
         4: lambda servers: servers.kill_worker("b"),
         6: lambda servers: servers.workers["a"].cancel(),
         8: lambda servers: servers.kill_worker("a"),
     }
-    assert train(monkeypatch, job, 2, deeds=deeds, shares=True, strangers=["b"]) == expected
+    assert train(monkeypatch, job, 2, actions=actions, shares=True, remote_workers=["b"]) == expected
 
 
-def test_work_comes_when_the_others_have_its_version_however_long_they_take(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_work_is_sent_only_after_slow_followers_reach_its_version(monkeypatch: pytest.MonkeyPatch) -> None:
     job = make_job()
     expected = train(monkeypatch, job, 1)
 
@@ -93,8 +93,8 @@ def test_work_comes_when_the_others_have_its_version_however_long_they_take(monk
         asyncio.get_running_loop().call_later(0.002, call._orders.put_nowait, order.SerializeToString())
 
     monkeypatch.setattr(Call, "write", write)
-    for strangers in ([], ["b"]):
-        assert train(monkeypatch, job, 2, shares=True, strangers=strangers) == expected
+    for remote_workers in ([], ["b"]):
+        assert train(monkeypatch, job, 2, shares=True, remote_workers=remote_workers) == expected
 
 
 async def sometimes_nan(
@@ -108,8 +108,10 @@ async def sometimes_nan(
 
 @pytest.mark.parametrize("shares", [True, False])
 @pytest.mark.parametrize("count", [1, 2])
-def test_a_worker_owns_up_to_what_servers_refuse(monkeypatch: pytest.MonkeyPatch, count: int, shares: bool) -> None:
-    """It did not look before the servers did, and whose part is wrong makes no difference."""
+def test_a_worker_reports_a_nan_gradient_that_the_servers_refused(
+    monkeypatch: pytest.MonkeyPatch, count: int, shares: bool
+) -> None:
+    """The servers find the NaN before the worker does. It does not matter which partition holds it."""
     job = make_job(server={"max_bad_pushes": 1000})
     with pytest.raises(AssertionError, match="shard 1, step 3: gradient 'w' holds nan"):
         train(monkeypatch, job, count, computes=dict.fromkeys("ab", sometimes_nan), shares=shares)

@@ -1,4 +1,4 @@
-"""Tables dealt by key to several servers: the rows of a single one, whoever dies."""
+"""Tables partitioned by key over several servers have the same rows as on one, even if processes are killed."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from paramserver.server.partition.export import Piece, merged
 from paramserver.wire.job.schema import Job
 from tests.in_process import Training, at_once
 from tests.server.controller.test_tables_in_training import make_job
-from tests.server.severalservers import Servers, train
+from tests.server.several_servers import Servers, train
 
 
 @pytest.mark.parametrize("optimizer", ["adam", "ftrl"])
@@ -33,23 +33,21 @@ def test_the_rows_are_those_of_a_single_server(monkeypatch: pytest.MonkeyPatch, 
 
 
 @pytest.mark.parametrize("shares", [False, True], ids=["stream", "shm"])
-def test_whoever_is_killed_the_rows_come_out_the_same(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, shares: bool
-) -> None:
+def test_killing_any_process_gives_the_same_rows(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, shares: bool) -> None:
     server = {"snapshot_every_s": 0.01, "table_max_age": 4}
     job = make_job("TwoTables", train={"dtype": "float32"}, optimizer={"name": "adam", "l1": 0.0}, server=server)
     expected = train(monkeypatch, job, 1)
-    deeds = {
+    actions = {
         2: lambda servers: servers.kill(1),
         4: lambda servers: servers.kill_worker("b"),
         6: lambda servers: servers.kill(0),
         9: lambda servers: servers.kill(2),
     }
-    assert train(monkeypatch, job, 3, tmp_path, deeds, shares=shares) == expected
+    assert train(monkeypatch, job, 3, tmp_path, actions, shares=shares) == expected
 
 
-def test_whoever_is_killed_the_same_rows_are_forgotten(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """A round names few rows, so that which of the others go is told by their age."""
+def test_killing_any_process_evicts_the_same_rows(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """A round uses few rows, so the others are evicted by age."""
     server = {"snapshot_every_s": 0.01, "table_max_rows": 40}
     job = make_job("TwoTables", data={"batch_size": 2}, train={"steps": 60}, server=server)
     expected = train(monkeypatch, job, 2)
@@ -66,7 +64,7 @@ def test_whoever_is_killed_the_same_rows_are_forgotten(monkeypatch: pytest.Monke
 def test_without_rounds_every_gradient_reaches_the_rows_of_every_server(
     monkeypatch: pytest.MonkeyPatch, mode: str
 ) -> None:
-    """One worker computes the shards in turn, so that the bits do not hang on who was first."""
+    """One worker computes the shards in turn, so the bits do not depend on timing."""
     job = make_job("TwoTables", train={"mode": mode, "dtype": "float32"}, optimizer={"name": "sgd", "l1": 0.0})
     one, three = (train(monkeypatch, job, count, computes={"a": at_once}) for count in (1, 3))
     assert one == three
@@ -89,22 +87,22 @@ def test_the_norm_of_the_gradient_is_that_of_all_rows(monkeypatch: pytest.Monkey
     assert norms[1] == norms[3]
 
 
-def test_the_gradient_is_clipped_by_the_norm_of_all_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_gradient_is_clipped_by_its_global_norm(monkeypatch: pytest.MonkeyPatch) -> None:
     job = make_job("TwoTables", optimizer={"name": "sgd", "l1": 0.0, "clip_norm": 0.05})
     one, two, three = (train(monkeypatch, job, count) for count in (1, 2, 3))
     assert one == two == three
     assert one["b"] == Training(job, access=Access.unrestricted()).finish(at_once).theta["b"].tobytes()
 
 
-def test_each_server_keeps_its_share_of_the_bound_on_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_server_enforces_its_share_of_the_row_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     job = make_job(server={"table_max_rows": 20})
     kept = np.frombuffer(train(monkeypatch, job, 2)["w.keys"], np.int64)
     assert 16 <= kept.size <= 20
     assert (np.diff(kept) > 0).all()
 
 
-def test_a_row_is_refused_where_another_server_holds_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A worker that deals keys in another way is told, and the job fails with what it was told."""
+def test_a_row_sent_to_the_wrong_server_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A worker that partitions keys differently is refused, and the job fails with that reason."""
     monkeypatch.setattr(
         "paramserver.worker.exchange.embedding_rows.partition_of", lambda keys, _: np.zeros(keys.size, np.int64)
     )
@@ -145,7 +143,7 @@ def test_the_pieces_of_several_servers_become_one_table(keys: set[int], servers:
     values=st.lists(st.floats(0, 1e300, allow_subnormal=False), max_size=20),
     cuts=st.lists(st.integers(0, 20), max_size=3),
 )
-def test_a_sum_that_is_handed_on_exactly_does_not_show_how_it_was_dealt(values: list[float], cuts: list[int]) -> None:
+def test_an_exact_sum_does_not_depend_on_how_its_terms_are_partitioned(values: list[float], cuts: list[int]) -> None:
     places = sorted({0, len(values), *(cut % (len(values) + 1) for cut in cuts)})
     parts = [exact_sum_terms(values[a:b]) for a, b in itertools.pairwise(places)]
     assert math.fsum(part for own in parts for part in own) == math.fsum(values)

@@ -1,4 +1,4 @@
-"""Robust aggregation: the formulas, and that it trains where the mean is led astray."""
+"""Robust aggregation follows its formulas, and trains under attacks that break the mean."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def stacks(draw: st.DrawFn, fewest: int = 3) -> Array:
 
 @settings(deadline=None)
 @given(stack=stacks(), trim=st.integers(0, 3))
-def test_median_and_trimmed_mean_are_those_of_every_coordinate(stack: Array, trim: int) -> None:
+def test_median_and_trimmed_mean_are_computed_per_coordinate(stack: Array, trim: int) -> None:
     trim = min(trim, (len(stack) - 1) // 2)
     columns = [[float(v) for v in column] for column in stack.T]
     assert median(stack).dtype == stack.dtype
@@ -60,12 +60,12 @@ def distances(stack: Array) -> Array:
 
 @settings(deadline=None)
 @given(stack=stacks(fewest=5), byzantine=st.integers(0, 2))
-def test_krum_chooses_the_row_whose_nearest_others_are_nearest(stack: Array, byzantine: int) -> None:
+def test_krum_chooses_the_row_closest_to_its_nearest_neighbours(stack: Array, byzantine: int) -> None:
     n = len(stack)
     byzantine = min(byzantine, (n - 3) // 2)
 
     def score(i: int) -> float:
-        """The least that the distances to any n − f − 2 others add up to."""
+        """Return the smallest sum of distances to n − f − 2 other rows."""
         others = [sum((float(a) - float(b)) ** 2 for a, b in zip(stack[i], stack[j], strict=True)) for j in range(n)]
         return min(sum(others[j] for j in few) for few in combinations(set(range(n)) - {i}, n - byzantine - 2))
 
@@ -80,7 +80,7 @@ def test_krum_chooses_the_row_whose_nearest_others_are_nearest(stack: Array, byz
 
 @settings(deadline=None)
 @given(stack=stacks(), bound=st.floats(0.1, 5))
-def test_clipping_shortens_what_is_too_long_and_touches_nothing_else(stack: Array, bound: float) -> None:
+def test_clipping_scales_only_gradients_above_the_bound(stack: Array, bound: float) -> None:
     clipped = stack.copy()
     clip_rows(clipped, bound, layout_of(clipped))
     for before, after in zip(stack, clipped, strict=True):
@@ -94,7 +94,7 @@ def test_clipping_shortens_what_is_too_long_and_touches_nothing_else(stack: Arra
 @settings(max_examples=4, deadline=None)
 @given(seed=st.integers(0, 99), chunk=st.sampled_from([1000, 65536, 100_000, 200_000]))
 @pytest.mark.parametrize("how", ["multi_krum", "mean"])
-def test_how_gradients_are_cut_into_chunks_does_not_show_in_the_bits(how: str, seed: int, chunk: int) -> None:
+def test_chunk_boundaries_do_not_change_the_bits(how: str, seed: int, chunk: int) -> None:
     rows = np.random.default_rng(seed).normal(size=(5, 150_000)).astype(np.float32)
     train = make_job(aggregate=how, clip_shard_norm=100.0).train
     layout, samples = Layout([("a", (70_001,)), ("b", (79_999,))], "float32"), [1, 2, 3, 4, 5]
@@ -103,7 +103,7 @@ def test_how_gradients_are_cut_into_chunks_does_not_show_in_the_bits(how: str, s
     assert aggregate(train, BUILT_IN, cut, samples, layout, 0).tobytes() == whole.tobytes()
 
 
-def test_distances_too_large_for_a_float_lose() -> None:
+def test_a_row_whose_distances_overflow_is_not_selected() -> None:
     stack = np.zeros((5, 3))
     stack[2] = 1e300
     assert np.isinf(distances(stack)[2, 0])
@@ -112,7 +112,7 @@ def test_distances_too_large_for_a_float_lose() -> None:
 
 @pytest.mark.parametrize("aggregation", ["trimmed_mean", "krum", "multi_krum"])
 def test_a_nan_that_spoils_the_mean_and_the_median_is_left_out(aggregation: str) -> None:
-    """The server refuses NaN before it gets so far; this is what is left if it did not look."""
+    """The server refuses NaN earlier. This checks the aggregation without that protection."""
     stack = np.random.default_rng(5).normal(1, 0.1, (7, 4))
     for row in HOSTILE:
         stack[row, row % 4] = np.nan
@@ -155,7 +155,7 @@ ATTACKS = [pytest.param(-4.0, id="sign flip"), pytest.param(1e4, id="large norm"
 
 
 @pytest.mark.parametrize("factor", ATTACKS)
-def test_the_mean_is_led_astray(factor: float) -> None:
+def test_an_attack_breaks_the_mean(factor: float) -> None:
     assert distance_to_the_truth(1.0) < 0.3
     assert not distance_to_the_truth(factor) < 2
 
@@ -172,11 +172,11 @@ def test_the_mean_is_led_astray(factor: float) -> None:
     ],
     ids=lambda train: "-".join(map(str, train.values())),
 )
-def test_robust_aggregation_comes_near_the_truth(train: dict[str, Any], factor: float) -> None:
+def test_robust_aggregation_gets_close_to_the_true_parameters(train: dict[str, Any], factor: float) -> None:
     assert distance_to_the_truth(factor, **train) < 0.4
 
 
-def test_clipping_each_gradient_bounds_what_a_large_one_does() -> None:
+def test_clipping_each_gradient_limits_the_effect_of_a_large_one() -> None:
     assert distance_to_the_truth(1e4, clip_shard_norm=0.5) < 0.4
 
 
@@ -204,7 +204,7 @@ def test_robust_rounds_have_the_same_bits_for_any_number_of_workers() -> None:
         ({"clip_shard_norm": -1.0}, "train.clip_shard_norm"),
     ],
 )
-def test_what_cannot_work_is_refused(train: dict[str, Any], told: str) -> None:
+def test_invalid_aggregation_options_are_refused(train: dict[str, Any], told: str) -> None:
     with pytest.raises(JobError) as refused:
         make_job(**train)
     assert told in str(refused.value)

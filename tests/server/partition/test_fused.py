@@ -70,7 +70,7 @@ def test_a_round_of_blocks_compiles_nothing() -> None:
 
 
 def of_bytes(values: NDArray[Any], shift: int) -> NDArray[Any]:
-    """Return the values as they come in a message: read-only, and aligned or not."""
+    """Return the values as they arrive in a message: read-only, and aligned or not."""
     return np.frombuffer(bytes(shift) + values.tobytes(), values.dtype, offset=shift)
 
 
@@ -85,7 +85,7 @@ def of_bytes(values: NDArray[Any], shift: int) -> NDArray[Any]:
     dtype=st.sampled_from(["float32", "float64"]),
     seed=st.integers(0, 2**16),
 )
-def test_an_update_by_what_workers_sent_has_the_same_bits(
+def test_an_update_from_raw_message_buffers_has_the_same_bits(
     case: str, size: int, block: int, workers: int, shift: int, reduces: str, dtype: str, seed: int
 ) -> None:
     layout = Layout([("t", (size,))], dtype)
@@ -106,7 +106,7 @@ def test_an_update_by_what_workers_sent_has_the_same_bits(
             sent = [of_bytes(rng.normal(size=size).astype(dtype), shift) for _ in range(workers)]
             names = [GradientHeader("w", shard, 1, version - 1, version - 1, 7, 0.5) for shard in range(workers)]
             if sums:
-                # What the others have to find, added up from first to last.
+                # The reference sum, added from first to last.
                 sent = [sum(sent[1:], sent[0])]
             terms = [[values[start : start + block] for values in sent] for start in range(0, size, block)]
             update.apply(theta, terms, version, version - 1, names)
@@ -116,7 +116,7 @@ def test_an_update_by_what_workers_sent_has_the_same_bits(
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("size", [1, 1024, 1025, 4099])
-def test_the_compiled_look_for_what_is_not_finite_finds_it_anywhere(size: int, dtype: str) -> None:
+def test_the_compiled_check_finds_a_non_finite_value_at_any_position(size: int, dtype: str) -> None:
     check = fused.finite_check(np.dtype(dtype))
     assert check(np.full(size, np.finfo(dtype).max, dtype)), "a sum that overflows is no fault of the values"
     values = np.ones(size, dtype)

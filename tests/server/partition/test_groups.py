@@ -1,4 +1,4 @@
-"""Groups of tensors are updated as if each had an optimizer of its own."""
+"""Each parameter group is updated as if it had a separate optimizer."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def trained(described: Job, layout: Layout, gradients: list[Any], block: int, fu
 @pytest.mark.parametrize("block", [4, 1000])
 @pytest.mark.parametrize("fuse", [False, True])
 @pytest.mark.parametrize("optimizer", [{"name": "adamw", "weight_decay": 0.1}, {"momentum": 0.9, "weight_decay": 0.1}])
-def test_each_group_has_the_bits_of_an_optimizer_of_its_own(optimizer: dict[str, Any], fuse: bool, block: int) -> None:
+def test_each_group_has_the_bits_of_a_separate_optimizer(optimizer: dict[str, Any], fuse: bool, block: int) -> None:
     layout = Layout(SHAPES, "float64")
     gradients = [*np.random.default_rng(0).normal(size=(9, layout.size))]
     found = trained(job(**optimizer, groups=GROUPS), layout, gradients, block, fuse)
@@ -68,7 +68,7 @@ def test_each_group_has_the_bits_of_an_optimizer_of_its_own(optimizer: dict[str,
         ({"groups": [{"tensor": ["a"]}]}, r"unknown key 'optimizer\.groups\.0\.tensor', did you mean 'tensors'"),
     ],
 )
-def test_groups_that_make_no_sense_are_refused(optimizer: dict[str, Any], message: str) -> None:
+def test_invalid_groups_are_refused(optimizer: dict[str, Any], message: str) -> None:
     with pytest.raises(JobError, match=message):
         job(**optimizer)
 
@@ -91,7 +91,7 @@ def test_averaged_tensors_neither_count_in_the_norm_nor_are_clipped(block: int) 
 
 
 @pytest.mark.parametrize("aggregate", ["median", "trimmed_mean"])
-def test_a_robust_aggregate_is_that_of_the_averaged_values(aggregate: str) -> None:
+def test_a_robust_aggregate_of_averaged_tensors_uses_their_values(aggregate: str) -> None:
     """One of three workers sends nonsense."""
     layout = Layout([("mean", (4,))], "float64")
     tables = job(groups=[{"tensors": ["mean"], "average": True}]).model_dump()
@@ -114,7 +114,7 @@ def test_a_robust_aggregate_is_that_of_the_averaged_values(aggregate: str) -> No
         ("wire", {"push": "int8"}, "'int8' cannot be combined .*: use 'bf16'"),
     ],
 )
-def test_what_would_not_average_is_refused_with_the_way_out(
+def test_options_that_prevent_averaging_are_refused_with_a_remedy(
     section: str, options: dict[str, Any], message: str
 ) -> None:
     tables = job(groups=GROUPS).model_dump()

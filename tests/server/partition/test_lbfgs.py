@@ -105,7 +105,7 @@ def test_the_weights_of_rows_count() -> None:
     x, y = powers()
     weights = np.random.default_rng(1).integers(0, 4, ROWS).astype(float)
     theta, _, _ = search(squared(x[:, :3], y, 0.01, weights), 4)
-    # The mean is over the rows, and scikit-learn's penalty stands beside the sum.
+    # Our loss is a mean over the rows, while scikit-learn adds its penalty to the sum.
     expected = Ridge(alpha=0.01 * ROWS, tol=1e-12).fit(x[:, :3], y, weights)
     np.testing.assert_allclose(theta, [*expected.coef_, expected.intercept_], rtol=1e-5)
 
@@ -127,7 +127,7 @@ def test_separable_classes_with_a_penalty_have_one_minimum(classes: int) -> None
     assert len(losses) < 60
 
 
-def test_in_float32_it_comes_as_near_as_rounding_allows() -> None:
+def test_float32_gets_as_close_as_rounding_allows() -> None:
     x, y = (values.astype(np.float32) for values in powers())
     theta, _, losses = search(squared(x[:, :4], y), 5, "float32")
     exact = squared(x[:, :4].astype(np.float64), y.astype(np.float64))
@@ -135,7 +135,7 @@ def test_in_float32_it_comes_as_near_as_rounding_allows() -> None:
     assert len(losses) < 60
 
 
-def test_the_best_theta_is_the_one_with_the_lowest_loss_whenever_it_is_asked_for() -> None:
+def test_the_best_theta_always_has_the_lowest_loss_so_far() -> None:
     x, y = powers(standardised=False)
     loss = squared(x, y)
     for rounds in range(1, 25):
@@ -143,7 +143,7 @@ def test_the_best_theta_is_the_one_with_the_lowest_loss_whenever_it_is_asked_for
         assert loss(theta)[0] == min(losses)
 
 
-def test_a_loss_that_overflows_makes_it_turn_back() -> None:
+def test_the_line_search_backtracks_when_the_loss_overflows() -> None:
     """A Poisson regression whose first gradient is short, so that the first trial is long."""
     x, y = np.random.default_rng(3).normal(size=(3000, 2)), np.ones(3000)
     y[0] = 2
@@ -162,7 +162,7 @@ def test_a_loss_that_overflows_makes_it_turn_back() -> None:
     np.testing.assert_allclose(theta, [*expected.coef_, expected.intercept_], rtol=1e-4)
 
 
-def test_a_wrong_gradient_is_not_called_the_minimum() -> None:
+def test_a_wrong_gradient_is_not_reported_as_convergence() -> None:
     x, y = powers()
     right = squared(x, y)
 
@@ -179,13 +179,13 @@ def test_at_the_minimum_one_round_is_enough() -> None:
     assert (theta.tolist(), outcome) == ([0, 0, 0], "converged after 1 round")
 
 
-def test_it_continues_from_a_copy_of_its_state_with_the_same_bits() -> None:
+def test_lbfgs_continues_from_a_copy_of_its_state_with_the_same_bits() -> None:
     optimizer: Any = make_optimizer(OptimizerSection(name="lbfgs"))
     loss, theta, state = squared(*powers()), np.zeros(8), optimizer.init(8, "float64")
     found = []
     for number in range(1, 40):
         value, gradient = loss(theta)
-        # As a snapshot has it: flat vectors by name.
+        # The state as a snapshot stores it: flat vectors by name.
         state = type(state)(**{name: array.copy() for name, array in state._asdict().items()})
         optimizer.update(theta, gradient, state, StepInfo(number, 0.1, value), np.empty(0))
         found.append(theta.copy())

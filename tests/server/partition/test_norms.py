@@ -1,4 +1,4 @@
-"""Norms: right, the same bits however the vector is cut between blocks, and clipping by them."""
+"""Norms are accurate and independent of block boundaries, and clipping uses them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def norm(values: Array) -> float:
     dtype=st.sampled_from(["float32", "float64"]),
     seed=st.integers(0, 99),
 )
-def test_cuts_between_blocks_do_not_change_a_bit(size: int, cuts: set[int], dtype: str, seed: int) -> None:
+def test_block_boundaries_do_not_change_a_bit(size: int, cuts: set[int], dtype: str, seed: int) -> None:
     values = np.random.default_rng(seed).normal(size=size).astype(dtype)
     bounds = [0, *sorted(cut * GRID for cut in cuts if cut * GRID < size), size]
     parts = [block_squares(values[a:b]) for a, b in pairwise(bounds)]
@@ -72,5 +72,5 @@ def test_a_clipped_gradient_is_within_the_bound_and_a_short_one_is_untouched(
     assert (factor == 1.0) if gradient_norm <= clip_norm else (factor * gradient_norm <= clip_norm * (1 + 1e-15))
 
 
-def test_a_bound_of_zero_is_no_bound() -> None:
+def test_a_bound_of_zero_disables_clipping() -> None:
     assert clip_factor(1e9, 0.0) == 1.0

@@ -1,4 +1,4 @@
-"""Every optimizer against plain scalar formulas, and its bits against the way the vector is cut."""
+"""Every optimizer matches plain scalar formulas, and its bits do not depend on block boundaries."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from paramserver.wire.job.optimizer_section import OptimizerSection
 
 Array = npt.NDArray[Any]
 Floats = list[float]
-#: Of updates, as Adam's bias correction counts them.
+#: The numbers of the updates, as Adam's bias correction counts them.
 Numbers = Sequence[int]
 ALL = range(1, 101)
 
@@ -180,7 +180,7 @@ def test_an_update_allocates_no_array(case: str) -> None:
     assert peak < size
 
 
-def test_ftrl_gives_real_zeros() -> None:
+def test_ftrl_gives_exact_zeros() -> None:
     optimizer = make_optimizer(OptimizerSection(name="ftrl", l1=1.0))
     rng = np.random.default_rng(1)
     noise = rng.normal(scale=0.02, size=(100, 50))
@@ -190,7 +190,7 @@ def test_ftrl_gives_real_zeros() -> None:
     assert np.all(theta[:10] < 0)
 
 
-def test_ftrl_goes_on_from_the_parameters_of_an_earlier_training() -> None:
+def test_ftrl_continues_from_the_parameters_of_an_earlier_training() -> None:
     """Small gradients change them a little, and without a gradient they keep every bit."""
     optimizer = make_optimizer(OptimizerSection(name="ftrl", l1=0.5, l2=0.1))
     theta = np.random.default_rng(1).normal(size=20)

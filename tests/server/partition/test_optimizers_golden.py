@@ -1,4 +1,4 @@
-"""Every optimizer against where torch.optim and optax went with the same gradients."""
+"""Every optimizer, compared with the results of torch.optim and optax for the same gradients."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ def pending_of(shards: int, push: str = "full") -> PendingGradients:
 
 
 def gradients(shards: int) -> Array:
-    """Return numbers of very different size, so that another order of summation shows in the bits."""
+    """Return numbers of very different magnitudes, so that the order of summation affects the bits."""
     rng = np.random.default_rng(shards)
     return (rng.standard_normal((shards, SIZE)) * 10.0 ** rng.integers(-4, 3, (shards, SIZE))).astype("float32")
 
@@ -53,7 +53,7 @@ def summed(pending: PendingGradients, nodes: Sequence[Node]) -> Array:
 @settings(deadline=None, max_examples=25)
 @given(owners=st.lists(st.integers(0, 3), min_size=1, max_size=20), in_ranges=st.booleans())
 @pytest.mark.parametrize("push", ["full", "bf16", "fp16", "int8"])
-def test_the_bits_do_not_depend_on_who_adds(push: str, owners: list[int], in_ranges: bool) -> None:
+def test_the_bits_do_not_depend_on_whether_worker_or_server_adds(push: str, owners: list[int], in_ranges: bool) -> None:
     shards, codec = len(owners), codec_named(push)
     owners = sorted(owners) if in_ranges else owners
 
@@ -70,7 +70,7 @@ def test_the_bits_do_not_depend_on_who_adds(push: str, owners: list[int], in_ran
     assert summed(pending, nodes).tobytes() == tree_sum(leaves, rounded).tobytes()
 
 
-def test_another_order_would_show() -> None:
+def test_another_order_of_summation_changes_the_bits() -> None:
     values = gradients(4)
     assert tree_sum(values).tobytes() != (values[0] + values[1] + values[2] + values[3]).tobytes()
 

@@ -19,7 +19,7 @@ def rates(total: int, **options: Any) -> list[float]:
     return [learning_rate(section, count, total) for count in range(1, total + 1)]
 
 
-def test_constant_is_constant() -> None:
+def test_the_constant_schedule_keeps_its_rate() -> None:
     assert rates(5, learning_rate=0.5) == [0.5] * 5
 
 
@@ -42,7 +42,7 @@ def test_cosine_stays_at_the_final_rate_after_the_last_step() -> None:
     assert learning_rate(section, 1000, 10) == 0.01
 
 
-def test_a_single_update_still_moves() -> None:
+def test_a_cosine_schedule_of_one_update_uses_the_full_rate() -> None:
     assert rates(1, learning_rate=0.3, schedule="cosine") == [0.3]
 
 

@@ -68,7 +68,7 @@ def test_without_delay_scaling_changes_no_bit() -> None:
 
 @pytest.mark.parametrize("state", [{}, {"velocity": np.zeros(2, np.float32)}, {"velocity": np.zeros(4)}])
 def test_a_state_that_does_not_fit_the_parameters_is_refused(state: dict[str, Any]) -> None:
-    """A compiled update would read and write behind its end."""
+    """A compiled update would read and write past its end."""
     layout = Layout([("w", (4,))], "float32")
     job = make_job(optimizer={"name": "sgd", "momentum": 0.9})
     store = Store(job, BUILT_IN, layout, [np.zeros(4, np.float32)], total_steps=10)

@@ -1,4 +1,4 @@
-"""What is not finite in a gradient is found, wherever it is; what updates remember does not stay subnormal."""
+"""Non-finite values are found anywhere in a gradient, and subnormal optimizer state is flushed to zero."""
 
 from __future__ import annotations
 
@@ -52,14 +52,14 @@ def update_of(optimizer: dict[str, Any], size: int, fuse: bool) -> Updater:
 
 
 def apply_nothing(update: Updater, theta: np.ndarray, version: int) -> None:
-    """Updater θ by a gradient of zeros."""
+    """Update θ with a gradient of zeros."""
     blocks = [[np.zeros(min(CHUNK, theta.size - start), np.float32)] for start in range(0, theta.size, CHUNK)]
     update.apply(theta, blocks, version, version, [GradientHeader("w", 0, 1, 0, 0, 1, 0.5)])
 
 
 @pytest.mark.parametrize("fuse", [False, True])
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_what_has_become_subnormal_is_forgotten_with_every_sixteenth_update(name: str, fuse: bool) -> None:
+def test_subnormal_state_is_flushed_to_zero_every_sixteenth_update(name: str, fuse: bool) -> None:
     if fuse:
         pytest.importorskip("numba", reason="needs numba, the extra `fast`")
     update, theta = update_of(OPTIMIZERS[name], 3 * CHUNK, fuse), np.ones(3 * CHUNK, np.float32)
@@ -76,7 +76,7 @@ def test_what_has_become_subnormal_is_forgotten_with_every_sixteenth_update(name
 
 
 def test_a_velocity_without_gradients_ends_at_zero() -> None:
-    # Rounded to the nearest number, 0.9 times the smallest one is itself.
+    # 0.9 times the smallest float rounds back to that float.
     update, theta = update_of({"name": "sgd", "momentum": 0.9}, 2, fuse=False), np.ones(2, np.float32)
     update.state.velocity[:] = 1.0, -1.0
     for version in range(1, 1001):

@@ -1,4 +1,4 @@
-"""What a client is told about a job is on disk, or the answer says that it is not."""
+"""The state reported to a client is durable, or the answer says that it is not."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from paramserver.wire.job.states import to_word
 from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.identity import Identity
 from paramserver.worker.session import WorkerSession
-from tests.server.severalservers import LocalStream
+from tests.server.several_servers import LocalStream
 from tests.server.storage.test_wal import SHARDS, job, logs
 from tests.single_process import DEADLINE_S
 
@@ -60,7 +60,7 @@ class Disk:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.is_full = False
-        #: Bytes that the next snapshot may have, and those that the snapshots so far had.
+        #: The size limit for the next snapshot, and the sizes of the earlier ones.
         self.free, self.sizes = sys.maxsize, list[int]()
         self.may_write = threading.Event()
         self.may_write.set()
@@ -143,7 +143,7 @@ def test_a_change_that_is_not_on_disk_is_an_error(tmp_path: Path, disk: Disk, du
             await started(jobs, endless(server__durability=durability))
             disk.is_full = True
             no_space = r"DATA_LOSS.*{}.*not on disk.*No space left on device"
-            # Also when it is repeated.
+            # Repeating the call fails too.
             for _ in range(2):
                 with pytest.raises(Refused, match=no_space.format("the mode has changed")):
                     await control.SetPolicy(pb.SetPolicyRequest(mode="ssp"), context)
@@ -167,7 +167,7 @@ def test_a_change_that_is_not_on_disk_is_an_error(tmp_path: Path, disk: Disk, du
     run(scenario())
 
 
-def test_the_result_of_a_job_is_told_even_if_the_disk_is_full(tmp_path: Path, disk: Disk) -> None:
+def test_the_result_of_a_job_is_reported_even_if_the_disk_is_full(tmp_path: Path, disk: Disk) -> None:
     async def scenario() -> None:
         async with serving(tmp_path / "state", may_end := asyncio.Event()) as jobs:
             await started(jobs, endless(train__steps=40), version=1)
@@ -194,7 +194,7 @@ def test_a_restarted_server_says_which_version_is_on_disk(tmp_path: Path) -> Non
     run(scenario())
 
 
-def test_a_client_hears_from_the_server_while_the_last_snapshot_is_written(tmp_path: Path, disk: Disk) -> None:
+def test_a_client_gets_updates_while_the_last_snapshot_is_written(tmp_path: Path, disk: Disk) -> None:
     async def scenario() -> None:
         async with serving(tmp_path / "state") as jobs:
             await started(jobs, endless())
@@ -212,7 +212,7 @@ def test_a_client_hears_from_the_server_while_the_last_snapshot_is_written(tmp_p
 
 
 @pytest.mark.parametrize("is_full_at_the_end", [False, True])
-def test_a_job_that_was_refused_leaves_the_last_one_as_it_was(
+def test_a_refused_job_leaves_the_previous_job_unchanged(
     tmp_path: Path, disk: Disk, is_full_at_the_end: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     steps = 40
@@ -220,7 +220,7 @@ def test_a_job_that_was_refused_leaves_the_last_one_as_it_was(
     async def scenario() -> None:
         async with serving(tmp_path / "state", may_end := asyncio.Event()) as jobs:
             await started(jobs, endless(train__steps=steps), version=1)
-            # The last snapshot may fail too. It is still taken when there is room.
+            # The last snapshot may fail too. It is written once there is disk space.
             disk.is_full = is_full_at_the_end
             may_end.set()
             await until(lambda: jobs.run is not None and jobs.run.engine.ended)
@@ -241,7 +241,7 @@ def test_a_job_that_was_refused_leaves_the_last_one_as_it_was(
     run(scenario())
 
 
-def test_a_client_hears_of_every_step_though_another_run_continues_its_job(tmp_path: Path) -> None:
+def test_a_client_sees_every_step_when_a_new_run_continues_its_job(tmp_path: Path) -> None:
     """With several servers, the job continues in a new run after one of them was lost."""
 
     async def scenario() -> None:
@@ -268,8 +268,8 @@ def test_a_client_hears_of_every_step_though_another_run_continues_its_job(tmp_p
     run(scenario())
 
 
-def test_no_job_takes_the_place_of_a_result_that_could_not_be_saved(tmp_path: Path, disk: Disk) -> None:
-    """A new job needs less room than a result."""
+def test_a_new_job_does_not_replace_an_unsaved_result(tmp_path: Path, disk: Disk) -> None:
+    """A new job needs less disk space than a result."""
 
     async def scenario() -> None:
         async with serving(tmp_path / "state", may_end := asyncio.Event()) as jobs:
@@ -313,7 +313,7 @@ def test_a_full_disk_fills_neither_the_folder_nor_the_log(
             await until(lambda: len(attempts) > 10)
             assert len(logs(tmp_path / "state")) <= files + 1
             errors = [record for record in caplog.records if record.levelno >= logging.ERROR]
-            # One of the log and one of the snapshots.
+            # One message about the log, and one about the snapshots.
             assert len(errors) == 2
             disk.is_full = False
             await jobs.save()
@@ -324,7 +324,7 @@ def test_a_full_disk_fills_neither_the_folder_nor_the_log(
 def test_a_job_that_fails_while_the_disk_is_full_keeps_its_parameters(
     tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The log asks for snapshots until one succeeds. One of the failed job would have no parameters."""
+    """The log requests snapshots until one succeeds. A snapshot of the failed job would have no parameters."""
     monkeypatch.setattr(checkpoints, "RETRY_S", 0.001)
 
     async def scenario() -> None:

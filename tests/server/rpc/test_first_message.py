@@ -42,7 +42,7 @@ def test_a_worker_that_was_frozen_while_it_connected_may_try_again(monkeypatch: 
     assert asyncio.run(serve()).code is grpc.StatusCode.UNAVAILABLE
 
 
-def test_a_stream_that_the_server_has_ended_needs_no_second_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stream_that_the_server_has_ended_is_not_aborted_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """What arrives while the server stops can be wrong, such as the memory of a worker that was killed."""
     monkeypatch.setattr(training_service, "FIRST_MESSAGE_S", 0.001)
 

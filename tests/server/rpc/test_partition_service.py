@@ -26,7 +26,7 @@ OVER, SAVE = pb.FollowRequest(over=pb.Over()), pb.FollowRequest(save=pb.Save())
 
 
 class Follower:
-    """Notes what it is told to do."""
+    """Records the commands that it gets."""
 
     cluster = b"c"
 
@@ -39,8 +39,8 @@ class Follower:
         self.done.append(command)
 
 
-class Aside(DataChannel):
-    """A data channel that only notes its messages."""
+class RecordingChannel(DataChannel):
+    """A data channel that only records its messages."""
 
     def __init__(self, said: list[tuple[str, int]]) -> None:
         self.outbox = deque()
@@ -64,7 +64,7 @@ class Call:
         self._said.append(("call", report.beat.version))
 
 
-def test_reports_keep_their_order_when_they_go_another_way() -> None:
+def test_reports_keep_their_order_when_they_move_to_a_data_channel() -> None:
     said: list[tuple[str, int]] = []
 
     def beat(version: int) -> pb.FollowResponse:
@@ -74,12 +74,12 @@ def test_reports_keep_their_order_when_they_go_another_way() -> None:
         call: Any = Call(said)
         reports = Outbox(call.write)
         reports.send(beat(0))
-        reports.use(Aside(said))
+        reports.use(RecordingChannel(said))
         reports.send(beat(1))
         reports.end()
         await reports.write()
         reports.send(beat(2))
-        # One that has to wait for the writer still is sent before the next.
+        # A report that is still waiting for the writer is sent before the next one.
         reports._queue.put_nowait(beat(3))
         reports.send(beat(4))
         reports.end()
@@ -103,8 +103,8 @@ class Stream:
         await self.reports.put(report)
 
 
-class Led(Follower):
-    """Lets itself be led."""
+class WillingFollower(Follower):
+    """A follower that accepts any coordinator."""
 
     async def follow(self, _lead: pb.Lead, *_: object) -> pb.Following:
         return pb.Following()
@@ -116,9 +116,9 @@ class Led(Follower):
         pass
 
 
-def test_commands_are_carried_out_in_order_until_one_is_wrong() -> None:
+def test_commands_are_carried_out_in_order_until_one_is_invalid() -> None:
     async def talk() -> None:
-        follower, stream, reasons = Led(), Stream(), []
+        follower, stream, reasons = WillingFollower(), Stream(), []
 
         async def abort(_code: grpc.StatusCode, details: str) -> None:
             reasons.append(details)
@@ -135,7 +135,7 @@ def test_commands_are_carried_out_in_order_until_one_is_wrong() -> None:
 
 def test_no_command_is_carried_out_for_a_coordinator_that_no_longer_leads() -> None:
     async def talk() -> None:
-        follower, stream = Led(), Stream()
+        follower, stream = WillingFollower(), Stream()
         stream.orders.put_nowait(LEAD)
         following = asyncio.create_task(PartitionService(follower).Follow(None, stream))  # type: ignore[arg-type]
         await stream.reports.get()
@@ -147,18 +147,20 @@ def test_no_command_is_carried_out_for_a_coordinator_that_no_longer_leads() -> N
     asyncio.run(talk())
 
 
-def test_a_connection_is_closed_if_the_server_does_not_wait_for_the_last_word(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_data_channel_is_closed_if_the_server_does_not_wait_for_the_last_report(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     opened: list[DataChannel] = []
 
-    class NotedChannel(DataChannel):
+    class TrackedChannel(DataChannel):
         def __init__(self, *arguments: Any) -> None:
             super().__init__(*arguments)
             opened.append(self)
 
-    monkeypatch.setattr("paramserver.server.rpc.partition_service.DataChannel", NotedChannel)
+    monkeypatch.setattr("paramserver.server.rpc.partition_service.DataChannel", TrackedChannel)
 
     async def talk() -> None:
-        follower: Any = Led()
+        follower: Any = WillingFollower()
         stream: Any = Stream()
         data_port = DataPort("127.0.0.1", 0)
         stream.orders.put_nowait(LEAD)
@@ -166,7 +168,7 @@ def test_a_connection_is_closed_if_the_server_does_not_wait_for_the_last_word(mo
         following = asyncio.create_task(service.Follow(None, stream))
         told = (await stream.reports.get()).following
         connection = await connect("127.0.0.1:1", told.port, told.token)
-        # The answer to it is never read; the one before stands in its way.
+        # The answer is never read, because the previous report blocks it.
         await stream.reports.put(pb.FollowResponse())
         stream.orders.put_nowait(pb.FollowRequest(move=pb.Move()))
         async with asyncio.timeout(10):
@@ -186,7 +188,7 @@ def test_a_connection_is_closed_if_the_server_does_not_wait_for_the_last_word(mo
 
 
 @pytest.mark.parametrize("method", [m.name for m in pb.DESCRIPTOR.services_by_name["ControlService"].methods])
-def test_whatever_a_client_asks_of_a_partition_it_is_sent_to_the_coordinator(method: str) -> None:
+def test_a_follower_refers_every_client_call_to_the_coordinator(method: str) -> None:
     told: list[str] = []
 
     class Context:

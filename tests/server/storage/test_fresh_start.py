@@ -1,4 +1,4 @@
-"""A job never starts again from its beginning, without a word, if anything later was saved or acknowledged."""
+"""A job never silently restarts from the beginning if later progress was saved or acknowledged."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.server.storage.test_wal import Crashing, Logged, copy_at_once, job, l
 
 
 @pytest.fixture(autouse=True)
-def _in_step_with_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+def _wait_for_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a slow disk, a job would otherwise end before any of its gradients is durable."""
     monkeypatch.setattr("paramserver.server.storage.wal.AHEAD_VERSIONS", 0)
 
@@ -47,7 +47,7 @@ def test_acknowledged_gradients_are_not_lost_with_the_first_snapshot(tmp_path: P
     newest = max(folder.glob("*.safetensors"))
     flip(newest)
     refuses(folder, f"snapshot {newest} is damaged", "acknowledged gradients up to version")
-    # What the message proposes starts the job from the beginning.
+    # Following the advice in the message starts the job from the beginning.
     for file in (newest, *logs(folder)):
         file.unlink()
     assert recovered(folder).engine is None
@@ -59,13 +59,13 @@ def test_a_log_without_the_snapshot_that_it_needs_is_noticed(tmp_path: Path) -> 
     refuses(folder, "acknowledged gradients up to version")
 
 
-def test_a_damaged_first_snapshot_is_not_taken_for_an_absent_one(tmp_path: Path) -> None:
+def test_a_damaged_first_snapshot_is_not_mistaken_for_a_missing_one(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         directory.save(Snapshot("j", JOB))
         assert directory.reaches() == []
         newest = directory.save(snapshot(7)).file
         flip(newest)
-        # A server that runs looks again when it has lost another one.
+        # A running server checks again after it has lost another server.
         with pytest.raises(StateError, match="is damaged"):
             directory.reaches()
     refuses(tmp_path, f"snapshot {newest} is damaged")
@@ -90,7 +90,7 @@ class Changing(Logged):
 
 
 def test_after_a_switch_to_sync_the_snapshot_before_a_damaged_one_is_enough(tmp_path: Path) -> None:
-    """Rounds are not logged, because they are computed again. So the log need not lead to the damaged snapshot."""
+    """Sync rounds are recomputed instead of logged, so the log need not reach the damaged snapshot."""
     training = Changing(tmp_path / "state", "async", "sync")
 
     async def after_the_snapshot(*arguments: Any) -> Gradient:

@@ -1,4 +1,4 @@
-"""What a server takes over from a snapshot, and what it leaves behind."""
+"""Which parts of a snapshot a server copies or keeps in memory."""
 
 from __future__ import annotations
 

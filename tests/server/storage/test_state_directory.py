@@ -1,4 +1,4 @@
-"""A state directory: what was saved comes back bit by bit, or is refused with the reason; never something else."""
+"""A state directory returns exactly what was saved, or refuses with the reason."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ SWITCHED = replace(snapshot(), train=TrainSection(mode="ssp", staleness=5))
     [snapshot(), snapshot(version=0), Snapshot("j", JOB), SWITCHED],
     ids=["full", "first", "job", "switched"],
 )
-def test_what_was_saved_comes_back_bit_by_bit(tmp_path: Path, saved: Snapshot) -> None:
+def test_a_saved_snapshot_is_restored_bit_for_bit(tmp_path: Path, saved: Snapshot) -> None:
     with opened(tmp_path / "new" / "state") as directory:
         assert directory.take_newest() is None
         directory.save(saved)
@@ -134,23 +134,23 @@ def test_any_reader_of_safetensors_reads_theta_and_its_hash(tmp_path: Path) -> N
     assert (record["version"], record["theta_sha256"]) == (7, saved.theta_sha256)
 
 
-def test_the_last_two_are_kept(tmp_path: Path) -> None:
+def test_the_last_two_snapshots_are_kept(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         files = [directory.save(snapshot(version)).file for version in range(5)]
     assert sorted(tmp_path.glob("*.safetensors")) == files[-2:]
     assert sorted(listing(tmp_path)) == sorted([*(f.name for f in files[-2:]), "server.json"])
 
 
-def test_a_flipped_bit_anywhere_is_detected_and_the_one_before_is_taken(
+def test_a_flipped_bit_anywhere_is_detected_and_the_previous_snapshot_is_used(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Thousands of openings need not reach the disk.
+    # Skip syncing, because the directory is opened thousands of times.
     monkeypatch.setattr("os.fsync", lambda _: None)
     with opened(tmp_path) as directory:
         directory.save(snapshot(6))
         newest = directory.save(snapshot(7)).file
     whole = newest.read_bytes()
-    # Every region, from the length in front to the last tensor, but not every byte: each costs milliseconds.
+    # Test every region from the length prefix to the last tensor, but not every byte: each costs milliseconds.
     for position in [*range(16), *range(16, len(whole), 13), len(whole) - 1]:
         broken = bytearray(whole)
         broken[position] ^= 1 << position % 8
@@ -164,7 +164,7 @@ def test_a_flipped_bit_anywhere_is_detected_and_the_one_before_is_taken(
 
 
 @pytest.mark.parametrize("length", [0, 1, 8, 100, -1])
-def test_a_torn_snapshot_is_passed_over_and_later_removed_while_the_good_one_stays(tmp_path: Path, length: int) -> None:
+def test_a_torn_snapshot_is_skipped_and_later_removed_while_the_good_one_stays(tmp_path: Path, length: int) -> None:
     with opened(tmp_path) as directory:
         good = directory.save(snapshot(6)).file
         newest = directory.save(snapshot(7)).file
@@ -184,7 +184,7 @@ def test_a_lengthened_snapshot_is_detected(tmp_path: Path) -> None:
     refused_untouched(tmp_path, "every snapshot is damaged")
 
 
-def test_when_both_are_broken_the_directory_is_refused_and_left_alone(tmp_path: Path) -> None:
+def test_a_directory_with_two_damaged_snapshots_is_refused_and_left_unchanged(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         files = [directory.save(snapshot(version)).file for version in (6, 7)]
     for file in files:
@@ -192,7 +192,7 @@ def test_when_both_are_broken_the_directory_is_refused_and_left_alone(tmp_path: 
     refused_untouched(tmp_path, rf"(?s)every snapshot is damaged.*{files[1].name}.*{files[0].name}")
 
 
-def test_what_was_being_written_when_the_server_died_is_ignored(tmp_path: Path) -> None:
+def test_a_file_left_half_written_by_a_crash_is_ignored(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         directory.save(snapshot(7))
     (tmp_path / "snapshot.partial").write_bytes(b"half")
@@ -206,19 +206,19 @@ def test_what_was_being_written_when_the_server_died_is_ignored(tmp_path: Path) 
     assert reopened(fresh) is None
 
 
-def test_a_directory_of_something_else_is_refused_and_left_alone(tmp_path: Path) -> None:
+def test_an_unrelated_directory_is_refused_and_left_unchanged(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").write_text("all my work")
     refused_untouched(tmp_path, r"holds 'thesis.tex' and no server.json")
 
 
-def test_snapshots_without_their_mark_are_refused(tmp_path: Path) -> None:
+def test_snapshots_without_the_marker_file_are_refused(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         directory.save(snapshot(7))
     (tmp_path / "server.json").unlink()
     refused_untouched(tmp_path, "no server.json")
 
 
-def test_a_flipped_bit_anywhere_in_the_mark_is_detected(tmp_path: Path) -> None:
+def test_a_flipped_bit_anywhere_in_the_marker_file_is_detected(tmp_path: Path) -> None:
     with opened(tmp_path):
         pass
     mark = tmp_path / "server.json"
@@ -230,7 +230,7 @@ def test_a_flipped_bit_anywhere_in_the_mark_is_detected(tmp_path: Path) -> None:
         refused_untouched(tmp_path, "is damaged")
 
 
-def test_a_newer_format_is_refused_and_not_passed_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_newer_format_is_refused_and_not_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path) as directory:
         directory.save(snapshot(6))
         monkeypatch.setattr(snapshot_module, "FORMAT", 2)
@@ -239,7 +239,7 @@ def test_a_newer_format_is_refused_and_not_passed_over(tmp_path: Path, monkeypat
     refused_untouched(tmp_path, "has format 2, this program reads up to format 1")
 
 
-def test_a_newer_mark_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_newer_marker_file_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as context:
         context.setattr("paramserver.server.storage.state_directory._mark_text.__defaults__", (2,))
         with opened(tmp_path):
@@ -247,14 +247,14 @@ def test_a_newer_mark_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     refused_untouched(tmp_path, "has format 2")
 
 
-def test_the_next_job_takes_the_place_of_the_last_and_never_falls_back_to_it(tmp_path: Path) -> None:
+def test_a_new_job_replaces_the_previous_one_and_never_falls_back_to_it(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         directory.save(snapshot(6))
         old = directory.save(snapshot(7)).file
         kept = old.read_bytes()
         new = directory.save(Snapshot("k", JOB)).file
     assert list(tmp_path.glob("*.safetensors")) == [new]
-    # As if the server had died between writing the one and removing the other.
+    # Simulate a crash between writing the new snapshot and removing the old one.
     old.write_bytes(kept)
     found = reopened(tmp_path)
     assert found is not None
@@ -270,7 +270,7 @@ def test_clear_forgets_the_job(tmp_path: Path) -> None:
     assert reopened(tmp_path) is None
 
 
-def test_what_was_cleared_does_not_come_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clearing_is_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[tuple[str, list[str]]] = []
     with opened(tmp_path) as directory:
         directory.save(snapshot(7))
@@ -279,7 +279,7 @@ def test_what_was_cleared_does_not_come_back(tmp_path: Path, monkeypatch: pytest
                 os, "fsync", lambda fd: synced.append((os.readlink(f"/proc/self/fd/{fd}"), sorted(listing(tmp_path))))
             )
             directory.clear()
-        # The directory is synced when nothing but its mark is left.
+        # The directory is synced when only its marker file is left.
         assert synced == [(str(tmp_path), ["server.json"])]
         directory.save(snapshot(8))
         for where in ("pathlib.Path.unlink", "os.fsync"):
@@ -289,13 +289,13 @@ def test_what_was_cleared_does_not_come_back(tmp_path: Path, monkeypatch: pytest
                     directory.clear()
 
 
-def test_one_server_at_a_time(tmp_path: Path) -> None:
+def test_only_one_server_can_open_a_directory(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         directory.save(snapshot(7))
         refused_untouched(tmp_path, "another server uses it")
 
 
-def test_every_start_has_epochs_of_its_own(tmp_path: Path) -> None:
+def test_every_restart_gets_new_lease_terms(tmp_path: Path) -> None:
     firsts = []
     for _ in range(3):
         with opened(tmp_path) as directory:
@@ -303,7 +303,7 @@ def test_every_start_has_epochs_of_its_own(tmp_path: Path) -> None:
     assert firsts == [0, TERMS_PER_START, 2 * TERMS_PER_START]
 
 
-def test_a_full_disk_is_an_error_and_costs_nothing_that_was_saved(tmp_path: Path) -> None:
+def test_a_full_disk_is_an_error_and_loses_no_saved_snapshot(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         directory.save(snapshot(6))
         before = listing(tmp_path)
@@ -321,7 +321,7 @@ def test_a_full_disk_is_an_error_and_costs_nothing_that_was_saved(tmp_path: Path
     assert found.version == 8
 
 
-def test_a_failing_disk_is_an_error_wherever_it_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_disk_failure_at_any_point_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path) as directory:
         directory.save(snapshot(6))
         for where in ("os.fsync", "pathlib.Path.rename", "os.open"):
@@ -335,7 +335,7 @@ def test_a_failing_disk_is_an_error_wherever_it_fails(tmp_path: Path, monkeypatc
 
 
 @pytest.mark.parametrize("version", [None, 5])
-def test_each_sync_that_fails_when_a_job_goes_on_is_an_error_of_the_directory(
+def test_every_failed_fsync_while_a_job_resumes_is_a_state_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int | None
 ) -> None:
     fsync, left = os.fsync, 0
@@ -367,7 +367,7 @@ def fail(*_: object) -> None:
     raise OSError(5, "Input/output error")
 
 
-def test_a_snapshot_whose_name_may_be_lost_leaves_its_number_to_no_other(
+def test_a_snapshot_number_is_not_reused_after_a_failed_directory_sync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fsync = os.fsync
@@ -383,7 +383,7 @@ def test_a_snapshot_whose_name_may_be_lost_leaves_its_number_to_no_other(
             for version in range(7):
                 with pytest.raises(StateError, match="Input/output error"):
                     directory.save(snapshot(version))
-        # As if the process died before it had removed what is left over.
+        # Simulate a crash before the leftover files were removed.
         monkeypatch.setattr(directory, "_remove_others", lambda: None)
         directory.save(snapshot(7))
     found = reopened(tmp_path)
@@ -393,7 +393,7 @@ def test_a_snapshot_whose_name_may_be_lost_leaves_its_number_to_no_other(
     assert len(numbers) == len(set(numbers)) == 8
 
 
-def test_a_new_directory_is_on_the_disk_with_all_above_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_directory_and_its_parents_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[Path] = []
     fsync = os.fsync
 
@@ -414,13 +414,13 @@ def test_a_read_only_directory_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("where", ["file", "/proc/paramserver"])
-def test_a_path_that_can_be_no_directory_is_refused(tmp_path: Path, where: str) -> None:
+def test_a_path_that_cannot_be_a_directory_is_refused(tmp_path: Path, where: str) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(StateError, match="state directory"):
         StateDirectory(tmp_path / where)
 
 
-def test_what_came_after_a_version_can_be_forgotten(tmp_path: Path) -> None:
+def test_snapshots_after_a_version_can_be_removed(tmp_path: Path) -> None:
     directory = StateDirectory(tmp_path)
     for version in (5, 7):
         directory.save(snapshot(version), common=5)
@@ -435,7 +435,7 @@ def test_what_came_after_a_version_can_be_forgotten(tmp_path: Path) -> None:
     found.close()
 
 
-def test_earlier_jobs_leave_their_last_parameters(tmp_path: Path) -> None:
+def test_the_last_parameters_of_earlier_jobs_are_kept(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         for job in range(KEPT_JOBS + 2):
             for version in (3, 7):
@@ -450,20 +450,20 @@ def test_earlier_jobs_leave_their_last_parameters(tmp_path: Path) -> None:
     assert reopened(tmp_path) is None
 
 
-def test_nobody_else_may_read_a_state_directory(tmp_path: Path) -> None:
+def test_other_users_cannot_read_a_state_directory(tmp_path: Path) -> None:
     with opened(tmp_path / "state") as directory:
         directory.begin(snapshot())
     assert (tmp_path / "state").stat().st_mode & 0o077 == 0
 
 
-def test_files_in_a_directory_that_others_can_enter_are_closed_to_them(tmp_path: Path) -> None:
+def test_files_are_private_even_in_a_directory_that_others_can_enter(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
     with opened(tmp_path) as directory:
         directory.save(snapshot(6))
     assert {stat.S_IMODE(file.stat().st_mode) for file in tmp_path.iterdir()} == {0o600}
 
 
-def test_a_link_in_the_place_of_the_next_snapshot_is_not_followed(tmp_path: Path) -> None:
+def test_a_link_at_the_path_of_the_next_snapshot_is_not_followed(tmp_path: Path) -> None:
     precious = tmp_path.parent / f"{tmp_path.name}-precious"
     precious.write_text("thesis")
     with opened(tmp_path) as directory:

@@ -1,4 +1,4 @@
-"""Another version of this program finds what an earlier one has written, or refuses it and leaves it as it is."""
+"""Another version of the program reads an existing state directory, or refuses it and leaves it unchanged."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ to_json = Job.to_json
 
 
 def with_a_new_key(of: Job) -> str:
-    """Write a job as the next version would, which knows one key more."""
+    """Write a job as a later version with one more key would."""
     tables = json.loads(to_json(of))
     tables.setdefault("server", {})["a_new_key"] = 0
     return json.dumps(tables)
 
 
-def test_acknowledged_gradients_outlive_an_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_acknowledged_gradients_survive_an_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder, _, safe = kept(tmp_path)
     before = {file.name for file in logs(folder)}
     monkeypatch.setattr(Job, "to_json", with_a_new_key)
@@ -52,7 +52,7 @@ def test_a_job_of_a_later_version_is_refused_and_left_alone(tmp_path: Path, monk
     refused_untouched(tmp_path, r"(?s)cannot read its job: .*a_new_key.*start the version that wrote it")
 
 
-def test_a_job_that_is_submitted_again_under_its_id_begins_with_nothing(tmp_path: Path) -> None:
+def test_a_job_that_is_resubmitted_under_the_same_id_starts_from_scratch(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         directory.begin(Snapshot("j", JOB))
         first = directory.tag

@@ -1,4 +1,4 @@
-"""The log of a run: what was acknowledged comes back bit by bit after a crash at any moment, or an error says why."""
+"""The write-ahead log restores acknowledged gradients bit for bit after any crash, or an error says why not."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def job(**changes: Any) -> Job:
 
 
 def state_of(snapshot: Snapshot | None) -> dict[str, Any]:
-    """Return what a snapshot holds in a form that compares by value, but for the times, which no replay repeats."""
+    """Return the content of a snapshot in a comparable form, without the times, which differ in a replay."""
     assert snapshot is not None
     assert snapshot.parameters is not None
     assert snapshot.engine is not None
@@ -77,7 +77,7 @@ def state_of(snapshot: Snapshot | None) -> dict[str, Any]:
 
 
 @pytest.fixture(autouse=True)
-def close_by(monkeypatch: pytest.MonkeyPatch) -> None:
+def stay_close_to_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """A training that takes milliseconds would be over before the disk has answered once."""
     monkeypatch.setattr(log_module, "AHEAD_VERSIONS", 1)
 
@@ -108,7 +108,7 @@ class Logged(Training):
             directory.close()
 
     async def ended(self) -> None:
-        """Do what is due at the end, before everything is closed."""
+        """Finish the pending work before everything is closed."""
         await self.checkpointer.until_idle()
 
 
@@ -142,7 +142,7 @@ def copy_at_once(folder: Path, copy: Path) -> None:
 
 
 def recovered_or_refused(folder: Path) -> Snapshot | str:
-    """Return what a server would go on from, or why it would not start."""
+    """Return the state that a server would resume from, or the reason why it would not start."""
     try:
         return recovered(folder)
     except StateError as error:
@@ -150,7 +150,7 @@ def recovered_or_refused(folder: Path) -> Snapshot | str:
 
 
 class Crashing(Logged):
-    """Keeps copies of the directory as a crash would leave it, and what was safe by then."""
+    """Keeps copies of the directory as a crash would leave it, each with the version that was durable then."""
 
     def __init__(self, folder: Path, job: Job, snapshot_at: int = 0) -> None:
         super().__init__(folder, job)
@@ -162,7 +162,7 @@ class Crashing(Logged):
         if self._snapshot_at and self.run.engine.version == self._snapshot_at:
             self._snapshot_at = 0
             self.checkpointer._take()
-        # What is safe only grows, so that looking first leaves no excuse.
+        # The durable version only grows, so the later copy must contain at least this one.
         safe = self.log.durable
         copy = self.folder.with_name(f"crash-{len(self.crashes)}")
         copy_at_once(self.folder, copy)
@@ -179,7 +179,7 @@ class Crashing(Logged):
     ],
     ids=["adam", "ssp", "scaled", "local"],
 )
-def test_a_crash_at_any_moment_loses_nothing_that_was_safe(tmp_path: Path, changes: dict[str, Any]) -> None:
+def test_a_crash_at_any_moment_loses_no_durable_gradient(tmp_path: Path, changes: dict[str, Any]) -> None:
     training = Crashing(tmp_path / "state", job(**changes), snapshot_at=7)
     training.finish(at_once, slower(3))
     assert training.run.engine.version == SHARDS * STEPS
@@ -205,7 +205,7 @@ def test_gradients_with_denominators_are_replayed_to_the_same_bits(tmp_path: Pat
         assert state_of(each) == training.states[each.version]
 
 
-def test_history_and_end_come_back_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_history_and_the_end_of_a_job_are_restored_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_module, "AHEAD_VERSIONS", 0)
     training = Crashing(tmp_path / "state", job()).finish(at_once)
     folder = next(copy for copy, safe in training.crashes if safe == SHARDS * STEPS - 1)
@@ -219,10 +219,10 @@ def test_history_and_end_come_back_too(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 def kept(tmp_path: Path, count: int = 9, snapshot_at: int = 4) -> tuple[Path, dict[int, dict[str, Any]], int]:
-    """Return a directory in which `count` gradients are safe, the states, and `count`."""
+    """Return a directory in which `count` gradients are durable, the states, and `count`."""
     training = Crashing(tmp_path / "state", job(optimizer__name="sgd"), snapshot_at)
     with pytest.MonkeyPatch.context() as patch:
-        # On a slow disk, the job would else end before anything is safe.
+        # On a slow disk, the job would otherwise end before anything is durable.
         patch.setattr(log_module, "AHEAD_VERSIONS", 0)
         training.finish(at_once)
     folder = next(copy for copy, safe in training.crashes if safe >= count)
@@ -236,7 +236,7 @@ def logs(folder: Path) -> list[Path]:
 
 @pytest.fixture
 def fast(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Thousands of openings need not reach the disk."""
+    """Skip syncing, because the directory is opened thousands of times."""
     monkeypatch.setattr("os.fsync", lambda _: None)
 
 
@@ -265,7 +265,7 @@ def test_a_flipped_bit_anywhere_is_an_error_or_has_no_effect(tmp_path: Path) -> 
 
 
 @pytest.mark.usefixtures("fast")
-def test_a_log_cut_off_anywhere_gives_what_it_still_proves(tmp_path: Path) -> None:
+def test_a_log_truncated_anywhere_keeps_what_it_marks_as_durable(tmp_path: Path) -> None:
     folder, states, _ = kept(tmp_path)
     file = logs(folder)[-1]
     whole = file.read_bytes()
@@ -282,8 +282,8 @@ def test_a_log_cut_off_anywhere_gives_what_it_still_proves(tmp_path: Path) -> No
     assert len(versions) > 3
 
 
-def test_what_was_never_synced_may_arrive_in_any_order(tmp_path: Path) -> None:
-    """Power fails while a group is being synced: of its frames the disk has the later one only."""
+def test_unsynced_frames_may_reach_the_disk_in_any_order(tmp_path: Path) -> None:
+    """Power fails while a group is being synced, and only its later frame reaches the disk."""
     folder, states, _ = kept(tmp_path)
     file = logs(folder)[-1]
     name = SegmentName.parse(file.name)
@@ -298,14 +298,14 @@ def test_what_was_never_synced_may_arrive_in_any_order(tmp_path: Path) -> None:
     found = recovered(folder)
     assert found.version == last
     assert state_of(found) == states[last]
-    # The same bytes, but the group before them had been called safe by then.
+    # The same bytes, but now the previous group was already marked as durable.
     arrived = b"".join(encode(name.segment_id, template._replace(version=last + 2), durable=last + 1))
     file.write_bytes(whole + bytes(len(lost)) + arrived)
     with pytest.raises(StateError, match=f"up to version {last + 1} of θ were acknowledged.*only up to version {last}"):
         recovered(folder)
 
 
-def test_a_broken_snapshot_costs_nothing(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_damaged_snapshot_loses_no_logged_gradient(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     folder, states, safe = kept(tmp_path)
     newest = max(folder.glob("*.safetensors"))
     newest.write_bytes(newest.read_bytes()[:-1])
@@ -335,19 +335,19 @@ def test_a_log_of_a_newer_program_is_refused(tmp_path: Path, monkeypatch: pytest
         recovered(folder)
 
 
-def test_segments_behind_the_oldest_snapshot_are_removed(tmp_path: Path) -> None:
-    class Often(Logged):
+def test_segments_older_than_the_oldest_snapshot_are_removed(tmp_path: Path) -> None:
+    class FrequentSnapshots(Logged):
         def look(self) -> None:
             super().look()
             if self.run.engine.version % 5 == 4:
                 self.checkpointer._take()
 
-    training = Often(tmp_path / "state", job()).finish(at_once)
+    training = FrequentSnapshots(tmp_path / "state", job()).finish(at_once)
     assert len(logs(training.folder)) <= 3
     assert recovered(training.folder).version == SHARDS * STEPS
 
 
-def test_a_long_log_calls_for_a_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_long_log_triggers_a_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_module, "SEGMENT_BYTES", 100)
     training = Logged(tmp_path / "state", job())
 
@@ -356,11 +356,11 @@ def test_a_long_log_calls_for_a_snapshot(tmp_path: Path, monkeypatch: pytest.Mon
         return await at_once(*arguments)
 
     training.finish(after_the_disk)
-    # Nine gradients of 12 bytes are too long: the job, the first θ, two on the way, and the end.
+    # Nine gradients of 12 bytes exceed the limit. Snapshots: the job, the first θ, two during training, the end.
     assert [int(file.name[:10]) for file in sorted(training.folder.glob("*.safetensors"))] == [4, 5]
 
 
-def test_a_log_that_grows_too_long_during_a_snapshot_has_another(
+def test_a_log_that_grows_too_long_during_a_snapshot_triggers_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_module, "SEGMENT_BYTES", 100)
@@ -377,7 +377,7 @@ def test_a_log_that_grows_too_long_during_a_snapshot_has_another(
         if training.run.engine.version == 12:
             is_long.set()
             await training.checkpointer.until_idle()
-            # What was asked for meanwhile is begun.
+            # The snapshot that was requested in the meantime starts now.
             await asyncio.sleep(0)
             await training.checkpointer.until_idle()
         return await at_once(*arguments)
@@ -385,11 +385,11 @@ def test_a_log_that_grows_too_long_during_a_snapshot_has_another(
     write = StateDirectory.save
     monkeypatch.setattr(StateDirectory, "save", save)
     training.finish(compute)
-    # The job, the first θ, one as soon as that was written, one nine gradients later, and the end.
+    # Snapshots: the job, the first θ, one right after that, one nine gradients later, and the end.
     assert [int(file.name[:10]) for file in sorted(training.folder.glob("*.safetensors"))] == [4, 5]
 
 
-def test_sync_is_not_logged_since_it_is_computed_again(tmp_path: Path) -> None:
+def test_sync_rounds_are_not_logged_because_they_are_recomputed(tmp_path: Path) -> None:
     training = Logged(tmp_path / "state", job(train__mode="sync", optimizer__name="sgd")).finish(at_once)
     assert logs(training.folder) == []
     assert recovered(training.folder).version == STEPS
@@ -407,7 +407,7 @@ class Switching(Crashing):
         super().look()
 
 
-def test_a_switched_policy_is_replayed_where_it_was_switched(tmp_path: Path) -> None:
+def test_a_policy_switch_is_replayed_at_the_same_version(tmp_path: Path) -> None:
     training = Switching(tmp_path / "state", job()).finish(at_once, slower(2))
     modes = set()
     for folder, safe in training.crashes:
@@ -421,14 +421,14 @@ def test_a_switched_policy_is_replayed_where_it_was_switched(tmp_path: Path) -> 
     assert modes == {"async", "sync", "ssp"}
 
 
-class Held(Logged):
-    """Its disk does not answer from version 4 on until somebody lets it."""
+class BlockedDisk(Logged):
+    """A training whose disk blocks from version 4 until the test releases it."""
 
     def __init__(self, folder: Path, job: Job) -> None:
         super().__init__(folder, job)
         self.let, self._is_held = threading.Event(), threading.Event()
 
-    async def until_held(self) -> None:
+    async def until_blocked(self) -> None:
         """Wait until the disk has stopped answering, and has finished all that it began before."""
         while not self._is_held.is_set():
             await asyncio.sleep(0.001)
@@ -441,8 +441,8 @@ class Held(Logged):
         os.fsync(file)
 
 
-class Told:
-    """What workers are told for good: versions that are acknowledged, and what was safe when the job was over."""
+class Acknowledgements:
+    """Records the acknowledged versions, and the version that was durable when the job ended."""
 
     def __init__(self, training: Logged, monkeypatch: pytest.MonkeyPatch) -> None:
         self.versions: list[int] = []
@@ -472,21 +472,21 @@ class Told:
 
 
 @pytest.mark.parametrize("ahead", [0, 3])
-def test_work_is_handed_out_ahead_of_the_disk_up_to_the_bound(
+def test_training_runs_ahead_of_the_disk_only_up_to_the_bound(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ahead: int
 ) -> None:
-    training = Held(tmp_path / "state", job())
+    training = BlockedDisk(tmp_path / "state", job())
     monkeypatch.setattr("os.fdatasync", training.sync)
     monkeypatch.setattr(log_module, "AHEAD_VERSIONS", ahead)
-    told = Told(training, monkeypatch)
+    told = Acknowledgements(training, monkeypatch)
 
     async def scenario() -> None:
         running = asyncio.create_task(training.train(at_once, at_once))
-        await training.until_held()
+        await training.until_blocked()
         for _ in range(200):
             await asyncio.sleep(0)
         stopped_at, safe = training.run.engine.version, training.log.durable
-        # Each worker had one more gradient in hand when nothing was handed out any more.
+        # Each worker was computing one more gradient when the server stopped assigning work.
         assert safe + ahead < stopped_at <= safe + ahead + 2
         assert told.versions == list(range(1, safe + 1))
         client = asyncio.create_task(training.log.until_durable())
@@ -505,8 +505,8 @@ def test_work_is_handed_out_ahead_of_the_disk_up_to_the_bound(
     assert told.ends == [SHARDS * STEPS] * 2
 
 
-def test_bytes_bound_how_far_training_is_ahead_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    training = Held(tmp_path / "state", job())
+def test_a_byte_limit_also_bounds_how_far_training_runs_ahead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    training = BlockedDisk(tmp_path / "state", job())
     monkeypatch.setattr("os.fdatasync", training.sync)
     monkeypatch.setattr(log_module, "AHEAD_VERSIONS", 1000)
     # A gradient has three float32, and two of them may be ahead.
@@ -514,7 +514,7 @@ def test_bytes_bound_how_far_training_is_ahead_too(tmp_path: Path, monkeypatch: 
 
     async def scenario() -> None:
         running = asyncio.create_task(training.train(at_once))
-        await training.until_held()
+        await training.until_blocked()
         for _ in range(200):
             await asyncio.sleep(0)
         assert training.run.engine.version == training.log.durable + 2 + 1
@@ -525,10 +525,10 @@ def test_bytes_bound_how_far_training_is_ahead_too(tmp_path: Path, monkeypatch: 
 
 
 def test_the_end_of_the_job_waits_for_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    training = Held(tmp_path / "state", job())
+    training = BlockedDisk(tmp_path / "state", job())
     monkeypatch.setattr("os.fdatasync", training.sync)
     monkeypatch.setattr(log_module, "AHEAD_VERSIONS", 1000)
-    told = Told(training, monkeypatch)
+    told = Acknowledgements(training, monkeypatch)
 
     async def scenario() -> None:
         running = asyncio.create_task(training.train(at_once))
@@ -543,11 +543,11 @@ def test_the_end_of_the_job_waits_for_the_disk(tmp_path: Path, monkeypatch: pyte
     assert told.ends == [SHARDS * STEPS]
 
 
-def test_nobody_is_told_of_what_the_first_snapshot_does_not_lead_to(
+def test_nothing_is_acknowledged_before_the_first_snapshot_is_durable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    training = Held(tmp_path / "state", job())
-    told = Told(training, monkeypatch)
+    training = BlockedDisk(tmp_path / "state", job())
+    told = Acknowledgements(training, monkeypatch)
     save = StateDirectory.save
 
     def late(directory: StateDirectory, snapshot: Snapshot, common: int | None = None) -> Any:
@@ -584,7 +584,7 @@ def test_a_full_disk_stops_training_until_a_snapshot_can_be_written(
         if training.run.engine.version >= 6 and len(failures) < 3:
             failures.append(training.run.engine.version)
             if function == "writev":
-                # Half of it went out before the disk was full.
+                # Half of the data was written before the disk was full.
                 real(file, [b"half a frame"])
             raise OSError(28, "No space left on device")
         return real(file, *arguments)
@@ -593,8 +593,8 @@ def test_a_full_disk_stops_training_until_a_snapshot_can_be_written(
     training.finish(at_once, at_once)
     assert training.run.engine.version == SHARDS * STEPS
     assert len(failures) == 3
-    # Only what a snapshot made safe was answered, so that training was ahead by no more than the bound and what each of
-    # the two workers had in hand.
+    # Only gradients in a snapshot were acknowledged. So training was ahead by at most the bound, plus one gradient for
+    # each of the two workers.
     assert failures[-1] <= failures[0] + 4 * len(failures)
     for folder, safe in training.crashes:
         found = recovered(folder)
@@ -603,7 +603,7 @@ def test_a_full_disk_stops_training_until_a_snapshot_can_be_written(
             assert state_of(found) == training.states[found.version]
 
 
-def test_while_the_disk_is_full_a_client_is_told_instead_of_being_kept_waiting(
+def test_a_client_is_told_that_the_disk_is_full_instead_of_waiting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     training = Logged(tmp_path / "state", job())
@@ -645,7 +645,8 @@ def test_a_segment_is_read_frame_by_frame(tmp_path: Path) -> None:
             values = [memoryview(bytes([version]) * size)]
             record = Record(version, version, 0.0, GradientHeader("w", 0, 1, version, 0, 1, 0.5), values)
             opened.write(b"".join(encode(mark, record, 0)))
-            # Broken bytes are searched in chunks of 64 KiB; the end of the first cuts the next mark in two.
+            # Damaged bytes are searched in chunks of 64 KiB. The next frame marker straddles the end of the first
+            # chunk.
             opened.write((mark[:5] * 20_000)[:65_534] if version == 2 else b"")
     tracemalloc.start()
     try:

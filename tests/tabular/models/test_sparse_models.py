@@ -179,7 +179,7 @@ def ratings_slope(theta: dict[str, Any], example: tuple[Any, Any], y: float) -> 
 @pytest.mark.parametrize(
     ("use", "source", "slope"),
     [
-        ("factorization_machine", "tests.server.sparsetask:words", factorization_slope),
+        ("factorization_machine", "tests.server.sparse_tasks:words", factorization_slope),
         ("matrix_factorization", "tests.conformance.models:ratings", ratings_slope),
     ],
 )

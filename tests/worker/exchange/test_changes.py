@@ -15,7 +15,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.codecs import pull_codecs
 from paramserver.wire.tensors.layout import GRID, Layout
 from paramserver.worker.exchange.server import Server
-from tests.server.severalservers import train
+from tests.server.several_servers import train
 
 STEPS = 9
 

@@ -1,4 +1,4 @@
-"""Rows that come ahead of their push: whole and right, or named in the answer to it."""
+"""Rows arrive before their push. If they are incomplete or invalid, the answer to the push says so."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_rows_of_another_step_do_not_count() -> None:
     assert claim(rows, 1, step=4)[0][0].tolist() == [2]
 
 
-def test_what_comes_twice_counts_once() -> None:
+def test_duplicate_chunks_count_once() -> None:
     rows = ArrivingRows()
     for _ in range(2):
         send(rows, [1, 2], [[1, 2], [3, 4]])
@@ -90,17 +90,17 @@ def test_a_gradient_may_have_no_rows() -> None:
         ({"keys": [1], "values": [[np.inf, 2]]}, "holds inf in column 0"),
     ],
 )
-def test_what_is_wrong_is_said_when_the_push_is_in(sent: dict[str, Any], reason: str) -> None:
+def test_invalid_rows_are_reported_when_the_push_arrives(sent: dict[str, Any], reason: str) -> None:
     rows = ArrivingRows()
     send(rows, [0], [[1, 2]])
     send(rows, **({"offset": int(sent.get("table", 0) == 0)} | sent))
-    # What comes after a fault cannot make up for it.
+    # Later valid rows do not undo the error.
     send(rows, [50], [[1, 2]], offset=1)
     with pytest.raises(TensorError, match=reason):
         claim(rows, 2)
 
 
-def test_there_is_a_bound_on_what_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_buffered_rows_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(arriving, "MAX_BYTES", 40)
     rows = ArrivingRows()
     send(rows, [1, 2], [[1, 2], [3, 4]])

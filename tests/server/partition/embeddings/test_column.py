@@ -1,4 +1,4 @@
-"""A growing column keeps what it holds, and takes no memory for what was not written."""
+"""A growing column keeps its values, and its unwritten capacity takes no memory."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def resident_bytes() -> int:
 
 
 @given(st.lists(st.integers(1, 5000), min_size=1, max_size=6), st.sampled_from([(), (3,)]))
-def test_values_stay_as_they_are_when_it_grows(sizes: list[int], shape: tuple[int, ...]) -> None:
+def test_values_are_unchanged_when_a_column_grows(sizes: list[int], shape: tuple[int, ...]) -> None:
     column, count = Column(np.dtype(np.float32), shape), 0
     for size in sizes:
         count += size
@@ -28,7 +28,7 @@ def test_values_stay_as_they_are_when_it_grows(sizes: list[int], shape: tuple[in
     np.testing.assert_array_equal(column.values[:count], expected)
 
 
-def test_what_is_kept_moves_to_the_front_across_blocks() -> None:
+def test_compaction_moves_kept_rows_to_the_front_across_blocks() -> None:
     rows = HUGE_BYTES // 8 * 2 + 17
     column = Column(np.dtype(np.int64))
     column.reserve(rows)
@@ -38,7 +38,7 @@ def test_what_is_kept_moves_to_the_front_across_blocks() -> None:
     np.testing.assert_array_equal(column.values[: kept.size], kept)
 
 
-def test_room_that_was_not_written_takes_no_memory() -> None:
+def test_unwritten_capacity_takes_no_memory() -> None:
     column = Column(np.dtype(np.float64), (16,))
     before = resident_bytes()
     column.reserve(1 << 20)

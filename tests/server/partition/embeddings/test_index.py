@@ -1,4 +1,4 @@
-"""The index finds what a dict finds."""
+"""The key index, compared with a dict."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ KEYS = st.one_of(EXTREMES, st.integers(0, 300), st.integers(-(2**63), 2**63 - 1)
 
 
 @given(st.lists(st.sets(KEYS, min_size=1, max_size=200), min_size=1, max_size=8), st.sets(KEYS, max_size=100))
-def test_it_finds_what_was_added_and_nothing_else(batches: list[set[int]], strange: set[int]) -> None:
+def test_the_index_finds_exactly_the_added_keys(batches: list[set[int]], strange: set[int]) -> None:
     index, places = KeyIndex(), dict[int, int]()
     column = np.empty(2000, np.int64)
     for batch in batches:
@@ -26,7 +26,7 @@ def test_it_finds_what_was_added_and_nothing_else(batches: list[set[int]], stran
         assert index.find(column, asked).tolist() == [places.get(key, -1) for key in asked.tolist()]
 
 
-def test_it_grows_and_is_built_anew() -> None:
+def test_the_index_grows_and_is_rebuilt() -> None:
     rng = np.random.default_rng(0)
     column = np.unique(rng.integers(-(2**63), 2**63, 50_000))
     rng.shuffle(column)
@@ -43,5 +43,5 @@ def test_it_grows_and_is_built_anew() -> None:
 
 
 def test_nothing_is_found_in_an_empty_index() -> None:
-    # What stands in a column beyond its rows means nothing.
+    # Values in a column beyond its last row are ignored.
     assert KeyIndex().find(np.zeros(4, np.int64), np.array([0, 5])).tolist() == [-1, -1]

@@ -1,4 +1,4 @@
-"""A table against the simplest one there is: a dict of rows, updated one at a time."""
+"""An embedding table, compared with a dict of rows that are updated one at a time."""
 
 from __future__ import annotations
 
@@ -101,8 +101,8 @@ def test_updates_give_the_bits_of_rows_updated_one_at_a_time(
 
 
 @pytest.mark.parametrize("case", [case for case, section in CASES.items() if section["name"] in SCALAR])
-def test_a_row_follows_the_scalar_formulas_over_the_updates_that_name_it(case: str) -> None:
-    """A hundred updates, of which each names about half of the rows; Adam counts those that do not as well."""
+def test_a_row_follows_the_scalar_formulas_over_the_updates_that_include_it(case: str) -> None:
+    """Each of 100 updates includes about half of the rows. Adam's step count includes the other updates too."""
     section, table = OptimizerSection(**CASES[case]), Table(2, 0.5)
     rows = Rows("t", table, 7, np.dtype(np.float64), make_optimizer(section))
     keys, rng = np.arange(-3, 9), np.random.default_rng(4)
@@ -122,7 +122,7 @@ def test_a_row_follows_the_scalar_formulas_over_the_updates_that_name_it(case: s
 
 
 @given(updates=UPDATES, max_rows=st.integers(0, 30), max_age=st.integers(0, 12))
-def test_the_same_rows_are_forgotten_as_by_the_rule_itself(
+def test_eviction_removes_the_same_rows_as_the_reference(
     updates: list[tuple[set[int], int]], max_rows: int, max_age: int
 ) -> None:
     bounds = Bounds(max_rows, max_age)
@@ -131,7 +131,7 @@ def test_the_same_rows_are_forgotten_as_by_the_rule_itself(
     assert not max_rows or table.count <= max_rows
 
 
-def test_reading_creates_nothing_and_a_first_update_begins_at_what_was_read() -> None:
+def test_reading_creates_no_row_and_the_first_update_starts_from_the_value_read() -> None:
     table = make({"name": "sgd"})
     keys = np.array([5, 9])
     before = table.read(keys)
@@ -153,14 +153,14 @@ def test_a_table_begins_with_given_rows_up_to_its_bound() -> None:
     assert 35 <= full.count <= 40
     most_changed = np.argsort(np.abs(given - initial_rows(7, "t", TABLE, keys, DTYPE)).sum(axis=1))[-35:]
     np.testing.assert_array_equal(full.read(keys[most_changed]), given[most_changed])
-    # An update begins with the row, and with the state of a new one.
+    # An update starts from the given row and a fresh optimizer state.
     gradient = np.ones((1, 3), DTYPE)
     free.update(keys[:1], gradient, StepInfo(1, 0.1))
     np.testing.assert_allclose(free.read(keys[:1]), given[:1] - 0.1, rtol=1e-5)
 
 
-def test_neither_the_order_of_arrival_nor_a_copy_shows_in_any_bit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Rows that came in another order, over a snapshot, in other blocks: the same table."""
+def test_neither_arrival_order_nor_copying_changes_any_bit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The table is the same if rows arrive in another order, through a snapshot, or in other blocks."""
     rng = np.random.default_rng(3)
     keys = np.unique(rng.integers(-1000, 1000, 500))
     gradient = rng.standard_normal((keys.size, 3)).astype(DTYPE)
@@ -177,7 +177,7 @@ def test_neither_the_order_of_arrival_nor_a_copy_shows_in_any_bit(monkeypatch: p
     blocks.restore(at_once.contents())
     tables = (at_once, one_by_one, copied, blocks)
     for table in tables:
-        # Now some must go.
+        # Now some rows must be evicted.
         table.update(keys[100:450], gradient[100:450].copy(), StepInfo(2, 0.1))
     expected = at_once.contents().in_order()
     assert expected[0].size == 300 - 300 // SWEEPS
@@ -186,7 +186,7 @@ def test_neither_the_order_of_arrival_nor_a_copy_shows_in_any_bit(monkeypatch: p
             np.testing.assert_array_equal(found, wanted)
 
 
-def test_what_a_table_of_embeddings_takes_is_at_most_1_6_times_the_rows() -> None:
+def test_an_embedding_table_takes_at_most_1_6_times_the_memory_of_its_rows() -> None:
     table = Rows("t", Table(16, 0.1), 0, DTYPE, make_optimizer(OptimizerSection()), Bounds(max_age=10**6))
     for size in (10_000, 40_000, 47_000, 90_000):
         keys = np.arange(table.count, size)

@@ -91,7 +91,7 @@ def test_rows_of_one_key_are_added_in_the_order_of_the_parts(chosen: list[set[in
         assert found.tolist() == expected.tolist()
 
 
-def test_what_a_gradient_does_not_name_stays_as_it_was() -> None:
+def test_rows_without_a_gradient_are_unchanged() -> None:
     store = TableStore(make_job(), {"t": TABLE}, 9)
     before = read(store)
     store.hold(0, {0: (KEYS[:2], np.ones((2, 3), np.float32))})
@@ -110,7 +110,7 @@ def test_the_norm_is_that_of_the_gradient_over_all_tables() -> None:
     assert store.sum_up([header(0, 2)]) == [3 + 4]
 
 
-def test_gradients_that_a_new_policy_takes_back_are_forgotten() -> None:
+def test_a_policy_switch_discards_held_row_gradients() -> None:
     store = TableStore(make_job(), {"t": TABLE}, 9)
     store.hold(0, {0: (KEYS, np.ones((KEYS.size, 3), np.float32))})
     store.switch_policy(make_job(train={"mode": "async"}))
@@ -118,7 +118,7 @@ def test_gradients_that_a_new_policy_takes_back_are_forgotten() -> None:
         store.apply(1, 1, [header(0, 1)])
 
 
-def test_a_wrong_request_for_rows_is_named() -> None:
+def test_an_invalid_request_for_rows_is_refused_with_the_reason() -> None:
     store = TableStore(make_job(), {"t": TABLE, "wide": Table(65_536)}, 9)
     with pytest.raises(TensorError, match="table 2 does not exist; the job has 2"):
         store.read(2, memoryview(b"\0" * 8))
@@ -130,13 +130,13 @@ def test_a_wrong_request_for_rows_is_named() -> None:
         store.read(1, memoryview(np.arange(most + 1).tobytes()))
 
 
-def test_a_job_that_tables_cannot_have_is_refused() -> None:
+def test_a_job_with_options_that_tables_do_not_support_is_refused() -> None:
     with pytest.raises(JobError, match=r"optimizer.name = 'lars.py:Lars'"):
         TableStore(make_job(optimizer={"name": "lars.py:Lars"}), {"t": TABLE}, 9)
 
 
 @pytest.mark.parametrize("partitions", [2, 5])
-def test_tables_of_partitions_together_are_the_table_of_one(partitions: int) -> None:
+def test_partitioned_tables_together_equal_the_table_of_one_server(partitions: int) -> None:
     job = make_job(optimizer={"name": "adam"}, server={"table_max_age": 3})
     whole, parts = TableStore(job, {"t": TABLE}, 9), [TableStore(job, {"t": TABLE}, 9) for _ in range(partitions)]
     rng = np.random.default_rng(1)

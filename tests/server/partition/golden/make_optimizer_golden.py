@@ -1,4 +1,4 @@
-"""Write optimizers.npz: where torch.optim and optax are after each of 100 steps, in float64.
+"""Write optimizers.npz: the parameters of torch.optim and optax after each of 100 steps, in float64.
 
 Neither library is needed to run the tests, only to run this:
 

@@ -46,8 +46,8 @@ from tests.in_process import at_once
 #: Nothing in these tests takes this long unless it hangs.
 DEADLINE_S = 30.0
 
-#: Does something when θ has reached a version.
-Deed = Callable[["Servers"], None]
+#: Called when θ reaches a given version.
+Action = Callable[["Servers"], None]
 
 
 def gone() -> grpc.aio.AioRpcError:
@@ -57,7 +57,7 @@ def gone() -> grpc.aio.AioRpcError:
 
 
 class WatchedSession(Session):
-    """A session that tells of its end."""
+    """A session that reports when it closes."""
 
     on_close: Callable[[], None]
 
@@ -67,7 +67,7 @@ class WatchedSession(Session):
 
 
 class LocalStream:
-    """A worker's stream to one server; when that is killed, it breaks."""
+    """A worker's stream to one server. It breaks when that server is killed."""
 
     uses_data_channel = False
 
@@ -189,16 +189,16 @@ class Call:
 
 
 class Servers:
-    """K servers that share θ, the coordinator first; with a folder each keeps its state there."""
+    """K servers that share θ, the coordinator first. If a folder is given, each keeps its state there."""
 
     def __init__(
-        self, count: int, folder: Path | None = None, shares: bool = False, strangers: Sequence[str] = ()
+        self, count: int, folder: Path | None = None, shares: bool = False, remote_workers: Sequence[str] = ()
     ) -> None:
         self.count = count
         self._folder = folder
         self._shares = shares
-        #: Workers that share memory with nobody.
-        self._strangers = strangers
+        #: Workers that do not use shared memory.
+        self._remote_workers = remote_workers
         self._jobs: list[Any] = [None] * count
         self._directories: list[StateDirectory | None] = [None] * count
         self._calls: list[list[Call]] = [[] for _ in range(count)]
@@ -227,7 +227,7 @@ class Servers:
         self._leading = asyncio.create_task(coordinator.lead())
 
     def kill(self, number: int) -> None:
-        """Let go of all that a server has but its directory, and start it again."""
+        """Discard everything except the server's directory, and restart it."""
         directory, jobs = self._directories[number], self._jobs[number]
         if number == 0:
             assert self._leading is not None
@@ -242,14 +242,14 @@ class Servers:
             jobs._checkpointer._take = lambda: None  # type: ignore[assignment,method-assign,return-value]
             jobs._checkpointer = None
         if directory is not None:
-            # What it was about to write stays unwritten.
+            # Its pending writes are lost.
             directory.save = killed  # type: ignore[method-assign]
             with directory._writing:
                 directory.close()
         self.start(number)
 
     def link(self, address: str, *arguments: Any) -> RemotePartition:
-        """Return what takes the place of the coordinator's `RemotePartition`."""
+        """Return a replacement for the coordinator's `RemotePartition`."""
         link, servers, number = RemotePartition(address, *arguments), self, int(address)
 
         class Stub:
@@ -268,8 +268,8 @@ class Servers:
         return link
 
     async def work(self, name: str, compute: Compute) -> None:
-        """Be a worker that comes back whenever a server has sent it away."""
-        shares = self._shares and name not in self._strangers
+        """Run a worker that reconnects whenever a server disconnects it."""
+        shares = self._shares and name not in self._remote_workers
         worker_session = WorkerSession(
             Identity(name), compute=compute, transport="auto" if shares else "stream", access=Access.unrestricted()
         )
@@ -289,17 +289,17 @@ class Servers:
                     pipe.close()
             await asyncio.sleep(0.002)
 
-    async def train(self, job: Job, computes: dict[str, Compute], deeds: dict[int, Deed]) -> None:
-        """Train to the end; each deed is done once θ has reached its version."""
+    async def train(self, job: Job, computes: dict[str, Compute], actions: dict[int, Action]) -> None:
+        """Train to the end. Each action runs once θ has reached its version."""
         while not self.coordinator.followers.is_open:
             await asyncio.sleep(0.001)
         await self.coordinator.queue.submit("job", job)
         self.workers = {name: asyncio.create_task(self.work(name, c)) for name, c in computes.items()}
-        due = sorted(deeds)
+        due = sorted(actions)
         while due or not self._ended():
             run = self.coordinator.run
             if due and run is not None and run.engine.version >= due[0]:
-                deeds[due.pop(0)](self)
+                actions[due.pop(0)](self)
             for worker in self.workers.values():
                 if worker.done() and not worker.cancelled():
                     worker.result()
@@ -312,7 +312,7 @@ class Servers:
         return self.coordinator.followers.is_open and run is not None and run.phase in ("done", "failed", "stopped")
 
     def kill_worker(self, name: str, compute: Compute = at_once) -> None:
-        """Let a worker vanish, and start it again with nothing but its name."""
+        """Kill a worker, and restart it under the same name."""
         self.workers[name].cancel()
         self.workers[name] = asyncio.create_task(self.work(name, compute))
 
@@ -349,7 +349,7 @@ class Servers:
 
 
 def killed(*_: Any) -> Saved:
-    """Stand in for the write of a server that is no more."""
+    """Replace the write of a killed server."""
     raise StateError("killed")
 
 
@@ -358,22 +358,22 @@ def train(
     job: Job | dict[str, Any],
     count: int,
     folder: Path | None = None,
-    deeds: dict[int, Deed] | None = None,
+    actions: dict[int, Action] | None = None,
     computes: dict[str, Compute] | None = None,
     shares: bool = False,
-    strangers: Sequence[str] = (),
+    remote_workers: Sequence[str] = (),
 ) -> dict[str, bytes]:
-    """Train a job on so many servers and return the bits of θ."""
+    """Train a job on the given number of servers and return the bits of θ."""
     tables = (job if isinstance(job, Job) else Job.from_dict(job)).model_dump()
     tables["server"]["partitions"] = count
     theta: dict[str, Array] = {}
 
     async def run() -> None:
         async with asyncio.timeout(DEADLINE_S):
-            servers = Servers(count, folder, shares, strangers)
+            servers = Servers(count, folder, shares, remote_workers)
             monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
             try:
-                await servers.train(Job.from_dict(tables), computes or {"a": at_once, "b": at_once}, deeds or {})
+                await servers.train(Job.from_dict(tables), computes or {"a": at_once, "b": at_once}, actions or {})
                 theta.update(await servers.theta())
             finally:
                 await servers.close()
@@ -383,7 +383,7 @@ def train(
 
 
 def told(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Return the kinds of all messages that workers send to servers other than the coordinator; it fills up later."""
+    """Return a list that records the kind of each message from a worker to a follower."""
     kinds: list[str] = []
     send = LocalStream._send
 

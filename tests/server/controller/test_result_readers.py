@@ -13,7 +13,7 @@ from paramserver.wire.errors import Busy
 
 
 class Skipping(asyncio.SelectorEventLoop):
-    """A loop whose clock jumps to the next timer, so that nobody waits."""
+    """An event loop whose clock jumps to the next timer, so the test does not wait."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -75,24 +75,26 @@ async def stop_reading(readers: Readers) -> None:
         await asyncio.sleep(3600)
 
 
-async def read_for_long(readers: Readers) -> None:
+async def read_slowly(readers: Readers) -> None:
     with readers.pulling() as sent:
         while True:
             await asyncio.sleep(GRACE_S / 8)
             sent()
 
 
-def test_it_waits_until_the_parameters_are_read_and_no_longer() -> None:
+def test_the_next_job_waits_only_until_the_parameters_are_read() -> None:
     assert waited_s(nobody) == 0.0
     assert waited_s(watch_and_pull) == pytest.approx(1.5 * GRACE_S)
 
 
 @pytest.mark.parametrize("scenario", [watch_only, stop_reading])
-def test_a_client_that_is_gone_does_not_hold_it_up(scenario: Callable[[Readers], Coroutine[Any, Any, None]]) -> None:
+def test_a_disconnected_client_does_not_delay_the_next_job(
+    scenario: Callable[[Readers], Coroutine[Any, Any, None]],
+) -> None:
     assert waited_s(scenario) == pytest.approx(GRACE_S)
 
 
-async def watch_again_and_again(readers: Readers) -> None:
+async def watch_repeatedly(readers: Readers) -> None:
     while True:
         with readers.watching():
             await asyncio.sleep(GRACE_S / 8)
@@ -105,14 +107,14 @@ async def be_late(readers: Readers) -> None:
 
 
 def test_a_viewer_cannot_hold_up_the_next_job_for_long() -> None:
-    assert waited_s(watch_again_and_again) == pytest.approx(LONGEST_S)
+    assert waited_s(watch_repeatedly) == pytest.approx(LONGEST_S)
 
 
-def test_it_waits_for_the_client_of_a_short_job_to_appear() -> None:
+def test_the_next_job_waits_for_the_client_of_a_short_job_to_connect() -> None:
     assert waited_s(be_late) == pytest.approx(2 * GRACE_S)
 
 
-def test_parameters_that_take_long_to_read_are_not_taken_away() -> None:
+def test_parameters_stay_available_during_a_slow_read() -> None:
     with pytest.raises(Busy, match="job j is over, but a client still reads"):
-        waited_s(read_for_long)
+        waited_s(read_slowly)
     assert LONGEST_S < 10.0, "a client waits that long for an answer"

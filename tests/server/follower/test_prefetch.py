@@ -1,4 +1,4 @@
-"""Workers that all go at one version after the other ask other servers for the next one as they push."""
+"""If all workers follow the same versions, their pushes prefetch the next version from the other servers."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from tests.server.controller.test_tables_in_training import make_job as with_tables
 from tests.server.follower.test_shared_memory_on_several_servers import make_job
-from tests.server.severalservers import Deed, told, train
+from tests.server.several_servers import Action, told, train
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,7 @@ from tests.server.severalservers import Deed, told, train
     ids=["plain", "bf16", "clip_norm", "several shards"],
 )
 @pytest.mark.parametrize("count", [2, 3])
-def test_of_each_server_a_worker_asks_once_and_the_bits_are_those_of_one(
+def test_a_worker_pulls_from_each_server_only_once_and_gets_the_bits_of_one_server(
     monkeypatch: pytest.MonkeyPatch, tables: dict[str, Any], count: int
 ) -> None:
     job = make_job(**tables)
@@ -40,7 +40,7 @@ def test_of_each_server_a_worker_asks_once_and_the_bits_are_those_of_one(
     ],
     ids=["async", "backup_workers"],
 )
-def test_where_it_is_not_certain_what_comes_next_they_ask_when_it_has_come(
+def test_workers_do_not_prefetch_if_the_next_version_is_uncertain(
     monkeypatch: pytest.MonkeyPatch, tables: dict[str, Any]
 ) -> None:
     kinds = told(monkeypatch)
@@ -48,24 +48,28 @@ def test_where_it_is_not_certain_what_comes_next_they_ask_when_it_has_come(
     assert kinds.count("pull") >= 6
 
 
-def test_with_tables_they_ask_which_drops_rows_of_pushes_that_never_came(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_with_tables_workers_pull_in_every_step_to_drop_rows_of_unfinished_pushes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     job = with_tables("TwoTables", train={"dtype": "float32"}, optimizer={"name": "adam", "l1": 0.0})
     kinds = told(monkeypatch)
     train(monkeypatch, job, 2)
     assert kinds.count("pull") >= job.train.steps
 
 
-def test_whoever_takes_over_in_the_middle_of_a_round_has_its_version(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It has pushed its own shard, and asked for the next version."""
+def test_a_worker_that_takes_over_within_a_round_gets_the_version_of_that_round(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The worker has already pushed its own shard and requested the next version."""
     job = make_job(train={"steps": 12}, data={"shards": 3})
     expected = train(monkeypatch, job, 1)
-    deeds: dict[int, Deed] = {
+    actions: dict[int, Action] = {
         2: lambda servers: servers.workers["b"].cancel(),
         4: lambda servers: servers.kill_worker("b"),
         6: lambda servers: servers.workers["a"].cancel(),
         8: lambda servers: servers.kill_worker("a"),
     }
     kinds = told(monkeypatch)
-    assert train(monkeypatch, job, 2, deeds=deeds) == expected
-    # Two for the beginning, and some for what was not foreseen.
+    assert train(monkeypatch, job, 2, actions=actions) == expected
+    # Two pulls at the start, and more after the takeovers.
     assert kinds.count("pull") > 2

@@ -1,4 +1,4 @@
-"""What was sent to a worker takes no memory while the server waits for what it sends next."""
+"""The server frees a sent message while it waits for the worker's next one."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from paramserver.wire.transport.framing import SplitMessage, decode_server_messa
 
 
 class Answer(list[bytes]):
-    """An answer whose end can be seen."""
+    """An answer whose release a test can observe."""
 
 
-def test_an_answer_is_let_go_of_once_it_was_sent() -> None:
+def test_an_answer_is_freed_once_it_is_sent() -> None:
     session = Session(pb.Join(protocol=PROTOCOL, worker="w"))
     sent: list[bytes] = []
 
@@ -51,7 +51,7 @@ def test_an_answer_is_let_go_of_once_it_was_sent() -> None:
     asyncio.run(send())
 
 
-def test_theta_as_it_was_sent_is_forgotten_and_made_again_for_who_comes_late() -> None:
+def test_serialized_theta_is_freed_and_rebuilt_for_a_late_worker() -> None:
     job = Job.from_dict({"task": {"use": "m"}, "data": {"source": "d", "shards": 1}})
     size = (5 << 20) // 4
     store = Store(job, BUILT_IN, Layout([("t", (size,))], "float32"), [np.arange(size, dtype=np.float32)], 9)
@@ -64,7 +64,7 @@ def test_theta_as_it_was_sent_is_forgotten_and_made_again_for_who_comes_late() -
     assert [whole(each) for each in again] == [whole(each) for each in first]
 
 
-def test_what_waits_for_a_worker_that_does_not_read_is_theta_as_it_was() -> None:
+def test_theta_queued_for_a_slow_reader_does_not_change_with_later_updates() -> None:
     job = Job.from_dict({"task": {"use": "m"}, "data": {"source": "d", "shards": 1}, "train": {"mode": "async"}})
     size = (3 << 20) // 4
     values = np.arange(size, dtype=np.float32)

@@ -1,4 +1,4 @@
-"""Which workers a job is given to, and what is refused because the job has no place for it."""
+"""Which workers get work from a job, and which messages the job refuses."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def make_job(**tables: dict[str, Any]) -> Job:
 
 
 def answers(session: Session) -> list[pb.TrainResponse]:
-    """Return what a worker was told since the last call."""
+    """Return the messages sent to a worker since the last call."""
     told = []
     while session._outbox:
         told += [decode_server_message(whole(message))[0] for message in session._outbox.popleft()]
@@ -33,7 +33,7 @@ def answers(session: Session) -> list[pb.TrainResponse]:
 
 
 class Workers:
-    """A run with workers that say what the test says."""
+    """A run whose workers send messages that the test chooses."""
 
     def __init__(self, job: Job, **joins: pb.Join) -> None:
         for name, join in joins.items():
@@ -65,7 +65,7 @@ def refused(message: pb.TrainResponse) -> str:
     return message.ended.reason
 
 
-def test_a_worker_that_lacks_a_feature_gets_no_work_and_others_go_on() -> None:
+def test_a_worker_that_lacks_a_feature_gets_no_work_and_others_continue() -> None:
     job = make_job(train={"steps": 1, "local_steps": 4, "dtype": "float64"})
     workers = Workers(job, old=pb.Join(), new=pb.Join(features=FEATURES))
     [told] = answers(workers.sessions["old"])
@@ -79,7 +79,7 @@ def test_a_worker_that_lacks_a_feature_gets_no_work_and_others_go_on() -> None:
     assert answers(workers.sessions["old"]) == []
 
 
-def test_a_worker_without_tables_leaves_a_job_that_turns_out_to_have_some() -> None:
+def test_a_worker_without_table_support_leaves_a_job_with_tables() -> None:
     workers = Workers(make_job(), new=pb.Join(features=FEATURES), old=pb.Join())
     assert [message.WhichOneof("kind") for message in answers(workers.sessions["old"])] == ["job"]
     workers.begin("new", tables=[pb.Table(name="t", dim=2)])
@@ -87,7 +87,7 @@ def test_a_worker_without_tables_leaves_a_job_that_turns_out_to_have_some() -> N
     assert "needs tables" in refused(told)
 
 
-def test_a_worker_for_shards_that_the_job_lacks_is_told_which_there_are() -> None:
+def test_a_worker_that_names_unknown_shards_is_told_the_valid_ones() -> None:
     workers = Workers(make_job(), w=pb.Join(accepts=[1]))
     [told] = answers(workers.sessions["w"])
     assert refused(told) == "the worker takes only shard 1, but the last shard of the job is 0"
@@ -102,7 +102,7 @@ def test_a_worker_for_shards_that_the_job_lacks_is_told_which_there_are() -> Non
     ],
     ids=["rows of a push", "push rows", "pull rows"],
 )
-def test_rows_are_refused_where_there_are_no_tables(payload: bytes, kind: dict[str, Any]) -> None:
+def test_rows_are_refused_in_a_job_without_tables(payload: bytes, kind: dict[str, Any]) -> None:
     workers = Workers(make_job(), w=pb.Join())
     assignment = workers.begin("w")
     [message] = kind.values()
@@ -113,7 +113,7 @@ def test_rows_are_refused_where_there_are_no_tables(payload: bytes, kind: dict[s
     assert workers.run.engine.version == 0
 
 
-def test_moments_are_refused_where_nothing_is_standardized() -> None:
+def test_moments_are_refused_in_a_job_without_standardization() -> None:
     workers = Workers(make_job(), w=pb.Join())
     workers.say("w", pull=pb.PullWork())
     shard_stats = pb.ShardStats(term=workers.run.engine.shards[0].term, rows=9, features=1)
@@ -121,7 +121,7 @@ def test_moments_are_refused_where_nothing_is_standardized() -> None:
     assert "means and deviations" in told.refusal.reason
 
 
-def test_a_worker_that_comes_back_hears_how_its_job_ended() -> None:
+def test_a_reconnecting_worker_is_told_how_its_job_ended() -> None:
     async def ends() -> list[pb.JobEnded]:
         jobs = JobManager()
         told = []

@@ -1,4 +1,4 @@
-"""When the server itself fails at an update, the job ends with the reason, and nobody is left waiting."""
+"""If an update fails on the server, the job ends with the reason and no worker keeps waiting."""
 
 from __future__ import annotations
 
@@ -51,12 +51,12 @@ class Training:
         self.run.take(self.session, message, memoryview(np.array(values, "<f8").tobytes()))
 
     def read(self) -> list[pb.TrainResponse]:
-        """Return what the worker was told since the last time."""
+        """Return the messages sent to the worker since the last call."""
         return read(self.session)
 
 
 def read(session: Session) -> list[pb.TrainResponse]:
-    """Return what a worker was told since the last time."""
+    """Return the messages sent to a worker since the last call."""
     answers = [*session._outbox]
     session._outbox.clear()
     return [decode_server_message(data)[0] for answer in answers for data in answer]
@@ -88,12 +88,12 @@ def test_an_update_that_fails_ends_the_job_with_the_reason(
     assert int(store._shared.sequence[0]) == before + 2
     assert not store.is_whole, "θ may be changed in part"
     assert training.run.snapshot().parameters is None, "and must not be kept"
-    # The server goes on: what still comes is refused, not a new failure.
+    # The server keeps running. It refuses later messages without failing again.
     training.push(2)
     assert engine.phase == "failed"
 
 
-def test_parameters_for_which_there_is_no_room_end_the_job(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parameters_that_do_not_fit_in_memory_end_the_job(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
@@ -117,7 +117,7 @@ def test_a_server_that_cannot_begin_ends_the_job(
     assert "the job cannot start" in caplog.text
 
 
-def test_parameters_that_make_no_sense_end_only_the_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_parameters_end_only_the_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise ValueError("of a kind that nobody thought of")
 
@@ -150,7 +150,7 @@ def test_a_failure_between_two_updates_ends_the_job_too(monkeypatch: pytest.Monk
 
 
 def test_parameters_do_not_pile_up_for_a_worker_that_reads_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    # θ is small here, and shall not be taken for a refusal.
+    # θ is small here, and must not be mistaken for a refusal.
     monkeypatch.setattr(session, "SMALL", 0)
     training = Training()
     cuts: list[int] = []
@@ -163,7 +163,7 @@ def test_parameters_do_not_pile_up_for_a_worker_that_reads_nothing(monkeypatch: 
     assert training.read() == []
 
 
-def test_nobody_starts_on_data_that_differ() -> None:
+def test_training_does_not_start_if_the_data_of_workers_differ() -> None:
     sessions = {name: Session(pb.Join(protocol=PROTOCOL, worker=name)) for name in ("a", "b")}
     run = Controller(
         Snapshot("job", Job.from_dict(JOB | {"data": {"source": "x", "shards": 2}})),

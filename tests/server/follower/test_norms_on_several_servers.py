@@ -1,4 +1,4 @@
-"""The norm of the whole gradient: the bits of one server, however θ is cut."""
+"""The global gradient norm has the same bits as on one server, however θ is partitioned."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.compute import Gradient, GradientComputation
 from tests.in_process import at_once
-from tests.server.severalservers import train
+from tests.server.several_servers import train
 
 
 class Wide:
@@ -50,18 +50,18 @@ def make_job(task: str, feature: dict[str, Any]) -> Job:
 def test_the_bits_are_those_of_one_server(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, feature: dict[str, Any]
 ) -> None:
-    wide = make_job("tests.server.follower.test_sums_on_several_servers:Wide", feature)
+    wide = make_job("tests.server.follower.test_norms_on_several_servers:Wide", feature)
     one = train(monkeypatch, wide, 1)
     assert train(monkeypatch, wide, 2) == one
     assert train(monkeypatch, wide, 3, shares=True) == one
     # A small θ is cut anywhere, and one of the servers is killed.
     small = make_job("mlp", feature)
-    deeds = {3: lambda servers: servers.kill(1), 5: lambda servers: servers.kill_worker("a")}
-    assert train(monkeypatch, small, 3, tmp_path, deeds) == train(monkeypatch, small, 1)
+    actions = {3: lambda servers: servers.kill(1), 5: lambda servers: servers.kill_worker("a")}
+    assert train(monkeypatch, small, 3, tmp_path, actions) == train(monkeypatch, small, 1)
 
 
 def test_a_gradient_of_too_large_a_norm_is_refused_and_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One worker sends gradients that are much too long."""
+    """One worker sends gradients whose norm is much too large."""
 
     async def hostile(
         computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, out: dict[str, Array]
@@ -76,7 +76,7 @@ def test_a_gradient_of_too_large_a_norm_is_refused_and_changes_nothing(monkeypat
     def look(servers: Any) -> None:
         counted.append(dict(servers.coordinator.run.engine.leases.rejected()))
 
-    found = train(monkeypatch, job, 1, deeds={8: look}, computes={"bad": hostile, "good": at_once})
+    found = train(monkeypatch, job, 1, actions={8: look}, computes={"bad": hostile, "good": at_once})
     assert found == expected
     # After this many the other worker takes its shards over.
     assert counted[0]["norm"] == job.server.max_bad_pushes
@@ -96,7 +96,7 @@ def test_a_gradient_of_too_large_a_norm_is_refused_and_changes_nothing(monkeypat
         ({"wire": {"pull": "int4"}, "optimizer": {"clip_norm": 1.0}}, "with wire.pull = 'int4' needs whole gradients"),
     ],
 )
-def test_several_servers_refuse_by_name_what_needs_whole_gradients(feature: dict[str, Any], message: str) -> None:
+def test_several_servers_refuse_options_that_need_whole_gradients(feature: dict[str, Any], message: str) -> None:
     tables = make_job("mlp", feature).model_dump()
     tables["server"]["partitions"] = 2
     with pytest.raises(JobError, match=re.escape(message)):

@@ -1,4 +1,4 @@
-"""A push of which a part has come in when the job goes on otherwise."""
+"""A policy switch while a push has only partly arrived."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from paramserver.wire.transport.framing import decode_server_message
 SIZE = CHUNK_BYTES // 4 + 1
 
 
-class HalfAPush:
+class PartialPush:
     """A worker that has sent the first of the two chunks of a push."""
 
     def __init__(self) -> None:
@@ -57,12 +57,12 @@ class HalfAPush:
         ]
 
 
-def test_its_worker_is_told_that_a_switch_has_made_it_worthless() -> None:
-    half = HalfAPush()
+def test_a_policy_switch_refuses_a_partly_received_push() -> None:
+    half = PartialPush()
     half.run.set_policy({"mode": "async"})
     half.push(1)
     assert half.run.engine.version == 0
-    # Without the refusal it would take the work for a repetition of what it has done.
+    # Without the refusal, the worker would skip the new assignment as a duplicate.
     assert half.answers == ["STALE", "work"]
     half.push(0)
     half.push(1)

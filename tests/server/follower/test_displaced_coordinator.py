@@ -1,4 +1,4 @@
-"""A coordinator whose place was taken hears of it, though it has nothing to order."""
+"""A coordinator notices that it was displaced, even if it has no commands to send."""
 
 from __future__ import annotations
 
@@ -8,10 +8,12 @@ import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.features import PROTOCOL
-from tests.server.severalservers import DEADLINE_S, Call, Servers
+from tests.server.several_servers import DEADLINE_S, Call, Servers
 
 
-def test_the_lead_is_taken_again_after_a_late_word_of_an_earlier_coordinator(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_coordinator_retakes_the_lead_after_a_late_message_from_its_predecessor(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def run() -> None:
         async with asyncio.timeout(DEADLINE_S):
             servers = Servers(2)
@@ -21,7 +23,7 @@ def test_the_lead_is_taken_again_after_a_late_word_of_an_earlier_coordinator(mon
                 while not servers.coordinator.followers.is_open:
                     await asyncio.sleep(0.001)
                 before = servers.coordinator.cluster
-                # What a coordinator had sent before it died, arriving after the one that was started in its place.
+                # A dead coordinator's message arrives after that of its replacement.
                 late = Call(follower)
                 await late.write(
                     pb.FollowRequest(lead=pb.Lead(protocol=PROTOCOL, partition=1, partitions=2, cluster=b"late"))

@@ -1,4 +1,4 @@
-"""Tasks with tables, and data for them, that trainings in tests name."""
+"""Tasks with embedding tables, and their data, for use in test jobs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from paramserver.models.batches import Batch
 
 
 def words() -> tuple[Any, Any]:
-    """300 short texts of 80 words, some of them common; a few words make the class. One text is empty."""
+    """300 short texts from a vocabulary of 80 words, a few of which determine the class. One text is empty."""
     rng = np.random.default_rng(0)
     share = 1 / np.arange(1, 81)
     dense = (rng.random((300, 80)) < 3 * share / share.sum()) * rng.uniform(0.5, 1.5, (300, 80))
@@ -23,7 +23,7 @@ def words() -> tuple[Any, Any]:
 
 
 class LogisticRows:
-    """Logistic regression with a row for each word, named once for every place where it stands."""
+    """Logistic regression with a row for each word. The key is repeated for each occurrence of the word."""
 
     def tables(self) -> dict[str, Table]:
         return {"w": Table(1)}

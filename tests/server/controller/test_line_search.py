@@ -1,4 +1,4 @@
-"""Trainings whose optimizer looks for the minimum: they end by themselves, and always with the best θ."""
+"""Training with a line search ends by itself, and always with the best θ."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_a_regression_ends_by_itself_at_the_least_squares() -> None:
 
 
 @pytest.mark.parametrize("how", ["steps", "target", "stopped"])
-def test_however_it_ends_the_result_is_the_best_theta_so_far(how: str) -> None:
+def test_the_result_is_the_best_theta_however_training_ends(how: str) -> None:
     losses = Training(make_job()).finish(at_once).run.history.columns()["loss"]
     for steps in range(1, 12):
         sections: dict[str, Any] = {}
@@ -82,7 +82,7 @@ def test_however_it_ends_the_result_is_the_best_theta_so_far(how: str) -> None:
         assert engine.loss == losses[steps - 1]
 
 
-def test_rows_count_by_their_weights() -> None:
+def test_rows_are_weighted_by_their_sample_weights() -> None:
     chance = np.random.default_rng(0)
     table = pd.DataFrame(chance.normal(size=(500, 3)), columns=["a", "b", "c"])
     table["kind"] = (table["a"] + chance.normal(size=500) > 0).astype(int)
@@ -98,7 +98,7 @@ def test_rows_count_by_their_weights() -> None:
 
 
 class Poisson:
-    """A regression whose loss overflows where a search tries too much."""
+    """A regression whose loss overflows if the line search takes too long a step."""
 
     def init(self, rng: np.random.Generator, batch: Batch) -> dict[str, Array]:  # noqa: ARG002
         return {"w": np.zeros(batch.x.shape[1]), "b": np.zeros(1)}
@@ -144,7 +144,7 @@ def test_with_validation_data_the_last_theta_is_scored_too() -> None:
     assert run.best_validation.loss == min(validation.loss for validation in run.history.validations)
 
 
-def test_how_long_a_search_takes_does_not_follow_from_its_last_step() -> None:
+def test_the_duration_of_a_line_search_is_not_forecast_from_the_step_limit() -> None:
     """Otherwise `train` would start worker processes for a second of work."""
     job = make_job(train={"steps": 10**9}, data={"source": "builtin:digits", "batch_size": 0})
     with InProcessClient(job, Access.unrestricted(Path.cwd())) as client:
