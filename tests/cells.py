@@ -1,4 +1,4 @@
-"""What tests of tables compare."""
+"""Converts a tabular source to plain values that tests can compare."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from paramserver.tabular.source import Source
 
 
 def cells(source: Source) -> tuple[list[Any], list[Any]]:
-    """Return the columns and the labels of a source: texts instead of their places, and None for empty cells."""
+    """Return the columns and labels of a source, with texts instead of their codes and None for empty cells."""
     x, y = source.read(0, source.rows)
     columns = [_shown(part, source.categories.get(column)) for column, part in enumerate(x.T.tolist())]
     return columns, _shown(y.tolist(), source.label_categories)

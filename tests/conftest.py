@@ -1,4 +1,4 @@
-"""What holds for every test."""
+"""Settings and fixtures for all tests."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ if FORKS:
 
 pytest_plugins = ["tests.scripted_control"]
 
-# A busy machine must not fail a property; how long the whole may take is pytest's business. What CI says of a commit
-# it says again; elsewhere every run looks at other examples.
+# Properties have no deadline, so a busy machine cannot fail them; pytest limits the total time. CI uses the same
+# examples in every run of a commit. Elsewhere, each run draws new ones.
 settings.register_profile(
     "steady", deadline=None, derandomize="CI" in os.environ, suppress_health_check=[HealthCheck.too_slow]
 )
@@ -30,8 +30,8 @@ settings.load_profile("steady")
 # Tests neither use nor make the key of the user who runs them.
 os.environ[KEY_VARIABLE] = new_key()
 
-# A shell lets what it starts in the background ignore Ctrl-C, and `nohup` lets it ignore a closed terminal. So would
-# every process of a test.
+# A shell makes background jobs ignore Ctrl-C, and `nohup` makes them ignore a closed terminal. Every process of a test
+# would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
@@ -39,7 +39,7 @@ if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) is signal.SIG_I
 
 
 def pytest_collection_finish() -> None:
-    """Spare the garbage collector the libraries and the thousands of tests, which stay until the end anyway."""
+    """Exclude the libraries and the collected tests from garbage collection. They live until the end anyway."""
     gc.collect()
     gc.freeze()
 

@@ -1,4 +1,4 @@
-"""Trains a job with the real controller and worker sessions in the test's process, and reads what it leaves."""
+"""Trains a job with the real controller and worker sessions in the test's process, and reads its snapshots."""
 
 from __future__ import annotations
 

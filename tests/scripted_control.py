@@ -20,7 +20,7 @@ Answer = Callable[[Any, grpc.ServicerContext], Any]
 
 
 class ScriptedControl(rpc.ControlServiceServicer):
-    """Answers the n-th call of a method with the n-th function of its script; the last one stays."""
+    """Answers the n-th call of a method with the n-th function of its script. The last function repeats."""
 
     def __init__(self) -> None:
         self.script: dict[str, list[Answer]] = {}
@@ -81,7 +81,7 @@ def job() -> Job:
 
 @pytest.fixture
 def status(job: Job) -> pb.StatusResponse:
-    """The status of a job in the middle, with one worker that is late."""
+    """The status of a running job with one straggler."""
     return pb.StatusResponse(
         job_id="j1",
         job_json=job.to_json(),

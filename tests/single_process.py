@@ -1,4 +1,4 @@
-"""What tests of whole trainings share."""
+"""Shared code for tests of whole trainings."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ DEADLINE_S = 30.0
 
 
 def slower(turns: int) -> Compute:
-    """Compute the job's gradient at θ as it was, and hand it in so many turns of the event loop later."""
+    """Compute the gradient at the current θ, and return it after the given number of event loop turns."""
 
     async def compute(
         computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, _out: dict[str, Array]

@@ -110,7 +110,7 @@ def test_the_engine_uses_no_clock_no_thread_and_no_network() -> None:
             assert name == module or name.startswith(("engine", *PURE)), f"{module_of(path)} imports {module}"
 
 
-#: Modules that not every system has, and those that are used to ask which system this is or to call it directly.
+#: Modules that are platform-specific, detect the platform, or call the operating system directly.
 SYSTEM_MODULES = {"fcntl", "resource", "termios", "pwd", "grp", "msvcrt", "_winapi", "winreg", "ctypes", "select"}
 #: The names of these modules that all three systems have, as far as the package needs them.
 PORTABLE = {
@@ -126,7 +126,7 @@ NOT_PORTABLE = re.compile(
 )
 
 
-def test_only_one_folder_knows_how_systems_differ() -> None:
+def test_only_one_folder_has_platform_specific_code() -> None:
     wrong = []
     for name, path in MODULES.items():
         if not name.startswith("paramserver.wire.system"):

@@ -1,4 +1,4 @@
-"""Links and paths in the documents lead somewhere."""
+"""Links and paths in the documents have existing targets."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ import pytest
 import paramserver as ps
 
 
-def test_every_public_name_is_there_and_documented() -> None:
+def test_every_public_name_exists_and_is_documented() -> None:
     assert dir(ps) == sorted(ps.__all__)
     for name in ps.__all__:
         assert getattr(ps, name).__doc__, name

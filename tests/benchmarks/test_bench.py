@@ -1,4 +1,4 @@
-"""`python -m benchmarks.rounds`. No test says how long a round takes."""
+"""Tests of `python -m benchmarks.rounds`. None of them asserts how long a round takes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The table of rounds has a column for each program, installed or not, and a place on the page."""
+"""The table of round times has a column for each program, installed or not, and a place in the docs."""
 
 from __future__ import annotations
 

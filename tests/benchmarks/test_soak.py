@@ -1,4 +1,4 @@
-"""The soak's verdict tells growth from noise."""
+"""The soak test distinguishes growth from noise."""
 
 from __future__ import annotations
 
@@ -27,5 +27,5 @@ def test_slow_growth_under_the_noise_is_found() -> None:
     assert [line.split()[0] for line in soak.judge(samples(descriptors_per_hour=4))] == ["descriptors"]
 
 
-def test_too_few_measurements_prove_nothing() -> None:
+def test_too_few_measurements_give_no_verdict() -> None:
     assert "run for longer" in soak.judge(samples()[:8])[0]

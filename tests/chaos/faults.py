@@ -257,7 +257,7 @@ def run_chaos(
 
 
 def _difference(job: Job, undisturbed: Result, disturbed: Result) -> str:
-    """Describe the first difference between the runs that must not be there; empty if there is none."""
+    """Describe the first unexpected difference between the runs. Return an empty string if there is none."""
 
     def facts(result: Result) -> dict[str, object]:
         last = result.history[-1]

@@ -74,7 +74,7 @@ def _matters(direction: str, data: bytes) -> bool:
 
 
 def _without_other_channels(data: bytes) -> bytes:
-    """Remove the offer of faster channels from a server message, which would bypass the proxy."""
+    """Remove the offer of faster channels from a server message, because they would bypass the proxy."""
     message = pb.TrainResponse.FromString(data)
     if not message.HasField("welcome"):
         return data

@@ -19,8 +19,8 @@ PUSH = pb.TrainRequest(push=pb.Push(shard=1), payload=b"12345678").SerializeToSt
 WORK = bytes(encode(pb.TrainResponse(work=pb.Work(version=3, last=True))))
 
 
-def test_faults_hit_what_matters_once_each_and_the_seed_chooses_the_direction() -> None:
-    def story(seed: int) -> list[str]:
+def test_each_fault_hits_one_training_message_and_the_seed_chooses_the_direction() -> None:
+    def fault_sequence(seed: int) -> list[str]:
         faults, told = Faults(seed), []
         for kind in (LOSE, REPEAT) * 4:
             faults.ask(kind)
@@ -33,9 +33,9 @@ def test_faults_hit_what_matters_once_each_and_the_seed_chooses_the_direction() 
             assert told[-3] == "up 1", "a heartbeat is left alone"
         return told
 
-    assert story(1) == story(1) != story(2)
-    assert story(1).count("up lost") + story(1).count("down lost") == 4
-    assert story(1).count("up 2") + story(1).count("down 2") == 4
+    assert fault_sequence(1) == fault_sequence(1) != fault_sequence(2)
+    assert fault_sequence(1).count("up lost") + fault_sequence(1).count("down lost") == 4
+    assert fault_sequence(1).count("up 2") + fault_sequence(1).count("down 2") == 4
 
 
 #: θ of 2.4 MB is two chunks; steps are long enough for faults to hit many of them.
@@ -53,7 +53,7 @@ class Wide:
 """
 
 
-def test_lost_and_repeated_messages_of_either_transport_leave_the_bits(
+def test_lost_and_repeated_messages_do_not_change_the_bits_on_either_transport(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(path for path in sys.path if path))

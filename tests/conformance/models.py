@@ -1,4 +1,4 @@
-"""What the trainings of the suite learn, and from what."""
+"""The models and data of the conformance suite."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ def numbers() -> tuple[Any, Any]:
 
 
 def ratings() -> tuple[Any, Any]:
-    """What 12 users, keys 0 to 11, make of 9 films, keys 20 to 28: two ones in a row of csr."""
+    """Ratings of 9 films (keys 20 to 28) by 12 users (keys 0 to 11). Each CSR row has two ones."""
     chance = np.random.default_rng(8)
     pairs = np.column_stack([chance.integers(0, 12, ROWS), chance.integers(20, 29, ROWS)])
     return csr_array((np.ones(2 * ROWS), pairs.ravel(), np.arange(0, 2 * ROWS + 1, 2))), chance.normal(3, 1, ROWS)
 
 
 class Wide:
-    """A tensor of two chunks even on each of three servers, beside a small one."""
+    """A small tensor, and a large one that takes two chunks even on each of three servers."""
 
     def init(self, rng: np.random.Generator, batch: Batch) -> dict[str, Any]:  # noqa: ARG002
         return {"a": rng.standard_normal(1_600_000).astype(np.float32), "b": np.zeros((3, 5), np.float32)}
@@ -72,8 +72,8 @@ class Tally:
         return 1.0, {"seen": seen, "all": np.ones(1)}
 
 
-def yesterday() -> SavedModel:
-    """A factorization machine of rank 3 that knows every other of 80 words, and has learnt between exchanges."""
+def pretrained_model() -> SavedModel:
+    """A pretrained factorization machine of rank 3. It has rows for every second word, and has used local steps."""
     chance = np.random.default_rng(9)
     sections = {"task": {"use": "factorization_machine"}, "data": {"source": "yesterday"}, "train": {"local_steps": 2}}
     job = Job.from_dict(sections)
@@ -83,6 +83,6 @@ def yesterday() -> SavedModel:
     return SavedModel(job, Encoding(job.data, pb.DatasetStats(features=80, classes=2, sparse=True)), theta)
 
 
-YESTERDAY = "session:yesterday"
-#: What the jobs of the table may use.
-ACCESS = Access.unrestricted(objects={YESTERDAY: yesterday()})
+PRETRAINED = "session:yesterday"
+#: What the jobs in the feature table may access.
+ACCESS = Access.unrestricted(objects={PRETRAINED: pretrained_model()})

@@ -1,4 +1,4 @@
-"""The features that every transport, number of servers and recovery has to give the same bits for."""
+"""The features that must give the same bits for every transport, number of servers and recovery."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from paramserver.wire.job.schema import Job
 from tests.compressors import SIGN, TOP_K
-from tests.conformance.models import YESTERDAY
+from tests.conformance.models import PRETRAINED
 
 SHARDS, STEPS = 4, 6
 
@@ -23,8 +23,8 @@ BASE: dict[str, dict[str, Any]] = {
 class Feature(NamedTuple):
     """A part of a job.
 
-    `workers` are as many as may share the work without a difference in the bits. With `turns` there is one for every
-    shard, and they push in this order, again and again. `pinned` are shards that only the last worker can read.
+    `workers` is the number of workers that can share the work without changing the bits. With `turns`, each shard has a
+    worker, and they always push in this order. `pinned` are shards that only the last worker can read.
     """
 
     name: str
@@ -32,38 +32,38 @@ class Feature(NamedTuple):
     workers: int = 2
     turns: tuple[int, ...] = ()
     pinned: tuple[int, ...] = ()
-    #: (shard, step) before which the policy is switched, and to what.
+    #: The (shard, step) before which the policy is switched, and the new policy.
     switches: tuple[tuple[tuple[int, int], dict[str, str | int]], ...] = ()
-    #: Whether the bits outlast a death.
+    #: Whether the bits stay the same if a process is killed.
     recovers: bool = True
-    #: Whether how late gradients are is a matter of timing.
+    #: Whether the staleness of gradients depends on timing.
     delays_vary: bool = False
 
 
 def rounds(name: str, **sections: Any) -> Feature:
-    """Name a feature whose bits do not depend on who computes what."""
+    """Define a feature whose bits do not depend on which worker computes a shard."""
     return Feature(name, sections)
 
 
 def in_order(name: str, **sections: Any) -> Feature:
-    """Name a feature whose bits depend on the order of the gradients, which one worker makes always the same."""
+    """Define a feature whose bits depend on the order of the gradients. A single worker fixes that order."""
     return Feature(name, sections, workers=1)
 
 
 def residuals(name: str, **sections: Any) -> Feature:
-    """Name a codec whose pushes leave something for the next one, which is lost when the shard changes hands."""
+    """Define a codec with a residual, which is lost when its shard moves to another worker."""
     return Feature(name, sections, workers=1, recovers=False)
 
 
 def in_turns(name: str, *turns: int, sections: dict[str, Any] | None = None, **train: Any) -> Feature:
-    """Name a policy whose bits depend on delays, which turns make always the same, but for a death."""
+    """Define a policy whose bits depend on staleness. Taking turns fixes the staleness, unless a process is killed."""
     job = {**(sections or {}), "train": {"mode": "async", **train}}
     job["data"] = {**job.get("data", {}), "shards": 2}
     return Feature(name, job, workers=2, turns=turns, recovers=False)
 
 
 def tally(name: str, **train: Any) -> Feature:
-    """Name a policy whose sums of integers must be those of each gradient counted once, whoever computes when."""
+    """Define a policy whose integer sums must count each gradient once, for any workers and timing."""
     train = {"reduce": "sum", "dtype": "float64", **train}
     server = {"durability": train.pop("durability", "snapshot")}
     return Feature(
@@ -93,8 +93,8 @@ CLICKS = {
         "batch_size": 20,
     },
 }
-NEXT_DAY = {
-    "task": {"use": "factorization_machine", "options": {"rank": 3}, "start": YESTERDAY},
+WARM_START = {
+    "task": {"use": "factorization_machine", "options": {"rank": 3}, "start": PRETRAINED},
     "data": {"source": "tests.server.sparse_tasks:words", "batch_size": 16},
 }
 LEARNING = {
@@ -102,9 +102,9 @@ LEARNING = {
     "optimizer": {"learning_rate": 1.0},
 }
 WIDE = {"task": {"use": "tests.conformance.models:Wide", "options": {}}, "data": {"shards": 2}}
-#: In longer chunks beside a stream.
+#: Long enough for the larger chunks of a data channel.
 LONG = {**WIDE, "data": {"shards": 4}}
-KEEPS_BACK = {"exact_every": 3}
+WITH_RESIDUAL = {"exact_every": 3}
 AVERAGED = {"tensors": ["b0"], "average": True}
 #: θ is scored every other step. The last validation comes without a gradient.
 VALIDATED = {"validation": "tests.conformance.models:points", "validate_every": 2 / 3}
@@ -135,7 +135,7 @@ FEATURES = [
     tally("tally-max-delay", mode="async", max_delay=1),
     tally("tally-ssp", mode="ssp", staleness=1),
     tally("tally-log", mode="async", durability="log"),
-    # Optimizers, with what goes before and after them, on data that is dealt in every way.
+    # Optimizers and the steps before and after them, with every way to shard the data.
     rounds("nesterov", optimizer={"momentum": 0.9, "nesterov": True, "weight_decay": 0.01}, data={"batch_size": 0}),
     rounds("adam", optimizer={"name": "adam", "clip_norm": 0.3}),
     rounds("adamw", optimizer={"name": "adamw", "weight_decay": 0.1, "schedule": "cosine", "warmup_steps": 2}),
@@ -173,16 +173,16 @@ FEATURES = [
     rounds("long-chunks-int8", **LONG, wire={"push": "int8", "pull": "bf16"}),
     rounds("int8", wire={"push": "int8", "pull": "int8"}),
     rounds("wide-int4", **WIDE, wire={"push": "int4", "pull": "int4"}),
-    residuals("topk", wire={"push": TOP_K, **KEEPS_BACK}),
-    residuals("sign", wire={"push": SIGN, **KEEPS_BACK}, optimizer={"learning_rate": 0.01}),
+    residuals("topk", wire={"push": TOP_K, **WITH_RESIDUAL}),
+    residuals("sign", wire={"push": SIGN, **WITH_RESIDUAL}, optimizer={"learning_rate": 0.01}),
     in_order(
         "async-int8-log", train={"mode": "async"}, wire={"push": "int8", "pull": "int4"}, server={"durability": "log"}
     ),
-    residuals("async-topk", train={"mode": "async"}, wire={"push": TOP_K, **KEEPS_BACK}),
+    residuals("async-topk", train={"mode": "async"}, wire={"push": TOP_K, **WITH_RESIDUAL}),
     residuals(
         "async-sign-log",
         train={"mode": "async"},
-        wire={"push": SIGN, **KEEPS_BACK},
+        wire={"push": SIGN, **WITH_RESIDUAL},
         server={"durability": "log"},
     ),
     # Local steps.
@@ -205,7 +205,7 @@ FEATURES = [
     ),
     # Tables.
     rounds("tables", **WORDS, optimizer={"name": "adam"}),
-    # Not table_max_rows, of which every server has its own share.
+    # Without table_max_rows, because each server enforces its own share of it.
     rounds("tables-forgetting", **WORDS, server={"table_max_age": 3}),
     rounds("tables-clipped", **WORDS, optimizer={"name": "rmsprop", "momentum": 0.5, "clip_norm": 0.05}),
     rounds("tables-int8", **WORDS, optimizer={"momentum": 0.9}, wire={"push": "int8", "pull": "bf16"}),
@@ -218,7 +218,7 @@ FEATURES = [
         data={"source": "tests.server.sparse_tasks:words", "batch_size": 16},
         optimizer={"name": "adagrad"},
     ),
-    rounds("tables-from-yesterday", **NEXT_DAY, optimizer={"name": "ftrl", "l1": 0.003}),
+    rounds("tables-from-yesterday", **WARM_START, optimizer={"name": "ftrl", "l1": 0.003}),
     rounds(
         "matrix-factorization",
         task={"use": "matrix_factorization", "options": {"rank": 2, "l2": 0.01}},
@@ -227,7 +227,7 @@ FEATURES = [
     ),
     # Models that learn between the exchanges.
     rounds("learnt-clicks", **CLICKS, **LEARNING),
-    rounds("learnt-from-yesterday", **NEXT_DAY, **LEARNING),
+    rounds("learnt-from-yesterday", **WARM_START, **LEARNING),
     rounds("learnt-forgetting", **CLICKS, server={"table_max_age": 3}, **LEARNING),
     rounds(
         "learnt-factors",

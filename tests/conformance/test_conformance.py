@@ -1,17 +1,16 @@
-"""Every feature over every transport and number of servers, undisturbed and through a death: the same bits.
+"""Every feature gives the same bits for every transport and number of servers, also if a process is killed.
 
-A cell is a feature of `conformance.table` in one place: over `grpc` alone, beside a `stream` or over `shm`, with θ on
-1, 2 or 3 servers. All features are run in all nine places. How a cell is disturbed rotates with the feature and the
-place: not at all, by the death of a server or by that of a worker, after a snapshot and some more steps. So every
-feature lives through each thrice, and every place through each with a third of the features; which of the servers dies
-rotates too. `make test` runs a third of the cells, and `make long` all.
+A cell is a feature of `conformance.table` in one setup: the transport is `grpc`, `stream` or `shm`, and θ is on 1, 2 or
+3 servers. Every feature runs in all nine setups. The fault rotates with the feature and the setup: none, a killed
+server or a killed worker, each after a snapshot and a few more steps. So every feature meets each fault three times,
+and every setup meets each fault with a third of the features. The server that is killed rotates too. `make test` runs a
+third of the cells, and `make long` runs all.
 
-Cells that the product refuses are in `REFUSED`: they pass only while they are refused, with the message that stands
-there.
+`REFUSED` lists the cells that the product refuses. They pass only if they are refused with the listed message.
 
-What every cell must give is what one worker and one server make of the job without sockets, files or cuts: the hash of
-the last and of the best θ as a client pulls them, the scores of all validations, and version, clocks, samples, loss and
-the histogram of staleness as the status tells them.
+The reference is the same job on one worker and one server, without sockets, files or partitions. Each cell must match
+it in the hashes of the last and the best θ, the scores of all validations, and the version, clocks, samples, loss and
+staleness histogram of the status.
 """
 
 from __future__ import annotations
@@ -43,13 +42,13 @@ from paramserver.worker.exchange import servers
 from paramserver.worker.exchange.stream import prove
 from paramserver.worker.identity import Identity
 from tests.conformance.models import ACCESS, Odd
-from tests.conformance.oneloop import Killed, OneLoop, Outcome
+from tests.conformance.one_loop import Killed, OneLoop, Outcome
 from tests.conformance.table import FEATURES, REFUSED, SHARDS, STEPS, Feature, make_job
 from tests.in_process import Training, at_once, read_snapshots
 
 Theta = dict[str, Array]
 
-PLACES = list(product(("grpc", "stream", "shm"), (1, 2, 3)))
+SETUPS = list(product(("grpc", "stream", "shm"), (1, 2, 3)))
 RECOVERIES = ("undisturbed", "server", "worker")
 
 #: (shard, step) before which a snapshot is taken, and before which the victim dies.
@@ -60,7 +59,7 @@ MOVED_AT = (0, 4)
 
 @pytest.fixture(autouse=True)
 def _at_once(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Whoever looks for a server again does so soon; sums have one order."""
+    """Shorten the pauses before reconnecting, and use one BLAS thread so that sums have a fixed order."""
     monkeypatch.setattr(reconnect, "FIRST_BACKOFF_S", 0.01)
     monkeypatch.setattr(followers, "FIRST_PAUSE_S", 0.01)
     with threadpool_limits(limits=1):
@@ -68,7 +67,7 @@ def _at_once(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 class Turns:
-    """Lets one gradient at a time be computed, shard after shard, once all wait with the θ that they have."""
+    """Lets workers compute one gradient at a time, in shard order, once all of them are waiting with their θ."""
 
     def __init__(self, order: Sequence[int], engine: Callable[[], Engine]) -> None:
         self._order, self._engine = order, engine
@@ -96,7 +95,7 @@ class Turns:
 
 @functools.cache
 def reference(number: int) -> Outcome:
-    """Train with one worker, or in turns, without sockets, files, cuts or deaths."""
+    """Train with one worker, or in turns, without sockets, files, partitions or kills."""
     feature = FEATURES[number]
     training = Training(make_job(feature, 1), ACCESS)
     turns, switches = Turns(feature.turns, lambda: training.run.engine), dict(feature.switches)
@@ -130,7 +129,7 @@ def reference(number: int) -> Outcome:
 
 
 class Faults:
-    """What happens to a training, once each."""
+    """The faults of a training. Each happens once."""
 
     def __init__(self, feature: Feature, recovery: str, victim: int) -> None:
         self.recovery, self.victim = recovery, victim
@@ -158,19 +157,19 @@ class Faults:
 
 def cells() -> Iterator[pytest.param]:
     for number, feature in enumerate(FEATURES):
-        for place, (transport, partitions) in enumerate(PLACES):
+        for place, (transport, partitions) in enumerate(SETUPS):
             recovery = RECOVERIES[(number + place + place // 3) % 3] if feature.recovers else "undisturbed"
             victim = (number // 3 + place) % partitions
             name = f"{feature.name}-{transport}-{partitions}-{recovery}"
-            # A third of the cells belongs to the usual tests: every feature over each transport, on each number of
-            # servers and through each recovery once, in changing combinations.
+            # A third of the cells run by default. They cover every feature once with each transport, number of servers
+            # and recovery, in varying combinations.
             is_usual = (place // 3 + 2 * place + number + number // 3) % 3 == 0
             marks = () if is_usual else pytest.mark.long
             yield pytest.param(number, transport, partitions, recovery, victim, id=name, marks=marks)
 
 
 @pytest.mark.parametrize(("number", "transport", "partitions", "recovery", "victim"), list(cells()))
-def test_the_bits_are_the_same(
+def test_every_cell_gives_the_bits_of_the_reference(
     tmp_path: Path, number: int, transport: str, partitions: int, recovery: str, victim: int
 ) -> None:
     feature = FEATURES[number]
@@ -224,7 +223,7 @@ def test_a_worker_that_shares_memory_with_one_of_three_servers_gives_the_same_bi
 
 
 @pytest.mark.parametrize("partitions", [2, 3])
-def test_the_servers_of_odd_int8_are_cut_within_buckets(partitions: int) -> None:
+def test_the_partitions_of_odd_int8_begin_within_buckets(partitions: int) -> None:
     layout = Layout(list(Odd.SHAPES.items()), "float32")
     codec = codec_named("int8")
     assert codec is not None
@@ -268,7 +267,7 @@ def test_a_snapshot_continues_on_another_number_of_servers_with_the_same_bits(
     assert loop.first_step == saved[0].finished_steps
 
 
-def test_only_features_are_refused() -> None:
+def test_every_refused_cell_names_a_known_feature() -> None:
     assert set(REFUSED) <= {feature.name for feature in FEATURES}
 
 

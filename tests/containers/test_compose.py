@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.compose, pytest.mark.timeout(1200)]
 
 UP = "docker compose up --build --scale worker=2 --exit-code-from client"
 
-#: The owner of the copy. Root chooses somebody else, for whom the permissions of files matter.
+#: The owner of the copy. Root chooses another user, so that file permissions apply.
 OWNER = (os.getuid(), os.getgid()) if os.getuid() else (4321, 8765)
 
 JOB = """
@@ -91,7 +91,7 @@ def interrupt(clone: Shell) -> int:
             up.wait()
         finally:
             up.kill()
-    # The exit status of `up` does not tell: it can be 0 if `down` has removed the client.
+    # The exit status of `up` is unreliable: it can be 0 if `down` has removed the client.
     (result,) = clone.folder.glob("runs/*/result.json")
     assert json.loads(result.read_bytes())["status"] == "interrupted"
     return version

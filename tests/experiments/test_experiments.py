@@ -1,4 +1,4 @@
-"""Every experiment passes through all that it does, in its smallest size."""
+"""Every experiment runs from start to end at its smallest size."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_an_experiment_writes_runs_table_and_picture(
     report.command(experiment, ["--tiny", "--seeds", "0", "--out", str(tmp_path), "--write"])
     seeds = ["0"]
     if name == "delays":
-        # The program is the same for all.
+        # All experiments share the command line, so one of them is enough to test it.
         report.command(experiment, ["--tiny", "--seeds", "1", "--out", str(tmp_path), "--write", "--keep"])
         seeds.append("1")
     with (tmp_path / f"{name}.csv").open() as lines:
@@ -58,9 +58,7 @@ def test_the_study_of_backup_workers_writes_runs_table_and_picture(
     assert "| 1 of 1 " in page.read_text()
 
 
-def test_the_rules_of_thumb_get_the_pictures_that_their_page_shows(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_rules_of_thumb_produce_the_pictures_on_their_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     rules = importlib.import_module("experiments.rules_of_thumb")
     for name, value in {"REPEATS": 1, "STEPS": [2], "BATCHES": [16], "WORKERS": [1], "FAR_BATCHES": [256]}.items():
         monkeypatch.setattr(rules, name, value)

@@ -27,17 +27,17 @@ def test_every_row_goes_to_one_shard_and_every_shard_has_its_size(labels, shards
 
 
 def shares(concentration: float, seed: int = 0) -> np.ndarray:
-    """How much of each shard every label makes, shape (shards, labels)."""
+    """Return the share of each label in each shard, shape (shards, labels)."""
     labels = np.arange(5000) % 5
     dealt = deal_by_label(labels, [500] * 10, concentration, seed)
     return np.array([np.bincount(labels[rows], minlength=5) / 500 for rows in dealt])
 
 
-def test_a_large_concentration_deals_all_shards_the_same_mixture():
+def test_a_large_concentration_gives_all_shards_the_same_mixture():
     np.testing.assert_allclose(shares(1e6), 0.2, atol=0.01)
 
 
-def test_a_small_concentration_deals_a_shard_one_label():
+def test_a_small_concentration_gives_each_shard_one_label():
     mostly = [shares(0.01, seed).max(axis=1)[0] for seed in range(40)]
     assert np.median(mostly) > 0.99
 
@@ -56,11 +56,11 @@ def test_the_shards_of_a_job_on_the_digits_are_as_skewed_as_asked(concentration,
     assert least < np.median([np.bincount(labels.astype(int)).max() / len(labels) for labels in shards]) <= most
 
 
-def test_another_seed_deals_otherwise():
+def test_another_seed_gives_other_shards():
     dealt = [deal_by_label(np.arange(60) % 3, [20] * 3, 1.0, seed)[0].tolist() for seed in range(5)]
     assert len({tuple(rows) for rows in dealt}) == 5
 
 
-def test_the_rows_of_a_seed_are_those_of_every_numpy():
+def test_the_rows_of_a_seed_do_not_depend_on_the_numpy_version():
     dealt = deal_by_label(np.arange(12) % 3, [5, 4, 3], 3.0, seed=3)
     assert [rows.tolist() for rows in dealt] == [[0, 3, 6, 9, 11], [1, 4, 7, 10], [2, 5, 8]]

@@ -1,4 +1,4 @@
-"""Links that are slow, have only IPv6, or let only one port through: the job finishes, and the user hears why."""
+"""A job finishes on links that are slow, IPv6-only or limited to one port, and the user is told of the limit."""
 
 from __future__ import annotations
 

@@ -77,13 +77,13 @@ def test_without_a_shared_disk_the_same_command_continues_after_a_machine_is_los
     assert "continuing the run in run-machine0 at step" in (tmp_path / "rank-0.log").read_text()
 
 
-def test_ranks_find_rank_0_over_ipv6_although_its_name_and_first_interface_lead_nowhere(
+def test_ranks_find_rank_0_over_ipv6_although_its_name_and_first_interface_are_unreachable(
     network6: Network, tmp_path: Path
 ) -> None:
     undisturbed = write_job(tmp_path)
     machines = [network6.add(), network6.add()]
     for machine in machines:
-        # As Docker's bridge, which has the same address on every machine.
+        # Like Docker's bridge, which has the same address on every machine.
         machine.configure("ip address add 172.17.0.1/32 dev lo")
     network6.hosts.write_text("127.0.0.1 localhost\n172.17.0.1 machine0 machine1\n")
     ranks = start(tmp_path, machines, "run", dict.fromkeys((KEY_VARIABLE, FILE_VARIABLE), ""))

@@ -157,5 +157,5 @@ def test_the_bits_are_those_of_one_process(running: Running, codecs: tuple[str, 
 @pytest.mark.machines
 @pytest.mark.parametrize("victim", ["process", "worker", "machine"])
 @pytest.mark.parametrize("codecs", [FULL, ("bf16", "bf16"), ("fp16", "fp16"), SMALLEST], ids="-".join)
-def test_a_kill_leaves_the_bits(running: Running, codecs: tuple[str, str], victim: str) -> None:
+def test_a_kill_does_not_change_the_bits(running: Running, codecs: tuple[str, str], victim: str) -> None:
     check_kill(running, codecs, victim)

@@ -13,7 +13,7 @@ from tests.simulation.world import World
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run what is asked for; return 1 if a promise was broken."""
+    """Run the requested seeds. Return 1 if a guarantee was violated."""
     parser = argparse.ArgumentParser(prog="python -m simulation", description="Simulate training under faults.")
     parser.add_argument("--seed", type=int, nargs="+", help="run these and show their traces")
     parser.add_argument("--seeds", type=int, default=10_000, help="run so many")

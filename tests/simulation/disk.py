@@ -1,8 +1,8 @@
-"""A simulated disk: what was written but not synced is lost, torn or kept when the power goes.
+"""A simulated disk. On power loss, data that was written but not synced is lost, torn or kept.
 
-Every operation takes time and is there from the end of it on. A process may die between any two, also within one call
-of the code under test: what it did after its death is taken back. `Path`, `Os` and `Flock` have the shape of
-`pathlib.Path`, `os` and `fcntl`, as much of it as the code under test uses, and lead to the disk of whoever uses them.
+Every operation takes time and takes effect when it ends. A process may die between any two operations, even within one
+call of the code under test. Its operations after that moment are undone. `Path`, `Os` and `Flock` imitate the parts of
+`pathlib.Path`, `os` and `fcntl` that the code under test uses. They act on the disk of the running process.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from tests.simulation.loop import Process
 
 
 class Operation(NamedTuple):
-    """One change of the disk, in force from a time on."""
+    """One change of the disk, and the time at which it takes effect."""
 
     at: float
     #: create, write, truncate, fsync (of a file), mkdir, rename, unlink, sync (of a directory).
     kind: str
-    #: The directory and the name in it; empty for what concerns a file alone.
+    #: The directory and the name in it. Empty if the operation affects only the content of a file.
     place: tuple[str, str]
-    #: The file; for a rename that is replaced by name.
+    #: The file. A rename identifies it by name instead.
     inode: int
     data: bytes = b""
     target: str = ""
@@ -70,14 +70,14 @@ class Content:
 
 
 class Disk:
-    """The disk of a machine; survives its processes."""
+    """The disk of a machine. It outlives the machine's processes."""
 
     def __init__(self, delay: Callable[[], float], fault: Callable[[str], int] = lambda _: 0) -> None:
         self._delay = delay
         #: Returns the error number with which an operation fails, or 0.
         self._fault = fault
         self._base = Content()
-        #: As the processes see it.
+        #: The content as the processes see it.
         self.content = self._base.copy()
         self._operations: list[Operation] = []
         self._inodes = 0
@@ -89,7 +89,7 @@ class Disk:
         self.watch: Callable[[float, str], None] = lambda _at, _kind: None
 
     def do(self, kind: str, place: tuple[str, str] = ("", ""), inode: int = 0, data: bytes = b"", to: str = "") -> None:
-        """Carry an operation out, or raise OSError."""
+        """Perform an operation, or raise OSError."""
         process = Process.current
         assert process is not None
         assert process.alive
@@ -97,7 +97,7 @@ class Disk:
         number = self._fault(kind)
         if number:
             if kind == "write" and number == errno.ENOSPC:
-                # What fitted is there.
+                # The part that fitted is written.
                 part = Operation(process.io_time, kind, place, inode, data[: len(data) // 2])
                 self._operations.append(part)
                 self.content.apply(part)
@@ -130,15 +130,15 @@ class Disk:
         return self._last_descriptor
 
     def process_died(self, at: float) -> None:
-        """Take back what the process would have done later; the rest survives, synced or not."""
+        """Undo the operations after the process died. Earlier ones survive, synced or not."""
         self._settle([op for op in self._operations if op.at <= at])
 
     def power_lost(self, at: float, rng: Random) -> None:
-        """Keep what was synced by then, and of the rest whatever it pleases."""
+        """Keep everything that was synced, and a random part of the rest."""
         done = [op for op in self._operations if op.at <= at]
         synced_files = {op.inode: i for i, op in enumerate(done) if op.kind == "fsync"}
         synced_directories = {op.place[0]: i for i, op in enumerate(done) if op.kind == "sync"}
-        # A file system that writes its journal in order loses the end of it; another loses anything.
+        # A file system with an ordered journal loses only the last operations. Others may lose any of them.
         in_order = rng.random() < 0.5
         journal_end = int(rng.random() * (len(done) + 1))
         kept: list[Operation] = []
@@ -154,7 +154,7 @@ class Disk:
                     else:
                         torn.add(op.inode)
                         if fate < 0.7 and op.data:
-                            # A share of it: what a file says of its surroundings must not move the chances after it.
+                            # Draw a fraction, so that the length of the data does not affect later random numbers.
                             cut = int(rng.random() * len(op.data))
                             kept.append(op._replace(data=op.data[:cut] + bytes(rng.choice((0, len(op.data) - cut)))))
             elif op.kind in ("fsync", "sync"):
@@ -164,7 +164,7 @@ class Disk:
         self._settle(kept)
 
     def flip(self, inode: int, rng: Random) -> None:
-        """Let a bit of a file rot while no process runs."""
+        """Flip a bit of a file while no process runs."""
         data = bytearray(self._base.files[inode])
         data[int(rng.random() * len(data))] ^= 1 << int(rng.random() * 8)
         self._base.files[inode] = bytes(data)
@@ -221,7 +221,7 @@ class Path(PurePosixPath):
 
     @property
     def disk(self) -> Disk:
-        """The disk of the process that runs."""
+        """The disk of the running process."""
         return _disk()
 
     def mkdir(self, mode: int = 0o777, parents: bool = False, exist_ok: bool = False) -> None:  # noqa: ARG002
@@ -280,7 +280,7 @@ class Path(PurePosixPath):
 
 
 class Os:
-    """`os`, as far as it concerns files."""
+    """The file functions of `os`."""
 
     O_RDONLY, O_DIRECTORY = os.O_RDONLY, os.O_DIRECTORY
     O_WRONLY, O_CREAT, O_EXCL, O_APPEND = os.O_WRONLY, os.O_CREAT, os.O_EXCL, os.O_APPEND
@@ -323,7 +323,7 @@ class Os:
 
 
 class Flock:
-    """`fcntl`, as far as it concerns locks."""
+    """The lock functions of `fcntl`."""
 
     LOCK_EX, LOCK_NB = 2, 4
 

@@ -1,4 +1,4 @@
-"""A simulated machine: a disk, and a server that is started there, dies and is started again."""
+"""A simulated machine: a disk, and a server that can be killed and restarted."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from tests.simulation.oracle import Violation
 STATE = "/var/lib/state"
 
 
-class Surroundings(Protocol):
-    """What a machine stands in."""
+class Observer(Protocol):
+    """The callbacks through which a machine reports to the simulation."""
 
     clock: Clock
     network: Network
@@ -36,47 +36,47 @@ class Surroundings(Protocol):
         """Write a line of the trace."""
 
     def server_started(self, host: Host) -> None:
-        """Look at a server that has just started."""
+        """Check a server that has just started."""
 
     def server_died(self, host: Host) -> None:
         """A server has just been killed."""
 
     def server_ended(self, host: Host) -> None:
-        """A server has done all that it does before it exits."""
+        """A server has finished its shutdown."""
 
     def work_goes_out(self, message: bytes, context: Context) -> None:
-        """Look at work that the server that decides sends to a worker."""
+        """Check work that the coordinator sends to a worker."""
 
     def acknowledgement_goes_out(self, message: bytes) -> None:
-        """Look at what the server that decides tells a worker for good."""
+        """Check an acknowledgement that the coordinator sends to a worker."""
 
 
 class Host:
-    """The machine of server `number` of `count`; `delay` draws how long its disk takes for an operation."""
+    """The machine of server `number` of `count`. `delay` draws the duration of a disk operation."""
 
-    def __init__(self, world: Surroundings, number: int, count: int, rng: Random, delay: Callable[[], float]) -> None:
+    def __init__(self, world: Observer, number: int, count: int, rng: Random, delay: Callable[[], float]) -> None:
         self._world, self._rng, self._delay = world, rng, delay
         self.number, self._count = number, count
         self.name = name_of(number, count)
         self.disk = Disk(delay, self._disk_fault)
         self.disk.watch = self._disk_moved
         self.disk_fails = False
-        #: Something that was promised may not have reached it then; the server has said so.
+        #: If the disk has failed, acknowledged data may be missing. The server has reported that.
         self.disk_failed_since_boot = False
         #: A bit of the newest snapshot flips when the server dies next.
-        self.rots = False
-        #: Kills the server at one of the next operations of its disk: (operations left, whether the power goes too).
+        self.corrupts_snapshot = False
+        #: Kills the server at a later disk operation: (operations left, whether the power is cut too).
         self.trap: tuple[int, bool] | None = None
         self.process: Process | None = None
         self.jobs: JobManager | Follower | None = None
         self._leading: asyncio.Task[None] | None = None
-        #: It was told to end.
+        #: The server was asked to shut down.
         self._is_ending = False
-        self.graves: list[Process] = []
+        self.dead_processes: list[Process] = []
 
     @property
     def decides(self) -> JobManager | None:
-        """The job manager of the server that has the engine which decides; None while it is not there."""
+        """The job manager, if this server is the coordinator and is running. Otherwise None."""
         return self.jobs if isinstance(self.jobs, JobManager) else None
 
     def start(self) -> None:
@@ -87,7 +87,7 @@ class Host:
         self._world.clock.at(self._world.clock.now, process, lambda: self._boot(process))
 
     def start_in(self, seconds: float) -> None:
-        """Start the server after a while, unless somebody else does."""
+        """Start the server after a delay, unless it is already running by then."""
 
         def start() -> None:
             if self.process is None:
@@ -154,7 +154,7 @@ class Host:
         return Listener(process, train, follow, call)
 
     def kill(self, power: bool) -> None:
-        """Kill the server, and take the machine's power away for a moment, or not."""
+        """Kill the server, and optionally cut the machine's power."""
         process = self.process
         if process is None:
             return
@@ -163,7 +163,7 @@ class Host:
         self.process = self.jobs = None
         self._world.network.listeners.pop(self.name, None)
         process.kill()
-        self.graves.append(process)
+        self.dead_processes.append(process)
         now = self._world.clock.now
         if power:
             self.disk.power_lost(now, self._rng)
@@ -172,7 +172,7 @@ class Host:
         self._world.server_died(self)
 
     def flip_newest(self) -> bool:
-        """Flip a bit of the newest snapshot, if there is one with parameters to fall back to; say whether."""
+        """Flip a bit of the newest snapshot if an older one has parameters. Return whether a bit was flipped."""
         entries = self.disk.content.directories.get(STATE, {})
         files = sorted(name for name in entries if name.endswith(".safetensors"))
         if len(files) < 2 or files[-1].split("-")[1] != files[-2].split("-")[1]:
@@ -180,13 +180,13 @@ class Host:
         if b'"theta/' not in self.disk.content.files[entries[files[-2]]]:
             # The server would rightly refuse to start.
             return False
-        self.rots = False
+        self.corrupts_snapshot = False
         self._world.tell(f"{files[-1]} of {self.name} rots")
         self.disk.flip(entries[files[-1]], self._rng)
         return True
 
     def end(self) -> None:
-        """Have the server end as on SIGTERM, and start it again."""
+        """Shut the server down as on SIGTERM, and restart it."""
         if self.process is not None and self.jobs is not None and not self.process.stopped and not self._is_ending:
             self._is_ending = True
             self.process.start(self._terminate(self.process, self.jobs))
@@ -234,12 +234,12 @@ class Host:
                     self.kill(power)
                     self.start_in(0.1)
 
-            # Before the operation that follows.
+            # Die before the next operation.
             self._world.clock.at(at, None, die)
 
 
 def name_of(number: int, count: int) -> str:
-    """Return what a server of so many is called, and the address where it listens."""
+    """Return the name of a server, which is also its address."""
     return "server" if count == 1 else f"server {number}"
 
 

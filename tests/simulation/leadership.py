@@ -1,4 +1,4 @@
-"""The coordinator's connections to other servers, in the shape that `remote_partition` expects of gRPC."""
+"""The coordinator's connections to its followers. They imitate the parts of gRPC that `remote_partition` uses."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from paramserver.v1 import paramserver_pb2 as pb
 from tests.simulation.loop import Process
 from tests.simulation.network import Connection, Context, Listener, Network
 
-#: How often an order finds its stream full, and waits.
+#: The probability that a command finds its stream full and waits.
 FULL = 0.05
 
 
 class Channel:
-    """A way to one address, in the shape of `grpc.aio.Channel`."""
+    """A channel to one address. Imitates `grpc.aio.Channel`."""
 
     def __init__(self, network: Network, address: str) -> None:
         self.network, self.address = network, address
@@ -27,7 +27,7 @@ class Channel:
 
 
 class PartitionServiceStub:
-    """The calls to another server, in the shape of what is generated."""
+    """The calls to a follower. Imitates the generated stub."""
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
@@ -41,7 +41,7 @@ class PartitionServiceStub:
 
 
 class Call:
-    """A stream of orders and reports, in the shape of `grpc.aio.StreamStreamCall`."""
+    """A stream of commands and reports. Imitates `grpc.aio.StreamStreamCall`."""
 
     def __init__(self, network: Network, address: str) -> None:
         process = Process.current
@@ -52,7 +52,7 @@ class Call:
             await listener.follow(context)
 
         self._connecting: asyncio.Task[Connection] = process.loop.create_task(network.connect(process, address, follow))
-        # Whoever reads or writes hears of it, if anybody still does.
+        # A read or write raises the error. Retrieve it here too, in case there is none.
         self._connecting.add_done_callback(lambda task: task.cancelled() or task.exception())
 
     async def write(self, order: pb.FollowRequest) -> None:

@@ -1,14 +1,14 @@
-"""A model whose θ is a ledger: it says itself which gradients are in it, from which θ and from whom each came.
+"""A model whose θ is a ledger: it records which gradients it contains, and the version and worker of each.
 
     count[shard, step]  how often the gradient is in θ: 0 or 1
     at[shard, step]     the version of θ that it was computed at, plus 1
     by[shard, step]     the number of the worker process that computed it
-    chain               moved by a function of its own value, shard and step whose sums show their order in the bits
+    chain               changed by a function of its value, shard and step, so its bits show the order of sums
 
 Some jobs also have a table with a row for each gradient, which is 1 once the gradient is in θ.
 
-The first three are whole numbers, so that they are exact in any order. Where θ is cut over several servers, each part
-is a ledger of its own: what one server has of a gradient can be held against what the others have.
+The first three are integers, so they are exact in any order. With several servers, each part of θ is a separate ledger,
+so the servers' records of a gradient can be compared.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _CHAIN = np.linspace(-1.0, 1.0, CHAIN)
 
 
 class Shape:
-    """The sizes of a job's ledger. θ of several servers is cut into as many ledgers, one for each."""
+    """The sizes of a job's ledger. With several servers, θ has one ledger for each."""
 
     def __init__(self, job: Job) -> None:
         options = job.task.options
@@ -49,7 +49,7 @@ class Shape:
         #: Elements of a part.
         self.size = self._ledger.size
         self._places = [(t.name, slice(t.offset, t.offset + t.size), t.shape) for t in self._ledger.tensors]
-        # Where all is one small tensor it is cut within, and else between two.
+        # A single small tensor is partitioned in the middle. Otherwise partitions begin between tensors.
         whole = (
             [("ledger", (self.parts * self.size,))]
             if options["in_one"]
@@ -66,14 +66,14 @@ class Shape:
         return list(flat.reshape(self.parts, self.size))
 
     def first(self) -> list[Array]:
-        """Return the first θ, part by part: nothing is in it, and no two have the same chain."""
+        """Return the parts of the initial θ. They contain no gradients, and each has a different chain."""
         parts = [np.zeros(self.size) for _ in range(self.parts)]
         for number, part in enumerate(parts):
             self.views(part)["chain"][:] = _CHAIN + self.number + number / 8
         return parts
 
     def flat(self, tensors: dict[str, Array]) -> Array:
-        """Lay the model's tensors out in one vector."""
+        """Pack the model's tensors into one vector."""
         flat = np.empty(self.layout.size)
         for name, view in self.layout.views(flat).items():
             view[...] = tensors[name]
@@ -81,7 +81,7 @@ class Shape:
 
 
 def samples(shard: int, step: int) -> int:
-    """Return a number of examples; a power of two divides without rounding."""
+    """Return a number of examples. It is a power of two, so dividing by it is exact."""
     return 1 << (shard + step) % 3
 
 
@@ -91,7 +91,7 @@ def rows(shard: int) -> int:
 
 
 def header(shape: Shape, theta: Array, version: int, shard: int, step: int, by: int) -> Array:
-    """Return the sum of the gradients of (shard, step) at a part of θ: what it is to lose."""
+    """Return the summed gradient of (shard, step) at a part of θ. The update subtracts it."""
     part = np.zeros(shape.size)
     views = shape.views(part)
     views["at"][shard, step] = -(version + 1)
@@ -107,13 +107,13 @@ def key_of(shape: Shape, shard: int, step: Keys) -> Keys:
 
 
 def check_rows(shape: Shape, theta: Array, tables: TableStore) -> str:
-    """Compare the rows on a server with its part of θ: both have the same gradients. Return what is wrong."""
+    """Check that a server's rows and its part of θ contain the same gradients. Return the mismatch, if any."""
     keys = np.arange(shape.shards * shape.steps)
     keys = keys[partition_of(keys, shape.parts) == tables.place.partition]
     is_in_theta = shape.views(theta)["count"].ravel()[keys] != 0
     is_in_rows = tables.rows_of(0, keys)[:, 0]
     if shape.momentum:
-        # A row moves on when the next gradient reads it.
+        # With momentum, a row changes again when the next gradient reads it.
         is_in_rows = is_in_rows != 0
     if np.array_equal(is_in_rows, is_in_theta):
         return ""
@@ -150,14 +150,14 @@ def reference(shape: Shape) -> tuple[list[list[Array]], list[float]]:
         total, summed = 0, 0.0
         for shard in range(shape.shards):
             total += samples(shard, step)
-            # Not by `sum`, which rounds floats less from Python 3.12 on.
+            # Avoid `sum`, which rounds floats differently since Python 3.12.
             summed += samples(shard, step) * loss(shape, thetas[0][step], shard, step)
         losses.append(summed / total)
     return thetas, losses
 
 
 class GradientComputation:
-    """What a simulated worker computes, in the shape of `paramserver.worker.compute.GradientComputation`."""
+    """The computation of a simulated worker. Imitates `paramserver.worker.compute.GradientComputation`."""
 
     def __init__(self, job: Job, _base: Path | None = None) -> None:
         self.job = job
@@ -183,13 +183,13 @@ class GradientComputation:
         return {"rows": key_of(self.shape, 0, np.arange(self.shape.steps))}
 
     def forget(self, shard: int) -> None:
-        """There is nothing to be forgotten."""
+        """Do nothing, because no data is cached."""
 
     def shard_stats(self, shard: int) -> tuple[pb.ShardStats, None]:
         return pb.ShardStats(shard=shard, rows=rows(shard), features=2, classes=3), None
 
     def scores(self, theta: dict[str, Array]) -> tuple[float, dict[str, float]]:
-        """Score θ on validation data, which there are none of."""
+        """Score θ without real validation data."""
         return validation_loss(self.shape, self.shape.cut(self.shape.flat(theta))), {}
 
     def initial(self, shard: int) -> dict[str, Array]:

@@ -1,7 +1,7 @@
-"""Simulated processes: each runs real asyncio code on an event loop of its own, all of them in one thread and one time.
+"""Simulated processes. Each runs real asyncio code in its own event loop. All share one thread and one clock.
 
-A process can be killed, stopped and continued between any two of its callbacks. What runs in an executor is run at
-once and its result handed over when the simulated disk and the simulated computation would be done.
+A process can be killed, stopped and resumed between any two callbacks. A function for an executor runs at once, and its
+result is delivered when the simulated disk and computation would have finished.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ Action = Callable[[], None]
 
 
 class Clock:
-    """The one time and the one queue of everything that is going to happen."""
+    """The simulated time, and the queue of all future events."""
 
     def __init__(self) -> None:
-        #: Seconds. Not 0, so that a clock that was forgotten shows.
+        #: Seconds. Starts above 0, to expose timestamps that were never set.
         self.now = 1000.0
         self._queue: list[tuple[float, int, Process | None, Action]] = []
         self._count = 0
 
     def at(self, when: float, process: Process | None, action: Action) -> None:
-        """Have a process (None: the outside world) do something at a time; what is due together happens in order."""
+        """Schedule an action in a process (None: outside all processes). Simultaneous actions keep their order."""
         self._count += 1
         heapq.heappush(self._queue, (when, self._count, process, action))
 
     def step(self) -> Process | None:
-        """Do the next thing; return the process that did it, or None if none did.
+        """Run the next action. Return the process that ran it, or None.
 
         Raises:
             IndexError: if nothing is left to do.
@@ -48,7 +48,7 @@ class Clock:
             process.backlog.append(action)
             return None
         if process.busy_until > self.now:
-            # It waits for its disk; what came meanwhile is taken up in the same order.
+            # The process is waiting for its disk. Postponed actions keep their order.
             heapq.heappush(self._queue, (process.busy_until, count, process, action))
             return None
         process.run(action)
@@ -58,7 +58,7 @@ class Clock:
 class Process:
     """A process of the simulation, on a host of its own."""
 
-    #: The one whose code runs at the moment.
+    #: The process whose code is running.
     current: Process | None = None
 
     def __init__(self, name: str, clock: Clock, delay: Callable[[], float]) -> None:
@@ -69,22 +69,22 @@ class Process:
         self.stopped = False
         self.stopped_at = 0.0
         self.backlog: deque[Action] = deque()
-        #: Its event loop stands still until then, since a callback waits for the disk.
+        #: The event loop is blocked until this time, because a callback waits for the disk.
         self.busy_until = 0.0
-        #: How far the disk operations of the running code have come.
+        #: The time at which the disk operations of the running code will have finished.
         self.io_time = 0.0
         self.loop = Loop(self)
-        #: How long a computation beside the event loop takes.
+        #: The duration of a computation outside the event loop.
         self.delay = delay
         self.on_death: list[Action] = []
         self.errors: list[str] = []
         self._threads: dict[Any, float] = {}
         self._is_in_thread = False
-        #: That of its host, if it has one.
+        #: The disk of its host, if there is one.
         self.disk: Any = None
 
     def run(self, action: Action) -> None:
-        """Run code of this process and all that it puts into its event loop at once."""
+        """Run code in this process, followed by all callbacks that it makes ready."""
         before, Process.current = Process.current, self
         loop_before = events._get_running_loop()
         events._set_running_loop(self.loop)
@@ -102,18 +102,18 @@ class Process:
         self.busy_until = max(self.busy_until, self.io_time)
 
     def kill(self) -> None:
-        """End it between two callbacks, as `kill -9` does; nothing of its code runs any more."""
+        """Kill the process between two callbacks, as `kill -9` does."""
         self.alive = False
         self.loop.ready.clear()
         for action in self.on_death:
             action()
 
     def stop(self) -> None:
-        """Stand still, as by SIGSTOP."""
+        """Freeze the process, as SIGSTOP does."""
         self.stopped = True
 
     def resume(self) -> None:
-        """Go on with what has piled up."""
+        """Resume the process and run its postponed actions."""
         self.stopped = False
         for action in self.backlog:
             self.clock.at(self.clock.now, self, action)
@@ -126,14 +126,14 @@ class Process:
         return task
 
     def wake(self) -> None:
-        """Have what lies ready in the event loop run soon."""
+        """Schedule the ready callbacks of the event loop."""
         self.clock.at(self.clock.now, self, lambda: None)
 
     def in_thread(self, executor: Any, function: Callable[..., Any], arguments: tuple[Any, ...]) -> asyncio.Future[Any]:
-        """Run a function as a thread would that takes its time."""
+        """Run a function as if in a thread, where it takes simulated time."""
         future: asyncio.Future[Any] = self.loop.create_future()
         in_loop = self.io_time
-        # A pool of one thread: one thing after the other.
+        # A pool has one thread, so its functions run in sequence.
         self.io_time = self.thread_time(executor) + self.delay()
         result, error = None, None
         self._is_in_thread = True
@@ -158,16 +158,16 @@ class Process:
         return future
 
     def thread_time(self, executor: Any) -> float:
-        """Say when a pool has done all that it was given."""
+        """Return when a pool will have finished all its work."""
         return max(self.clock.now, self._threads.get(executor, 0.0))
 
     @property
     def thread_now(self) -> float | None:
-        """The time of what runs in a thread at the moment; None if nothing does."""
+        """The time in the running thread, or None if no thread is running."""
         return self.io_time if self._is_in_thread else None
 
-    def bury(self) -> None:
-        """Take apart what is left after the end of the simulation, quietly."""
+    def clean_up(self) -> None:
+        """Silently clean up what is left after the simulation has ended."""
         self.alive = False
         events._set_running_loop(self.loop)
         try:
@@ -181,7 +181,7 @@ class Process:
 
 
 class Handle:
-    """A callback in an event loop, in the shape of `asyncio.TimerHandle`."""
+    """A callback in an event loop. Imitates `asyncio.TimerHandle`."""
 
     __slots__ = ("_args", "_callback", "_cancelled", "_context", "_loop")
 
@@ -207,7 +207,7 @@ class Handle:
 
 
 class Loop(asyncio.AbstractEventLoop):
-    """As much of an event loop as the code under test uses."""
+    """The parts of an event loop that the code under test uses."""
 
     def __init__(self, process: Process) -> None:
         self._process = process

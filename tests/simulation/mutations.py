@@ -1,7 +1,7 @@
-"""Faults put into the real code on purpose, each of which the simulation must find.
+"""Bugs that are put into the real code on purpose. The simulation must find each of them.
 
-A mutation replaces a piece of the source of one function, which must be there exactly once: if the code moves on, the
-mutation fails loudly instead of testing nothing.
+A mutation replaces a piece of one function's source, which must occur exactly once. If the code changes, the mutation
+fails instead of testing nothing.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ _CRASHES = ("kill server", *("kill server while it writes",) * 4)
 _POWER_CUTS = ("cut power", "cut power while it writes", "cut power while it writes")
 _WORKERS = ("kill worker", "stop worker", "part", "reset", "join")
 
-#: The server dies, mostly at its disk.
+#: The server dies, mostly during a disk operation.
 CRASHES = Focus(
     durabilities=("snapshot",),
     faults=_CRASHES,
-    troubles=(5, 8),
+    fault_counts=(5, 8),
     lasting=0.02,
     spread=(4.0,),
     workers=(2, 3),
@@ -32,14 +32,14 @@ CRASHES = Focus(
     compute_s=(0.05, 0.3),
     disk_s=(0.005,),
     snapshot_every_s=(0.05, 0.2),
-    wild=0.0,
+    unreliable=0.0,
 )
-#: The server dies, and comes back to a θ from the middle of the job.
-RETURNS = Focus(
+#: The server dies, and restarts from a snapshot in the middle of the job.
+RESTARTS = Focus(
     modes=("sync",),
     durabilities=("snapshot",),
     faults=("kill server",),
-    troubles=(5, 8),
+    fault_counts=(5, 8),
     lasting=0.02,
     spread=(1.5, 4.0),
     workers=(2, 3),
@@ -49,70 +49,82 @@ RETURNS = Focus(
     disk_s=(0.0002,),
     momenta=(0.5,),
     snapshot_every_s=(0.05, 0.2),
-    wild=0.0,
+    unreliable=0.0,
 )
-#: There are validation data, and the server dies.
+#: The job has validation data, and the server dies.
 VALIDATED = replace(CRASHES, modes=("sync",), validates=1.0)
-#: The machine loses its power.
-POWER_CUTS = Focus(durabilities=("snapshot",), faults=_POWER_CUTS, troubles=(5, 8), wild=0.0)
-#: So does its disk lose a bit.
-ROT = Focus(
+#: The machine loses power.
+POWER_CUTS = Focus(durabilities=("snapshot",), faults=_POWER_CUTS, fault_counts=(5, 8), unreliable=0.0)
+#: A bit of a snapshot flips, and the server dies.
+BIT_FLIPS = Focus(
     modes=("sync",),
     durabilities=("snapshot",),
     faults=("rot", "kill server"),
-    troubles=(5, 8),
+    fault_counts=(5, 8),
     steps=(5, 8),
     disk_s=(0.0002,),
     snapshot_every_s=(0.05,),
-    wild=0.0,
+    unreliable=0.0,
 )
-#: The machine loses its power when somebody has just been promised something.
-AMBUSHES = Focus(
+#: The machine loses power right after an acknowledgement.
+POWER_CUTS_AFTER_ACK = Focus(
     modes=("sync",),
     durabilities=("snapshot",),
     faults=("cut power after a promise",),
-    troubles=(5, 8),
+    fault_counts=(5, 8),
     lasting=0.02,
     spread=(1.5, 4.0),
     workers=(2, 3),
     steps=(8,),
     disk_s=(0.05,),
     snapshot_every_s=(4.0,),
-    wild=0.0,
+    unreliable=0.0,
 )
-#: The policy changes again and again, also while the server dies.
+#: The policy changes repeatedly, and the server loses power.
 SWITCHES = Focus(
     faults=("switch", "switch", "cut power after a promise"),
-    troubles=(8,),
+    fault_counts=(8,),
     lasting=0.02,
     workers=(2, 3),
     shards=(3, 4),
     steps=(8,),
     momenta=(0.0,),
-    wild=0.0,
+    unreliable=0.0,
 )
-#: Workers are silent until others have their shards, and then speak.
+#: Workers are silent until they have lost their leases, and then push.
 FENCED = Focus(
-    faults=("stop worker", "part"), troubles=(5, 8), lasting=0.5, spread=(4.0,), workers=(2, 3), steps=(8,), wild=0.0
+    faults=("stop worker", "part"),
+    fault_counts=(5, 8),
+    lasting=0.5,
+    spread=(4.0,),
+    workers=(2, 3),
+    steps=(8,),
+    unreliable=0.0,
 )
-#: Workers die, stand still and are cut off.
-LOSSES = Focus(faults=_WORKERS, troubles=(5, 8, 12), workers=(2, 3, 5), wild=0.0)
-#: Messages are lost, doubled and overtaken.
-WILD = Focus(modes=("ssp", "async"), faults=("join",), troubles=(1,), workers=(2, 3, 5), steps=(8,), wild=1.0)
-#: Several workers go at different speeds.
-APART = Focus(
-    modes=("ssp", "async"), faults=("slow worker", "join", "reset"), workers=(2, 3, 5), steps=(5, 8), wild=0.0
+#: Workers die, freeze and are disconnected.
+WORKER_FAULTS = Focus(faults=_WORKERS, fault_counts=(5, 8, 12), workers=(2, 3, 5), unreliable=0.0)
+#: Messages are lost, duplicated and reordered.
+UNRELIABLE = Focus(
+    modes=("ssp", "async"), faults=("join",), fault_counts=(1,), workers=(2, 3, 5), steps=(8,), unreliable=1.0
 )
-#: Rounds, with nothing worse than that.
+#: Workers run at different speeds.
+UNEVEN_SPEEDS = Focus(
+    modes=("ssp", "async"), faults=("slow worker", "join", "reset"), workers=(2, 3, 5), steps=(5, 8), unreliable=0.0
+)
+#: Sync rounds in which workers are slow or die.
 ROUNDS = Focus(
-    modes=("sync", "backup_workers"), faults=("slow worker", "kill worker"), workers=(2, 3, 5), shards=(3, 4), wild=0.0
+    modes=("sync", "backup_workers"),
+    faults=("slow worker", "kill worker"),
+    workers=(2, 3, 5),
+    shards=(3, 4),
+    unreliable=0.0,
 )
-#: The machine loses its power while gradients are being logged, on a disk that lags behind.
+#: The machine loses power while gradients are logged to a slow disk.
 LOGGED = Focus(
     modes=("async", "ssp"),
     durabilities=("log",),
     faults=_POWER_CUTS,
-    troubles=(5, 8, 12),
+    fault_counts=(5, 8, 12),
     lasting=0.05,
     spread=(4.0,),
     workers=(2, 3, 5),
@@ -121,9 +133,9 @@ LOGGED = Focus(
     compute_s=(0.005, 0.05),
     disk_s=(0.005, 0.05),
     snapshot_every_s=(4.0,),
-    wild=0.0,
+    unreliable=0.0,
 )
-#: So do the machines of several servers, one of them or all.
+#: One or all of several servers lose power while gradients are logged.
 LOGGED_SERVERS = replace(
     LOGGED,
     faults=(*("cut power while it writes",) * 2, *("cut power after a promise",) * 3, "kill server while it writes"),
@@ -134,11 +146,11 @@ LOGGED_SERVERS = replace(
     disk_s=(0.05,),
     partitions=(2, 3),
 )
-#: Several servers share θ, and one of them dies, mostly at its disk.
+#: Several servers share θ, and one of them dies, mostly during a disk operation.
 SERVERS = Focus(
     durabilities=("snapshot",),
     faults=(*_CRASHES, "checkpoint", "checkpoint"),
-    troubles=(5, 8),
+    fault_counts=(5, 8),
     lasting=0.02,
     spread=(1.5, 4.0),
     workers=(2, 3),
@@ -146,29 +158,31 @@ SERVERS = Focus(
     disk_s=(0.005,),
     momenta=(0.0,),
     snapshot_every_s=(0.05, 0.2),
-    wild=0.0,
+    unreliable=0.0,
     partitions=(2, 3),
     asks=0.5,
 )
-#: Their machines lose power when somebody has just been promised something.
-SERVER_AMBUSHES = replace(AMBUSHES, partitions=(2, 3), modes=("sync", "async"), disk_s=(0.005, 0.05))
-#: Workers of several servers die, stand still and are cut off from some of them.
-TORN = Focus(
+#: Several servers lose power right after an acknowledgement.
+SERVER_POWER_CUTS_AFTER_ACK = replace(
+    POWER_CUTS_AFTER_ACK, partitions=(2, 3), modes=("sync", "async"), disk_s=(0.005, 0.05)
+)
+#: Workers die, freeze and are disconnected from some of several servers.
+SERVERS_WITH_WORKER_FAULTS = Focus(
     durabilities=("snapshot",),
     faults=_WORKERS,
-    troubles=(5, 8, 12),
+    fault_counts=(5, 8, 12),
     lasting=0.5,
     spread=(1.5, 4.0),
     workers=(2, 3),
     steps=(5, 8),
-    wild=0.0,
+    unreliable=0.0,
     partitions=(2, 3),
 )
-#: They die, one after the other.
-FALLEN = replace(
-    TORN,
+#: Workers of several servers die one after another.
+SERVERS_WITH_WORKER_KILLS = replace(
+    SERVERS_WITH_WORKER_FAULTS,
     faults=("kill worker",),
-    troubles=(40,),
+    fault_counts=(40,),
     lasting=0.005,
     spread=(8.0,),
     workers=(3,),
@@ -177,25 +191,25 @@ FALLEN = replace(
 )
 #: Rounds of several servers close without some shards.
 BACKUPS = replace(
-    TORN,
+    SERVERS_WITH_WORKER_FAULTS,
     modes=("backup_workers",),
     faults=("slow worker", "slow worker", "join"),
     shards=(2,),
     steps=(20,),
     spread=(1.0,),
 )
-#: Workers of several servers go at different speeds.
-SPREAD = replace(APART, partitions=(2, 3))
-#: Messages between them are lost, doubled and overtaken.
-WILD_SERVERS = replace(WILD, partitions=(2, 3), modes=("sync", "ssp", "async"))
-#: Their job has a new policy every other moment.
+#: Workers of several servers run at different speeds.
+SERVERS_WITH_UNEVEN_SPEEDS = replace(UNEVEN_SPEEDS, partitions=(2, 3))
+#: Messages between workers and several servers are lost, duplicated and reordered.
+UNRELIABLE_SERVERS = replace(UNRELIABLE, partitions=(2, 3), modes=("sync", "ssp", "async"))
+#: The policy of a job on several servers changes repeatedly.
 SERVER_SWITCHES = replace(SWITCHES, partitions=(2, 3), spread=(1.0, 4.0))
-#: So has one of rounds with more workers, of whose gradients some are mostly held.
+#: The policy changes during rounds with many workers, so the servers usually hold some gradients.
 ROUND_SWITCHES = replace(
-    SERVER_SWITCHES, modes=("sync", "backup_workers"), faults=("switch",), troubles=(12,), workers=(3, 5)
+    SERVER_SWITCHES, modes=("sync", "backup_workers"), faults=("switch",), fault_counts=(12,), workers=(3, 5)
 )
-#: The power goes soon after a switch, while the first snapshot is long in coming: the job begins anew.
-NEW_BEGINNINGS = replace(
+#: Power is lost soon after a switch and before the first snapshot, so the job restarts from the beginning.
+RESTARTS_FROM_SCRATCH = replace(
     SERVER_SWITCHES,
     faults=("switch", "cut power after a promise", "cut power after a promise"),
     spread=(1.0,),
@@ -203,79 +217,83 @@ NEW_BEGINNINGS = replace(
     disk_s=(0.05,),
     snapshot_every_s=(4.0,),
 )
-#: Bits of their snapshots flip.
-SERVER_ROT = replace(
+#: Bits flip in the snapshots of several servers.
+SERVER_BIT_FLIPS = replace(
     SERVERS,
     modes=("async",),
     faults=("rot", "rot", *_CRASHES),
-    troubles=(8, 12),
+    fault_counts=(8, 12),
     steps=(5, 8),
     snapshot_every_s=(0.05,),
 )
-#: So do those of two servers, which die while they write the next.
-TORN_ROT = replace(
-    SERVER_ROT,
+#: Bits flip in the snapshots of two servers, which die while they write the next snapshot.
+BIT_FLIPS_AND_TORN_WRITES = replace(
+    SERVER_BIT_FLIPS,
     faults=("rot", *("kill server while it writes",) * 3),
-    troubles=(12, 20),
+    fault_counts=(12, 20),
     spread=(4.0,),
     shards=(1, 2),
     steps=(8,),
     snapshot_every_s=(0.2,),
     partitions=(2,),
 )
-#: Jobs are short, and end while something happens.
-BRIEF = Focus(
+#: Jobs are short, and end during a fault.
+SHORT_JOBS = Focus(
     durabilities=("snapshot",),
     faults=("kill server", "kill server while it writes", "kill server while it writes", "reset", "reset"),
-    troubles=(8, 12),
+    fault_counts=(8, 12),
     lasting=0.02,
     spread=(4.0, 8.0),
     steps=(1, 2),
     compute_s=(0.3,),
     disk_s=(0.05,),
-    wild=0.0,
+    unreliable=0.0,
     partitions=(2, 3),
     asks=1.0,
 )
-#: Connections break again and again while a job makes its only step.
-CUT_SHORT = replace(BRIEF, faults=("reset",), troubles=(30,), spread=(4.0,), steps=(1,))
-#: A server dies again and again while it writes the last snapshot of a job of one step.
-BROKEN_OFF = replace(BRIEF, faults=("kill server while it writes",), troubles=(30,), spread=(8.0,), steps=(1,))
+#: Connections break repeatedly during the only step of a job.
+RESETS_IN_ONLY_STEP = replace(SHORT_JOBS, faults=("reset",), fault_counts=(30,), spread=(4.0,), steps=(1,))
+#: A server dies repeatedly while it writes the last snapshot of a one-step job.
+KILLS_IN_LAST_SNAPSHOT = replace(
+    SHORT_JOBS, faults=("kill server while it writes",), fault_counts=(30,), spread=(8.0,), steps=(1,)
+)
 #: Workers push sums, and nothing goes wrong.
-CALM_SUMS = replace(SUMS, troubles=(0,), workers=(2, 3), shards=(8,), wild=0.0)
+FAULTLESS_SUMS = replace(SUMS, fault_counts=(0,), workers=(2, 3), shards=(8,), unreliable=0.0)
 #: The policy changes while sums are computed or wait in their round.
-SUM_SWITCHES = replace(CALM_SUMS, faults=("switch",), troubles=(8,), steps=(8,), momenta=(0.0,), partitions=(1,))
+SUM_SWITCHES = replace(
+    FAULTLESS_SUMS, faults=("switch",), fault_counts=(8,), steps=(8,), momenta=(0.0,), partitions=(1,)
+)
 #: Pinned workers take single shards out of sums, which several servers receive at different times.
-PINS = replace(CALM_SUMS, faults=("pin",), troubles=(8,), workers=(1,), compute_s=(0.005,), partitions=(2, 3))
-#: Shards move while sums are lost, doubled and overtaken.
-WILD_SUMS = replace(
-    CALM_SUMS,
+PINS = replace(FAULTLESS_SUMS, faults=("pin",), fault_counts=(8,), workers=(1,), compute_s=(0.005,), partitions=(2, 3))
+#: Shards move while sums are lost, duplicated and reordered.
+UNRELIABLE_SUMS = replace(
+    FAULTLESS_SUMS,
     faults=("join",),
-    troubles=(3,),
+    fault_counts=(3,),
     spread=(1.0,),
     workers=(1,),
     steps=(8,),
     compute_s=(0.005,),
     partitions=(1,),
-    wild=1.0,
+    unreliable=1.0,
     doubled=0.6,
     has_rows=0.0,
 )
-#: Workers that push sums to several servers die or stand still.
-TORN_SUMS = replace(CALM_SUMS, faults=_WORKERS, troubles=(8, 12), partitions=(2, 3))
+#: Workers that push sums to several servers die or freeze.
+SUMS_WITH_WORKER_FAULTS = replace(FAULTLESS_SUMS, faults=_WORKERS, fault_counts=(8, 12), partitions=(2, 3))
 
 
 class Mutation(NamedTuple):
-    """One fault."""
+    """One deliberate bug."""
 
     name: str
     #: `module:Class.function` or `module:function` below `paramserver`.
     target: str
     old: str
     new: str
-    #: Where it can show.
+    #: The scenarios that can expose it.
     focus: Focus = ALL
-    #: A seed that showed it when this was written; looked at first, since some faults show in one world of fifty.
+    #: A seed that exposed it before. It is tried first, because some bugs appear in only one run of fifty.
     seed: int = 0
 
 
@@ -285,7 +303,7 @@ MUTATIONS = (
         "server.engine.admission:check_step",
         "if step < clock:",
         "if step < clock:\n        return None\n    if False:",
-        WILD,
+        UNRELIABLE,
     ),
     Mutation(
         "forget the term and the holder",
@@ -335,16 +353,18 @@ MUTATIONS = (
         "server.controller.controller:Controller.__init__",
         "History.of(start.history, start.validations)",
         "History()",
-        RETURNS,
+        RESTARTS,
     ),
     Mutation(
         "let the clocks run on over a restart",
         "server.engine.engine:Engine.state",
         "self.clocks[i] - (i in open_round)",
         "self.clocks[i]",
-        RETURNS,
+        RESTARTS,
     ),
-    Mutation("use a torn snapshot", "server.storage.state_directory:_read", "if found != promised:", "if False:", ROT),
+    Mutation(
+        "use a torn snapshot", "server.storage.state_directory:_read", "if found != promised:", "if False:", BIT_FLIPS
+    ),
     Mutation(
         "no sync before the rename",
         "server.storage.state_directory:StateDirectory._write",
@@ -380,14 +400,14 @@ MUTATIONS = (
         "return await asyncio.shield(self._take())",
         "self._take(); from paramserver.server.storage.state_directory import Saved; "
         "return Saved('', self._run.engine.version, '')",
-        AMBUSHES,
+        POWER_CUTS_AFTER_ACK,
     ),
     Mutation(
         "tell of the end before it is on the disk",
         "server.rpc.control_service:ControlService.Watch",
         "self._jobs.until_idle()",
         "asyncio.sleep(0)",
-        AMBUSHES,
+        POWER_CUTS_AFTER_ACK,
     ),
     Mutation(
         "tell of a switch before it is on the disk",
@@ -438,7 +458,7 @@ MUTATIONS = (
             LOGGED_SERVERS,
             partitions=(2,),
             compute_s=(0.3,),
-            troubles=(12,),
+            fault_counts=(12,),
             spread=(2.0,),
             faults=("cut power after a promise",),
             validates=0.0,
@@ -466,35 +486,35 @@ MUTATIONS = (
         "server.engine.deadlines:Deadlines.why_silent",
         "not worker.alive or now < worker.last_seen + limit_s",
         "True",
-        LOSSES,
+        WORKER_FAULTS,
     ),
     Mutation(
         "keep the leases of a worker whose stream broke",
         "server.engine.leases:Leases.revoke_all",
         "sorted(state.shards)",
         "()",
-        LOSSES,
+        WORKER_FAULTS,
     ),
     Mutation(
         "let a shard run one step past the staleness bound",
         "server.engine.policies:_within",
         "<= lead",
         "<= lead + (lead > 0)",
-        APART,
+        UNEVEN_SPEEDS,
     ),
     Mutation(
         "let a gradient be older than max_delay",
         "server.engine.admission:check_numbers",
         "0 < limit < delay",
         "False",
-        APART,
+        UNEVEN_SPEEDS,
     ),
     Mutation(
         "leave the optimizer's state behind",
         "server.partition.store:Store.restore",
         "self.updater.state = type(state)(**{name: optimizer_state[name].copy() for name in state._fields})",
         "pass",
-        RETURNS,
+        RESTARTS,
     ),
     Mutation(
         "send θ that the worker does not hold as held",
@@ -516,7 +536,7 @@ MUTATIONS = (
         "server.controller.arrivals:Arrivals.arrived",
         "== self._followers:",
         ">= 0:",
-        FALLEN,
+        SERVERS_WITH_WORKER_KILLS,
         seed=1,
     ),
     Mutation(
@@ -524,7 +544,7 @@ MUTATIONS = (
         "server.follower.follower_engine:FollowerEngine.check",
         "term < fence",
         "False",
-        TORN,
+        SERVERS_WITH_WORKER_FAULTS,
         seed=47,
     ),
     Mutation(
@@ -532,14 +552,14 @@ MUTATIONS = (
         "server.follower.follower_engine:FollowerEngine.push",
         "self._held[c.node] = c",
         "self._held.setdefault(c.node, c)",
-        TORN,
+        SERVERS_WITH_WORKER_FAULTS,
     ),
     Mutation(
         "give out any version of the rest of θ",
         "server.follower.follower_engine:FollowerEngine._proceed",
         "if fetch.version <= self.version",
         "if True",
-        SPREAD,
+        SERVERS_WITH_UNEVEN_SPEEDS,
     ),
     Mutation(
         "drop what is held when the policy changes",
@@ -575,7 +595,7 @@ MUTATIONS = (
         "server.controller.job_manager:JobManager.roll_back",
         "directory.continue_from(beginning, version)",
         "pass",
-        TORN_ROT,
+        BIT_FLIPS_AND_TORN_WRITES,
         seed=21,
     ),
     Mutation(
@@ -591,7 +611,7 @@ MUTATIONS = (
         "server.controller.checkpointer:Checkpointer._write",
         "(await answer).saved.error",
         '""',
-        SERVER_AMBUSHES,
+        SERVER_POWER_CUTS_AFTER_ACK,
     ),
     Mutation(
         "tell of the end while the last update is under way",
@@ -599,7 +619,7 @@ MUTATIONS = (
         "await run.until_handled()",
         # The wait and this flag each hide the end from clients, so the fault must remove both.
         "run._awaited = None",
-        CUT_SHORT,
+        RESETS_IN_ONLY_STEP,
         seed=15,
     ),
     Mutation(
@@ -607,7 +627,7 @@ MUTATIONS = (
         "server.controller.controller:Controller.check_remotes",
         "if self.lost is not None:",
         "return\n    if self.lost is not None:",
-        BROKEN_OFF,
+        KILLS_IN_LAST_SNAPSHOT,
         seed=27,
     ),
     Mutation(
@@ -615,7 +635,7 @@ MUTATIONS = (
         "server.controller.job_manager:JobManager.roll_back",
         "train=before.job.train",
         "train=None",
-        NEW_BEGINNINGS,
+        RESTARTS_FROM_SCRATCH,
         seed=37,
     ),
     Mutation(
@@ -630,7 +650,7 @@ MUTATIONS = (
         "worker.exchange.server:Server.pull",
         'case "work" if self._is_outdated(message.work, version):',
         'case "work" if False:',
-        WILD_SERVERS,
+        UNRELIABLE_SERVERS,
     ),
     Mutation(
         "forget the validations over a restart",
@@ -665,7 +685,7 @@ MUTATIONS = (
         "server.partition.round_sum:PendingGradients.terms",
         "if self._codec is not None or isinstance(plan, int):",
         "return [sum(arrays[1:], arrays[0])]\n    if False:",
-        CALM_SUMS,
+        FAULTLESS_SUMS,
     ),
     Mutation(
         "add from left to right on a worker",
@@ -677,35 +697,35 @@ MUTATIONS = (
         "        self.left = total\n"
         "        return None\n"
         "    while False:",
-        CALM_SUMS,
+        FAULTLESS_SUMS,
     ),
     Mutation(
         "write a gradient into the buffer of a sum that waits",
         "worker.exchange.exchange:Exchange.joined",
         "release(right.buffer)",
         "release(left.buffer)",
-        CALM_SUMS,
+        FAULTLESS_SUMS,
     ),
     Mutation(
         "give every shard of a sum the samples of the first",
         "worker.exchange.sums:Sum.header",
         "samples=push.samples",
         "samples=first.samples",
-        CALM_SUMS,
+        FAULTLESS_SUMS,
     ),
     Mutation(
         "count only the first shard of a sum",
         "server.engine.engine:Engine._count",
         "in (c, *c.rest)",
         "in (c,)",
-        CALM_SUMS,
+        FAULTLESS_SUMS,
     ),
     Mutation(
         "ignore the leases of the later shards of a sum",
         "server.engine.engine:Engine.check_gradient",
         "[self._check_addend(each) for each in (c, *c.rest)]",
         "[self._check_addend(c)]",
-        WILD_SUMS,
+        UNRELIABLE_SUMS,
         seed=2,
     ),
     Mutation(
@@ -713,7 +733,7 @@ MUTATIONS = (
         "server.engine.policies:make_policy",
         "needs_single = enough or",
         "needs_single =",
-        replace(CALM_SUMS, modes=("backup_workers",)),
+        replace(FAULTLESS_SUMS, modes=("backup_workers",)),
         seed=1,
     ),
     Mutation(
@@ -746,7 +766,7 @@ MUTATIONS = (
         "server.partition.round_sum:PendingGradients.hold",
         "self.held[node] = values",
         "self.held[node] = next((v for n, v in self.held.items() if n[0] == node[0] and n != node), values)",
-        TORN_SUMS,
+        SUMS_WITH_WORKER_FAULTS,
         seed=1,
     ),
 )
@@ -754,7 +774,7 @@ MUTATIONS = (
 
 @contextmanager
 def mutated(mutation: Mutation) -> Iterator[None]:
-    """Have the fault in the code for a while.
+    """Apply the mutation for the duration of the context.
 
     Raises:
         AssertionError: if the code is no longer what the mutation expects.

@@ -1,7 +1,7 @@
-"""A simulated network between processes: streams and calls that are late, break in the middle and are cut apart.
+"""A simulated network whose streams and calls can be delayed, broken and partitioned.
 
-A stream is what gRPC makes of TCP: in order and whole up to the moment where it breaks, and each side learns of the
-break at a time of its own. With `wild` it is worse than that: single messages are lost, doubled and overtaken.
+A stream behaves like gRPC over TCP: messages arrive complete and in order until it breaks, and the two sides notice the
+break at different times. With `unreliable`, single messages are also lost, duplicated and reordered.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.framing import Message, decode_server_message, frame, whole
 from tests.simulation.loop import Clock, Process
 
-#: A peer that does not answer a ping is given up after so long; see OPTIONS in the server's and the worker's modules.
+#: The timeout for the answer to a ping. See OPTIONS in the server's and the worker's modules.
 KEEPALIVE_S = (10.0, 20.0)
 
 #: How long a connection attempt waits for an answer.
 CONNECT_S = 20.0
 
-#: What work for a worker begins with on the wire.
+#: The first byte of a `Work` message on the wire.
 WORK_TAG = bytes([pb.TrainResponse.DESCRIPTOR.fields_by_name["work"].number << 3 | 2])
 ACKNOWLEDGED_TAG = bytes([pb.TrainResponse.DESCRIPTOR.fields_by_name["acknowledged"].number << 3 | 2])
 
 
 class Listener(NamedTuple):
-    """A process that listens, and how it serves workers' streams, a coordinator's orders and calls."""
+    """A listening process, with its handlers for workers' streams, a coordinator's commands and calls."""
 
     process: Process
     train: Callable[[Context], Awaitable[None]]
@@ -42,35 +42,35 @@ class Listener(NamedTuple):
 
 
 class Network:
-    """Who reaches whom, and how long it takes."""
+    """The connections between processes, and their latency."""
 
-    def __init__(self, clock: Clock, rng: Random, latency_s: float, wild: bool, doubled: float) -> None:
+    def __init__(self, clock: Clock, rng: Random, latency_s: float, unreliable: bool, doubled: float) -> None:
         self.clock = clock
         self.rng = rng
         self._latency_s = latency_s
-        #: Single messages of workers' streams are lost, doubled and overtaken.
-        self.wild = wild
+        #: Whether single messages of workers' streams are lost, duplicated and reordered.
+        self.unreliable = unreliable
         #: The share of those messages that arrive twice.
         self.doubled = doubled
         self._parted: dict[frozenset[str], int] = {}
         self._partings = 0
         self.connections: list[Connection] = []
-        #: How many there ever were.
+        #: The number of connections opened so far.
         self.count = 0
-        #: By address.
+        #: The listeners by address.
         self.listeners: dict[str, Listener] = {}
 
     def latency(self) -> float:
-        """Draw how long a message travels; now and then very long."""
+        """Draw the latency of a message. Occasionally it is very long."""
         share = self.rng.random()
         return self._latency_s * (share * 2 if share < 0.95 else 10.0)
 
     def parted(self, one: Process, other: Process) -> bool:
-        """Is there no way between the two?"""
+        """Return whether a network partition separates the two processes."""
         return bool(self._parted) and frozenset((one.name, other.name)) in self._parted
 
     def part(self, one: Process, other: Process) -> None:
-        """Cut two processes apart."""
+        """Separate two processes by a network partition."""
         pair = frozenset((one.name, other.name))
         self._partings += 1
         self._parted[pair] = self._partings
@@ -78,7 +78,7 @@ class Network:
             connection.time_out(lambda number=self._partings: self._parted.get(pair) == number)
 
     def heal(self, pair: frozenset[str] | None = None) -> None:
-        """Let them reach each other again; all of them if none are named."""
+        """End the partition between two processes, or all partitions if none are given."""
         pairs = [pair] if pair is not None else list(self._parted)
         for healed in pairs:
             self._parted.pop(healed, None)
@@ -86,7 +86,7 @@ class Network:
                 connection.healed()
 
     def stopped(self, process: Process) -> None:
-        """Have its peers give up on a process that stands still for too long."""
+        """Make the peers of a frozen process time out."""
         since = self.clock.now
         process.stopped_at = since
         for connection in self.connections:
@@ -101,9 +101,9 @@ class Network:
         process: Process,
         address: str,
         serve: Callable[[Listener, Context], Awaitable[None]],
-        is_wild: bool = False,
+        is_unreliable: bool = False,
     ) -> Connection:
-        """Reach the server at an address and have it serve a connection.
+        """Connect to the server at an address, and start its handler.
 
         Raises:
             grpc.aio.AioRpcError: if it cannot be reached.
@@ -126,7 +126,7 @@ class Network:
             def accept() -> None:
                 if self.parted(process, server) or not process.alive:
                     return
-                connection = Connection(self, process, server, is_wild)
+                connection = Connection(self, process, server, is_unreliable)
                 self.connections.append(connection)
                 context = Context(connection)
                 context.task = server.loop.create_task(_serve(listener, serve, context))
@@ -166,10 +166,10 @@ async def _serve(listener: Listener, serve: Callable[[Listener, Context], Awaita
     except asyncio.CancelledError:
         raise
     except Exception as error:
-        # What gRPC makes of an error that nobody caught; ours never are to be.
+        # gRPC reports an uncaught error as UNKNOWN. Our services must never cause one.
         status = grpc.StatusCode.UNKNOWN
         if Process.current is None:
-            # It is being taken apart.
+            # The simulation is being cleaned up.
             return
         Process.current.errors.append(f"uncaught in a service: {error!r}")
     context.finish(status, "")
@@ -180,19 +180,19 @@ async def _train(listener: Listener, context: Context) -> None:
 
 
 def failure(details: str, code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE) -> grpc.aio.AioRpcError:
-    """Return what a broken connection raises."""
+    """Return the error that a broken connection raises."""
     return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), details=details)
 
 
 class Status:
-    """The last word of a server on a stream."""
+    """The final status of a stream."""
 
     def __init__(self, code: grpc.StatusCode, details: str) -> None:
         self.code, self.details = code, details
 
 
 class End:
-    """What has arrived at one side of a connection."""
+    """One side of a connection, with the messages that have arrived there."""
 
     def __init__(self, process: Process) -> None:
         self.process = process
@@ -203,22 +203,22 @@ class End:
         self._waiter: asyncio.Future[None] | None = None
 
     def arrive(self, item: Any) -> None:
-        """Take in a message; runs in the process."""
+        """Receive a message. Runs in the process."""
         if not self.broken:
             self._inbox.append(item)
             if isinstance(item, Status):
                 self.on_break()
             self._wake()
 
-    def snap(self, error: grpc.aio.AioRpcError | None) -> None:
-        """Learn that the connection is broken; runs in the process."""
+    def mark_broken(self, error: grpc.aio.AioRpcError | None) -> None:
+        """Mark the connection as broken. Runs in the process."""
         if not self.broken:
             self.broken, self.error = True, error
             self.on_break()
             self._wake()
 
     async def take(self) -> Any:
-        """Wait for a message; None at a proper end.
+        """Wait for a message. Return None if the stream has ended normally.
 
         Raises:
             grpc.aio.AioRpcError: if the connection is broken.
@@ -248,15 +248,15 @@ class Channel:
     """One direction of a connection."""
 
     def __init__(
-        self, network: Network, source: Process, target: End, wild: Callable[[int, Any], bool], may_overtake: bool
+        self, network: Network, source: Process, target: End, unreliable: Callable[[int, Any], bool], may_overtake: bool
     ) -> None:
         self._network, self._source, self._target = network, source, target
-        #: Says of a numbered message whether it may be lost or doubled.
-        self._wild = wild
+        #: Returns whether a message with a given number may be lost or duplicated.
+        self._unreliable = unreliable
         self._may_overtake = may_overtake
         self._sent = 0
         self._last = 0.0
-        #: Of those not arrived yet, messages from this number on are lost.
+        #: Messages in flight are lost from this number on.
         self._cut = 1 << 60
         self._closed_at = math.inf
         self._arrived = 0
@@ -264,21 +264,21 @@ class Channel:
         self.reset: Callable[[], None]
 
     def send(self, item: Any) -> None:
-        """Put a message on its way."""
+        """Send a message."""
         network, source = self._network, self._source
         if self._held or network.parted(source, self._target.process):
             self._held.append(item)
             return
         number = self._sent
         self._sent += 1
-        # A process that waits for its disk speaks after that.
+        # A process that waits for its disk sends afterwards.
         leaves = max(network.clock.now, source.io_time)
         overtakes = leaves + network.latency()
         self._last = when = max(self._last, overtakes)
-        if network.wild and self._wild(number, item):
+        if network.unreliable and self._unreliable(number, item):
             fate = network.rng.random()
             if fate < 0.03:
-                # What is lost for good breaks the stream sooner or later.
+                # A permanently lost message eventually breaks the stream.
                 network.clock.at(when + network.rng.uniform(0.5, 5.0), None, self.reset)
                 return
             if fate < 0.03 + network.doubled:
@@ -303,7 +303,7 @@ class Channel:
             self.send(item)
 
     def lose_tail(self) -> float:
-        """Lose some of what has not arrived; return when the last that is not lost will be there."""
+        """Lose some of the messages in flight. Return when the last remaining one arrives."""
         self._held.clear()
         self._closed_at = min(self._closed_at, self._network.clock.now)
         self._cut = self._arrived + int(self._network.rng.random() * (self._sent - self._arrived + 1))
@@ -313,22 +313,23 @@ class Channel:
 class Connection:
     """A connection of a worker, a client or a coordinator to a server."""
 
-    def __init__(self, network: Network, process: Process, server: Process, is_wild: bool) -> None:
+    def __init__(self, network: Network, process: Process, server: Process, is_unreliable: bool) -> None:
         self._network = network
         network.count += 1
         self.number = network.count
         self.processes = (process, server)
         self.client, self.server = End(process), End(server)
-        #: The join comes first and alone; of what goes to a worker, work can be asked for again.
+        #: The first message, the join, is never disturbed. Towards a worker only work is, because it can be requested
+        #: again.
         self.to_server = Channel(
-            network, process, self.server, lambda number, _: is_wild and number > 0, may_overtake=True
+            network, process, self.server, lambda number, _: is_unreliable and number > 0, may_overtake=True
         )
-        # Tensors and what they belong to need their order.
+        # Tensors and their headers must stay in order.
         self.to_client = Channel(
             network,
             server,
             self.client,
-            lambda _, item: is_wild and isinstance(item, bytes) and item[:1] == WORK_TAG,
+            lambda _, item: is_unreliable and isinstance(item, bytes) and item[:1] == WORK_TAG,
             may_overtake=False,
         )
         self.channels = (self.to_server, self.to_client)
@@ -338,59 +339,59 @@ class Connection:
         server.on_death.append(lambda: self.close(self.server))
 
     def close(self, end: End) -> None:
-        """One side ends it, or died; the other learns that if it can."""
+        """Close one side, which may have died. The other side notices if it is reachable."""
         network = self._network
         outgoing, peer = (self.to_server, self.server) if end is self.client else (self.to_client, self.client)
         end.broken = True
         last = outgoing.lose_tail()
         if not network.parted(*self.processes):
             later = max(last, network.clock.now + network.latency())
-            network.clock.at(later, peer.process, lambda: peer.snap(failure("the connection broke")))
+            network.clock.at(later, peer.process, lambda: peer.mark_broken(failure("the connection broke")))
             if self in network.connections:
                 network.connections.remove(self)
 
     def healed(self) -> None:
-        """Go on after a partition; who has ended it meanwhile can be heard of again."""
+        """Resume after a partition, and deliver a close that happened in the meantime."""
         if self.client.broken or self.server.broken:
             self.reset()
         for channel in self.channels:
             channel.flush()
 
     def reset(self) -> None:
-        """Break it in the middle."""
+        """Break the connection."""
         for end in (self.client, self.server):
             later = self._network.clock.now + self._network.latency()
-            self._network.clock.at(later, end.process, lambda end=end: self._snap(end))
+            self._network.clock.at(later, end.process, lambda end=end: self._mark_broken(end))
 
     def time_out(self, still: Callable[[], bool]) -> None:
-        """Break it, for each side at a time of its own, if it is `still` dead by then."""
+        """Break the connection after a separate timeout on each side, if `still` is true by then."""
         for end in (self.client, self.server):
             later = self._network.clock.now + self._network.rng.uniform(*KEEPALIVE_S)
 
             def expire(end: End = end) -> None:
                 if still():
-                    self._snap(end)
+                    self._mark_broken(end)
 
             self._network.clock.at(later, end.process, expire)
 
-    def _snap(self, end: End) -> None:
-        end.snap(failure("no answer to a ping"))
+    def _mark_broken(self, end: End) -> None:
+        end.mark_broken(failure("no answer to a ping"))
         self.close(end)
 
 
 class Context:
-    """The server's side of a connection, in the shape of `grpc.aio.ServicerContext`."""
+    """The server's side of a connection. Imitates `grpc.aio.ServicerContext`."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self.processes = connection.processes
-        #: No two connections have the same.
+        #: Unique for each connection.
         self.number = connection.number
         self.task: asyncio.Task[None] | None = None
         connection.server.on_break = self._broke
 
     def _broke(self) -> None:
-        # The runtime cancels the handler of a call that is over; the end of what is read may come first.
+        # gRPC cancels the handler of a finished call. The handler may see the end of the stream first.
         if self.task is not None and self._connection._network.rng.random() < 0.5:
             self.task.cancel()
 
@@ -422,16 +423,16 @@ class Context:
         raise grpc.aio.AbortError("aborted")
 
     def finish(self, code: grpc.StatusCode, details: str) -> None:
-        """Say the last word."""
+        """Send the final status."""
         if not self._connection.server.broken:
             self._connection.to_client.send(Status(code, details))
-            self._connection.server.snap(None)
+            self._connection.server.mark_broken(None)
 
 
 class Stream:
-    """The worker's side of its stream, in the shape of `paramserver.worker.exchange.stream.Stream`."""
+    """The worker's side of its stream. Imitates `paramserver.worker.exchange.stream.Stream`."""
 
-    #: The network of the simulation that runs.
+    #: The network of the running simulation.
     network: Network
     uses_data_channel = False
     ports = ()
@@ -463,7 +464,7 @@ class Stream:
         process, network = Process.current, self.network
         assert process is not None
         if self._connection is None:
-            self._connection = await network.connect(process, self.address, _train, is_wild=True)
+            self._connection = await network.connect(process, self.address, _train, is_unreliable=True)
             self._connection.client.on_break = self._note_end
         await asyncio.sleep(0)
         if self._connection.client.broken:

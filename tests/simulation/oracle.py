@@ -1,4 +1,4 @@
-"""What must be true of one job, found out from θ itself and from what was said aloud; knows nothing of the engine."""
+"""Checks the guarantees of one job, using only θ and the messages. It knows nothing about the engine."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from tests.tree_order import tree_sum
 
 
 class Violation(AssertionError):
-    """A promise was broken."""
+    """A guarantee was violated."""
 
 
 class Undecided(Exception):
-    """Snapshots have rotted so that several servers have no version in common: the job waits for a person to decide."""
+    """After snapshots were corrupted, the servers have no common version. The job waits for a person to decide."""
 
 
 @dataclass
 class Switch:
-    """A change of the policy that somebody asked for."""
+    """A requested policy switch."""
 
     train: TrainSection
     asked_at: float
@@ -34,14 +34,14 @@ class Switch:
 
 
 class Origin(NamedTuple):
-    """Where a version was made first: the same number may be given again when all have gone back."""
+    """Where a version was first created. After a rollback, its number may be used again."""
 
     lead: bytes
     version: int
 
 
-class Told(NamedTuple):
-    """What a part of θ says of each gradient of an update: who computed it, and at which version of the part."""
+class Provenance(NamedTuple):
+    """The worker and the version of each gradient of an update, as recorded in one part of θ."""
 
     by: list[int]
     at: list[int]
@@ -49,28 +49,28 @@ class Told(NamedTuple):
 
 @dataclass
 class Decision:
-    """What one version is made of, as the first server tells that makes it; the others are held against it."""
+    """The gradients of one version according to the first server that applied it. The others must agree."""
 
     gradients: Sequence[GradientHeader]
     before: Origin
-    told: dict[int, Told] = field(default_factory=dict)
+    told: dict[int, Provenance] = field(default_factory=dict)
 
 
 class Part:
-    """One server's part of θ, and the way to the present version of it."""
+    """One server's part of θ, with its history."""
 
     def __init__(self, first: Array, shards: int) -> None:
         self.version = 0
-        #: Of every version up to this one, and of those after it that the server may come back to.
+        #: One for each version so far, and for later versions that the server may restore.
         self.thetas: list[Array] = [first]
         self.velocities: list[Array] = [np.zeros_like(first)]
         self.clocks: list[tuple[int, ...]] = [(0,) * shards]
         self.origins = [Origin(b"", 0)]
-        #: Every value that it ever had: its version, and where that was made.
+        #: Every value that the part ever had, with its version and origin.
         self.known: dict[bytes, tuple[int, set[Origin]]] = {first.tobytes(): (0, set(self.origins))}
 
     def append(self, theta: Array, velocity: Array, clocks: tuple[int, ...], origin: Origin) -> None:
-        """Go on to the next version."""
+        """Advance to the next version."""
         self.forget_after(self.version)
         self.version += 1
         self.thetas.append(theta)
@@ -81,7 +81,7 @@ class Part:
         self.known[theta.tobytes()] = self.version, {origin} if version != self.version else origins | {origin}
 
     def forget_after(self, version: int) -> None:
-        """Nobody comes back to what is after this version."""
+        """Discard the later versions, which can no longer be restored."""
         for column in (self.thetas, self.velocities, self.clocks, self.origins):
             del column[version + 1 :]
 
@@ -89,8 +89,8 @@ class Part:
 class Oracle:
     """Follows the θ of one job through every update and every restart.
 
-    What is promised to outlive a crash is raised by whoever hears the promise: `promised_version`, `promised_end`,
-    `switched`. A durability that promises more raises them more often.
+    The code that observes a durability promise records it in `promised_version`, `promised_end` or `switched`. Stronger
+    durability settings record promises more often.
     """
 
     def __init__(self, job: Job, found: list[str]) -> None:
@@ -108,18 +108,18 @@ class Oracle:
         self._missed = False
         self.submitted = False
         self.promised_version = 0
-        #: The last version that was not made by a round: rounds are computed again, and so are not logged.
+        #: The last version that did not come from a round. Rounds are recomputed instead of logged.
         self.logged_version = 0
         self.promised_end: tuple[str, int] | None = None
-        #: One of these was the last; one that was never answered may come through late.
+        #: The switches that may be the last one. An unanswered switch may still take effect later.
         self._switches = [Switch(job.train, -math.inf, -math.inf)]
-        #: An older snapshot was gone back to: the policy may be any that there was.
-        self.rotted = False
-        #: What is told of versions up to this one may have been said before they rotted.
-        self._rotten = -1
+        #: Whether an older snapshot was restored. If so, any earlier policy may be in force.
+        self.corrupted = False
+        #: Acknowledgements up to this version may have been sent before the corruption.
+        self._corrupted_version = -1
 
     def version_with(self, shard: int, step: int) -> int:
-        """Return the version that a gradient came in with which the server says is in θ."""
+        """Return the version that applied a gradient which the server has acknowledged."""
         first = self.parts[0]
         version = next((v for v, clocks in enumerate(first.clocks[: first.version + 1]) if clocks[shard] > step), 0)
         if not version:
@@ -127,7 +127,7 @@ class Oracle:
         return version
 
     def _broken(self, what: str) -> Violation:
-        # It is noted as well as raised: the code in between may take it for an error of its own.
+        # Record the violation as well as raising it, because the code under test may catch it.
         self._found.append(what)
         return Violation(what)
 
@@ -137,7 +137,7 @@ class Oracle:
         return self.job.server.durability != "none"
 
     def versions_of(self, theta: Array) -> list[int]:
-        """Say which version each part of a θ is that a worker is to compute at."""
+        """Return the version of each part of a θ that a worker received."""
         found = []
         for part, values in zip(self.parts, self.shape.cut(theta), strict=True):
             version, _ = part.known.get(values.tobytes(), (None, set()))
@@ -158,45 +158,45 @@ class Oracle:
             raise self._broken(f"a client was given a version {version} that was never one: {origins}")
 
     def switching(self, train: TrainSection, now: float) -> None:
-        """Take note that somebody asks for another policy."""
+        """Record that a policy switch was requested."""
         self.undisturbed = False
         self._switches.append(Switch(train, now))
 
     def switched(self, train: TrainSection, now: float) -> None:
-        """Take note that the server says it has had that policy."""
+        """Record that the server has confirmed a policy switch."""
         switch = next(s for s in self._switches if s.train == train and s.answered_at == math.inf)
         switch.answered_at = now
-        # What was settled before this one was asked for is over.
+        # Switches that were answered before this one was requested no longer apply.
         self._switches = [s for s in self._switches if s.answered_at >= switch.asked_at]
 
     @property
     def policies(self) -> list[TrainSection]:
-        """One of these is in force."""
+        """The policies that may be in force."""
         return [switch.train for switch in self._switches]
 
     def promise_version(self, version: int) -> None:
-        """Take note that this version is to outlive a crash."""
-        if self.survives and version > self._rotten:
+        """Record that this version must survive a crash."""
+        if self.survives and version > self._corrupted_version:
             self.promised_version = max(self.promised_version, version)
 
     def promise_end(self, status: str, version: int) -> None:
-        """Take note that the job has ended and is to stay so."""
-        if version > self._rotten:
+        """Record that the job has ended and must stay ended."""
+        if version > self._corrupted_version:
             self.promised_end = status, version
         self.promise_version(version)
 
-    def disk_rotted(self) -> None:
-        """Nothing is promised but that no wrong θ comes back, nor one that is older than it has to be."""
+    def disk_corrupted(self) -> None:
+        """Weaken the guarantees: the restored θ must only be correct, and no older than necessary."""
         self.promised_version, self.promised_end = 0, None
-        self.rotted = True
-        self._rotten = max(len(part.thetas) for part in self.parts) - 1
+        self.corrupted = True
+        self._corrupted_version = max(len(part.thetas) for part in self.parts) - 1
 
     def server_died(self) -> None:
-        """Forget what only the server knew."""
+        """Forget the state that was only in the server's memory."""
         self._assigned.clear()
 
     def assigned(self, shard: int, term: int, step: int, worker: int) -> None:
-        """Take note that the server sent work. Work for different workers need not leave in the order of its terms."""
+        """Record that the server sent work. Work for different workers may be sent out of term order."""
         if shard not in self._assigned or term >= self._terms[shard]:
             self._assigned[shard], self._terms[shard] = (step, worker), term
 
@@ -211,7 +211,7 @@ class Oracle:
         part.forget_after(0)
 
     def restored(self, number: int, version: int, theta: Array) -> None:
-        """Check a part of θ that a server which starts again or goes back has read or replayed."""
+        """Check a part of θ that a server has read or replayed in a restart or rollback."""
         part = self.parts[number]
         if not self.survives:
             raise self._broken("a job that was not to be kept came back")
@@ -220,7 +220,7 @@ class Oracle:
         part.version = version
 
     def started(self, version: int) -> None:
-        """Go on from the version that all servers have come back with."""
+        """Continue from the version that all servers have restored."""
         if version < self.promised_version:
             raise self._broken(f"came back at version {version}, {self.promised_version} was promised to be kept")
         found = [part.version for part in self.parts]
@@ -242,7 +242,7 @@ class Oracle:
         after: Array,
         train: TrainSection,
     ) -> None:
-        """Check an update of a part by the gradients that its server says it made it of, for who leads it."""
+        """Check an update of a part against the gradients that its server claims to have applied."""
         part = self.parts[number]
         before, clocks = part.thetas[part.version], part.clocks[part.version]
         named = [(c.shard, c.step) for c in gradients]
@@ -286,8 +286,8 @@ class Oracle:
         before: Array,
         after: Array,
         train: TrainSection,
-    ) -> tuple[Told, Array]:
-        """Hold a part against the sum over its own record of where each gradient came from.
+    ) -> tuple[Provenance, Array]:
+        """Compare a part with the sum of the gradients that its ledger records.
 
         Returns that record, and the velocity after the update.
         """
@@ -295,7 +295,7 @@ class Oracle:
         velocity_before = part.velocities[part.version]
         told = shape.views(before - after if not shape.momentum else self._unmoved(before, after, velocity_before))
         gradients: list[Array | None] = [None] * shape.shards
-        found = Told([], [])
+        found = Provenance([], [])
         for shard, step in sorted(named):
             at, by = -int(told["at"][shard, step]) - 1, -int(told["by"][shard, step])
             if not 0 <= at < version:
@@ -319,8 +319,10 @@ class Oracle:
             raise self._broken(f"version {version} is not version {version - 1} and the sum of {list(named)}")
         return found, velocity
 
-    def _check_decision(self, number: int, origin: Origin, gradients: Sequence[GradientHeader], told: Told) -> None:
-        """Hold what one server made a version of against what the others did."""
+    def _check_decision(
+        self, number: int, origin: Origin, gradients: Sequence[GradientHeader], told: Provenance
+    ) -> None:
+        """Check that all servers built a version from the same gradients."""
         if len(self.parts) == 1:
             return
         part = self.parts[number]
@@ -338,13 +340,13 @@ class Oracle:
                     f"version {origin.version} has gradients of workers {told.by} on server {number}, and of "
                     f"{said.by} on server {other}"
                 )
-        # Those of the coordinator's version, or later ones: the others go on while a worker fetches.
+        # Followers' versions may be later than the coordinator's, because they advance while a worker fetches.
         first = decision.told.get(0, told)
         if any(at < least for said in decision.told.values() for at, least in zip(said.at, first.at, strict=True)):
             raise self._broken(f"version {origin.version} has gradients computed at parts {decision.told}")
 
     def _unmoved(self, before: Array, after: Array, velocity: Array) -> Array:
-        # Powers of two: the whole numbers come back exactly.
+        # The factors are powers of two, so the integers are recovered exactly.
         gradient: Array = np.rint((before - after) - velocity * self.shape.momentum)
         return gradient
 
@@ -376,13 +378,13 @@ class Oracle:
             raise self._broken(f"parts of the best version {best} are kept that were never one: {found}")
 
     def ended(self, status: str, steps: Sequence[int], losses: Sequence[float]) -> None:
-        """Check a job that came to its end, with its history."""
+        """Check a finished job and its history."""
         if status != "done":
             return
         final = self.parts[0].version
         for part in self.parts:
             if part.version != final:
-                # Where nothing is to be kept, nobody waits for the last update.
+                # Without durability, the job does not wait for the last update.
                 continue
             clocks, count = part.clocks[final], self.shape.views(part.thetas[final])["count"]
             if set(clocks) != {self.shape.steps}:

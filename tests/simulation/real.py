@@ -1,4 +1,4 @@
-"""The real modules, put into simulated surroundings: what they take from the operating system comes from here."""
+"""Runs the real modules in the simulation, by replacing everything that they use of the operating system."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from tests.simulation.ledger import GradientComputation
 from tests.simulation.loop import Clock, Process
 from tests.simulation.network import Network, Stream
 
-#: Nothing that is measured in seconds of a watcher's patience matters here.
+#: Long intervals, because the simulation does not test how quickly a watching client is updated.
 WATCH_EVERY_S = 2.0
 BEAT_EVERY_S = 3.0
 
@@ -45,13 +45,13 @@ AHEAD_VERSIONS = 3
 
 
 @cache
-def _that_tell_time() -> list[ModuleType]:
+def _modules_with_clocks() -> list[ModuleType]:
     modules = [m for name, m in sys.modules.items() if name.startswith(("paramserver.server.", "paramserver.worker."))]
     return [module for module in modules if getattr(module, "time", None) is time]
 
 
 class _JobTexts:
-    """What was read from and written as JSON already: a simulated network and disk carry the same few jobs."""
+    """Caches the conversion of jobs to and from JSON, because a simulation carries the same few jobs many times."""
 
     def __init__(self) -> None:
         self._read: dict[str, Job] = {}
@@ -80,7 +80,7 @@ class _NoThread:
 
 
 class _Thread:
-    """A pool of one thread that nobody waits for."""
+    """A pool with one thread whose shutdown does not wait."""
 
     def __init__(self, **_: object) -> None:
         pass
@@ -107,12 +107,12 @@ def surroundings(
 
     def put(owner: object, name: str, value: object) -> None:
         found = getattr(owner, name)
-        # A class method is to come back as one.
+        # Save the raw attribute, so that a class method is restored as a class method.
         before.append((owner, name, vars(owner).get(name, found) if isinstance(owner, type) else found))
         setattr(owner, name, value)
 
     try:
-        for module in _that_tell_time():
+        for module in _modules_with_clocks():
             put(module, "time", now)
         texts = _JobTexts()
         put(Job, "from_json", staticmethod(texts.read))

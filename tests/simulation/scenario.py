@@ -1,4 +1,4 @@
-"""What a seed means: the job or jobs, how fast everything is, and what goes wrong when."""
+"""Derives a scenario from a seed: the jobs, the speeds, and the faults with their times."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from paramserver.wire.job.schema import Job
 
 MODES = ("sync", "sync", "sync", "backup_workers", "ssp", "async", "async")
 
-#: What `log` promises beyond `snapshot` raises `Oracle.promised_version` with every gradient that is acknowledged.
+#: With `log`, every acknowledged gradient raises `Oracle.promised_version`.
 DURABILITIES = ("snapshot",) * 5 + ("log",) * 3 + ("none",)
 
-#: The numbers of servers over which θ is cut, …
+#: The possible numbers of servers.
 PARTITIONS = (1, 1, 1, 1, 1, 1, 2, 3)
-#: … and where gradients are logged.
+#: The possible numbers of servers if gradients are logged.
 LOGGED_PARTITIONS = PARTITIONS
 
 FAULTS = (
@@ -45,16 +45,16 @@ FAULTS = (
 
 @dataclass(frozen=True)
 class Focus:
-    """What scenarios are drawn from: everything, unless it is narrowed to where one kind of fault can show."""
+    """The distribution of scenarios. It can be narrowed to those that expose one kind of bug."""
 
     modes: tuple[str, ...] = MODES
     durabilities: tuple[str, ...] = DURABILITIES
     faults: tuple[str, ...] = FAULTS
     #: How many faults there are.
-    troubles: tuple[int, ...] = (0, 1, 2, 3, 5, 8, 12)
-    #: How long they last on average, as a share of the time in which they happen.
+    fault_counts: tuple[int, ...] = (0, 1, 2, 3, 5, 8, 12)
+    #: The mean duration of a fault, as a fraction of the period with faults.
     lasting: float = 0.25
-    #: How long that time is; about 1 is what the jobs take undisturbed.
+    #: The length of the period with faults. The jobs take about 1 without faults.
     spread: tuple[float, ...] = (0.7, 1.5, 4.0)
     workers: tuple[int, ...] = (0, 1, 1, 2, 2, 3, 5)
     shards: tuple[int, ...] = (1, 2, 3, 3, 4)
@@ -63,12 +63,12 @@ class Focus:
     disk_s: tuple[float, ...] = (0.0002, 0.005, 0.05)
     momenta: tuple[float, ...] = (0.0, 0.5)
     snapshot_every_s: tuple[float, ...] = (0.2, 1.0, 4.0)
-    #: How often single messages are lost, doubled and overtaken.
-    wild: float = 0.12
-    #: The share of messages that are doubled then.
+    #: How often single messages are lost, duplicated and reordered.
+    unreliable: float = 0.12
+    #: The share of messages that are duplicated in that case.
     doubled: float = 0.05
     partitions: tuple[int, ...] = PARTITIONS
-    #: How often updates need a norm, for which several servers have to ask each other; none is too long.
+    #: How often updates need a norm, which several servers must compute together. No gradient exceeds the bound.
     asks: float = 0.25
     #: How often jobs have validation data.
     validates: float = 0.3
@@ -78,19 +78,19 @@ class Focus:
     together: float = 0.0
 
 
-#: Everything.
+#: All scenarios.
 ALL = Focus()
 
 #: Workers have several shards each, and push sums. Most faults hit workers.
 SUMS = Focus(
     modes=("sync",),
     faults=(*FAULTS, *("pin", "join", "slow worker", "stop worker", "kill worker", "reset", "switch") * 6),
-    troubles=(2, 3, 5, 8, 12),
+    fault_counts=(2, 3, 5, 8, 12),
     spread=(0.7, 1.5),
     workers=(1, 2, 2, 3),
     shards=(4, 5, 6, 8),
     steps=(2, 3, 5, 8),
-    wild=0.25,
+    unreliable=0.25,
     doubled=0.3,
     partitions=(1, 1, 2, 3),
     asks=0.1,
@@ -101,25 +101,25 @@ SUMS = Focus(
 SPEEDS = replace(
     SUMS,
     faults=(*("slow worker",) * 4, "kill worker", "stop worker", "join", "pin", "kill server", "switch"),
-    troubles=(2, 3, 5),
+    fault_counts=(2, 3, 5),
     lasting=0.1,
     workers=(2, 3),
     shards=(4, 6),
     steps=(16,),
     compute_s=(0.05, 0.3),
     snapshot_every_s=(4.0,),
-    wild=0.0,
+    unreliable=0.0,
     partitions=(1, 1, 2),
 )
 
 
 def focus_of(seed: int) -> Focus:
-    """Return what a seed is drawn from, unless a test chooses."""
+    """Return the default focus of a seed."""
     return {1: SUMS, 4: SUMS, 5: SPEEDS}.get(seed % 8, ALL)
 
 
 class Fault(NamedTuple):
-    """Something that happens at a time; `number` chooses the victim."""
+    """A fault at a given time. `number` selects the affected process."""
 
     at: float
     kind: str
@@ -134,21 +134,21 @@ class Scenario:
     jobs: tuple[Job, ...]
     workers: int
     faults: tuple[Fault, ...]
-    #: When everything is well again.
+    #: The time at which all faults have ended.
     calm_at: float
     latency_s: float
     compute_s: float
     disk_s: float
     chunk_bytes: int
-    wild: bool
-    #: Whether a worker that is started again has the name of the one before.
+    unreliable: bool
+    #: Whether a restarted worker keeps its name.
     keeps_names: bool
-    #: Servers.
+    #: The number of servers.
     partitions: int
 
     @property
     def describe(self) -> str:
-        """Say what it is about in one line."""
+        """Describe the scenario in one line."""
         jobs = ", ".join(
             f"{j.train.mode} (backup_workers {j.train.backup_workers}, staleness {j.train.staleness}, "
             f"max_delay {j.train.max_delay}), "
@@ -161,21 +161,22 @@ class Scenario:
             f"{jobs}; {self.partitions} servers, {self.workers} workers, "
             f"{len(self.faults)} faults until {self.calm_at:.1f} s, "
             f"latency {self.latency_s} s, computing {self.compute_s} s, disk {self.disk_s} s, "
-            f"chunks of {self.chunk_bytes} bytes{', wild network' if self.wild else ''}"
+            f"chunks of {self.chunk_bytes} bytes{', wild network' if self.unreliable else ''}"
         )
 
 
 def draw(rng: Random, focus: Focus = ALL) -> Scenario:
     """Return the scenario of a seed."""
-    wild = rng.random() < focus.wild
+    unreliable = rng.random() < focus.unreliable
     durability = rng.choice(focus.durabilities)
     partitions = rng.choice(LOGGED_PARTITIONS if durability == "log" else focus.partitions)
     jobs = tuple(
-        draw_job(rng, focus, number, durability, wild, partitions) for number in range(1, 2 + (rng.random() < 0.2))
+        draw_job(rng, focus, number, durability, unreliable, partitions)
+        for number in range(1, 2 + (rng.random() < 0.2))
     )
     workers = rng.choice(focus.workers)
     latency_s, compute_s = rng.choice((0.0005, 0.01, 0.1)), rng.choice(focus.compute_s)
-    # About as long as the jobs take undisturbed, or some times as long.
+    # Between one and a few times the duration of the jobs without faults.
     busy_s = sum((j.train.steps or 0) * (compute_s * j.data.shards / max(workers, 1) + 3 * latency_s) for j in jobs)
     calm_at = 8 * latency_s + 2 * compute_s + busy_s * rng.choice(focus.spread)
     faults = [
@@ -185,7 +186,7 @@ def draw(rng: Random, focus: Focus = ALL) -> Scenario:
             rng.randrange(1 << 16),
             calm_at * rng.expovariate(1 / focus.lasting),
         )
-        for _ in range(rng.choice(focus.troubles))
+        for _ in range(rng.choice(focus.fault_counts))
     ]
     return Scenario(
         jobs=jobs,
@@ -195,15 +196,15 @@ def draw(rng: Random, focus: Focus = ALL) -> Scenario:
         latency_s=latency_s,
         compute_s=compute_s,
         disk_s=rng.choice(focus.disk_s),
-        chunk_bytes=1 << 20 if wild or rng.random() < 0.6 else 256,
-        wild=wild,
+        chunk_bytes=1 << 20 if unreliable or rng.random() < 0.6 else 256,
+        unreliable=unreliable,
         keeps_names=rng.random() < 0.7,
         partitions=partitions,
     )
 
 
-def draw_job(rng: Random, focus: Focus, number: int, durability: str, wild: bool, partitions: int) -> Job:
-    """Return a job of which nothing is left to chance but its shape."""
+def draw_job(rng: Random, focus: Focus, number: int, durability: str, unreliable: bool, partitions: int) -> Job:
+    """Return a job with random settings and a deterministic model."""
     mode, shards, steps = rng.choice(focus.modes), rng.choice(focus.shards), rng.choice(focus.steps)
     train: dict[str, object] = {"mode": mode, "steps": steps, "dtype": "float64", "reduce": "sum"}
     if mode == "backup_workers":
@@ -213,7 +214,7 @@ def draw_job(rng: Random, focus: Focus, number: int, durability: str, wild: bool
     refuse_norm = 1e6 * (rng.random() < focus.asks)
     train["refuse_norm"] = refuse_norm if partitions == 1 else 0.0
     clip_norm = 1e6 * (rng.random() < focus.asks)
-    # Not drawn from `rng`, so that the worlds of older seeds stay as they were.
+    # Not drawn from `rng`, so that existing seeds keep their scenarios.
     aside = Random(f"{number} {train} {durability}")
     validates = aside.random() < focus.validates
     # Tables allow neither.
@@ -238,8 +239,8 @@ def draw_job(rng: Random, focus: Focus, number: int, durability: str, wild: bool
                 "snapshot_every_s": rng.choice(focus.snapshot_every_s),
                 "lease_s": rng.choice((1.0, 3.0, 10.0)),
                 "stuck_s": rng.choice((1.0, 60.0)),
-                # Where messages overtake each other, honest workers look like liars.
-                "max_bad_pushes": 1 << 30 if wild else 3,
+                # If messages are reordered, valid pushes can look invalid.
+                "max_bad_pushes": 1 << 30 if unreliable else 3,
             },
         }
     )

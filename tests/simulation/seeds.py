@@ -15,7 +15,7 @@ CHUNK = 50
 
 
 class Broken(NamedTuple):
-    """A seed that broke a promise."""
+    """A seed that violated a guarantee."""
 
     seed: int
     reason: str
@@ -25,10 +25,10 @@ class Broken(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """What some seeds have shown."""
+    """The results of some seeds."""
 
     broken: list[Broken]
-    #: How often they were in each of `SITUATIONS`.
+    #: How often they reached each of `SITUATIONS`.
     situations: Counter[str]
 
 

@@ -81,7 +81,7 @@ class Situations:
         self.counts["a worker has several processes"] += isinstance(event, ev.Joined) and event.processes > 1
 
     def look(self, number: int, jobs: JobManager | Follower) -> None:
-        """Look at a server after one of its events."""
+        """Observe a server after one of its events."""
         sessions = list(jobs.sessions.values())
         ended = [session for session in self._receiving.get(number, ()) if session not in sessions]
         self.counts["a stream ends in the middle of a sum"] += len(ended)

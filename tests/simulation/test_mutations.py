@@ -1,4 +1,4 @@
-"""The simulation finds what is wrong: every fault of a list that is put into the code."""
+"""The simulation finds every bug in the list of mutations."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ import pytest
 from tests.simulation.mutations import MUTATIONS, Mutation, mutated
 from tests.simulation.world import World
 
-#: Seeds within which a fault must be found; most show in more than a tenth of the worlds of their focus.
+#: A bug must be found within this many seeds. Most appear in more than a tenth of the runs of their focus.
 SEEDS = 100
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
-def test_a_fault_is_found(mutation: Mutation) -> None:
+def test_the_simulation_finds_each_mutation(mutation: Mutation) -> None:
     seed = _first_broken(mutation)
-    # The same world is whole without the fault.
+    # The same seed passes without the mutation.
     World(seed, focus=mutation.focus).run()
 
 
@@ -30,7 +30,7 @@ def _first_broken(mutation: Mutation) -> int:
     pytest.fail(f"{SEEDS} seeds find nothing wrong")
 
 
-def test_every_fault_has_its_place_in_the_code() -> None:
+def test_every_mutation_matches_the_source_code() -> None:
     for mutation in MUTATIONS:
         with mutated(mutation):
             pass

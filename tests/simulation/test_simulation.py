@@ -1,4 +1,4 @@
-"""Training under everything that can go wrong, from seeds; see `python -m simulation --help`."""
+"""Seeded simulations of training with every kind of fault. See `python -m simulation --help`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation.mutations import CALM_SUMS, PINS, SUM_SWITCHES, TORN_SUMS, WILD_SUMS
+from tests.simulation.mutations import FAULTLESS_SUMS, PINS, SUM_SWITCHES, SUMS_WITH_WORKER_FAULTS, UNRELIABLE_SUMS
 from tests.simulation.scenario import SPEEDS
 from tests.simulation.seeds import run_all
 from tests.simulation.situations import SITUATIONS
@@ -19,25 +19,28 @@ from tests.simulation.world import World
 #: `make simulate` runs more.
 SEEDS = 40
 
-#: With several workers and crashes, with log and switches, with a wild network, with several servers, and with sums.
-STORIES = (6, 46, 43, 26, 70, 1)
+#: These seeds cover several workers with crashes, a log with switches, an unreliable network, several servers, and
+#: sums.
+TRACED_SEEDS = (6, 46, 43, 26, 70, 1)
 
 
 @pytest.mark.timeout(600)
-def test_no_seed_breaks_a_promise() -> None:
+def test_no_seed_violates_a_guarantee() -> None:
     broken, _ = run_all(range(SEEDS), processes=os.cpu_count() or 1)
     assert not broken, "\n".join(map(str, broken))
 
 
 #: Where each of the rarer situations is likely.
 LIKELY_IN = {
-    "several sums come in one message": replace(CALM_SUMS, workers=(3,), partitions=(1,), together=1.0, has_rows=0.0),
+    "several sums come in one message": replace(
+        FAULTLESS_SUMS, workers=(3,), partitions=(1,), together=1.0, has_rows=0.0
+    ),
     "a sum is refused": SUM_SWITCHES,
-    "a sum is partly a duplicate": WILD_SUMS,
+    "a sum is partly a duplicate": UNRELIABLE_SUMS,
     "a stream ends in the middle of a sum": replace(
-        CALM_SUMS,
+        FAULTLESS_SUMS,
         faults=("kill worker",),
-        troubles=(20,),
+        fault_counts=(20,),
         compute_s=(0.005,),
         lasting=0.01,
         spread=(4.0,),
@@ -46,41 +49,41 @@ LIKELY_IN = {
         partitions=(1,),
         together=0.0,
     ),
-    "sums overlap on a follower": TORN_SUMS,
+    "sums overlap on a follower": SUMS_WITH_WORKER_FAULTS,
     "a switch takes a sum back": replace(
-        SUM_SWITCHES, troubles=(2,), spread=(1.0,), shards=(4,), workers=(2,), compute_s=(0.3,)
+        SUM_SWITCHES, fault_counts=(2,), spread=(1.0,), shards=(4,), workers=(2,), compute_s=(0.3,)
     ),
     "a pinned worker joins while a sum is on its way": replace(
-        PINS, troubles=(2,), steps=(8,), shards=(4,), compute_s=(0.3,), spread=(1.0,), has_rows=0.0
+        PINS, fault_counts=(2,), steps=(8,), shards=(4,), compute_s=(0.3,), spread=(1.0,), has_rows=0.0
     ),
     "shards move by speed": SPEEDS,
     "shards are taken over within a round": replace(
-        CALM_SUMS, faults=("slow worker",), troubles=(1,), compute_s=(0.3,)
+        FAULTLESS_SUMS, faults=("slow worker",), fault_counts=(1,), compute_s=(0.3,)
     ),
 }
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("situation", SITUATIONS)
-def test_the_simulation_reaches_and_survives(situation: str) -> None:
+def test_the_simulation_reaches_and_survives_each_situation(situation: str) -> None:
     for seed in range(100):
-        world = World(seed, focus=LIKELY_IN.get(situation, CALM_SUMS))
+        world = World(seed, focus=LIKELY_IN.get(situation, FAULTLESS_SUMS))
         world.run()
         if world.situations.counts[situation]:
             return
     pytest.fail(f"100 seeds never reach the situation: {situation}")
 
 
-def test_a_seed_tells_the_same_story_everywhere(tmp_path: Path) -> None:
-    tellers = [
+def test_a_seed_gives_the_same_trace_in_every_process(tmp_path: Path) -> None:
+    processes = [
         subprocess.Popen(
-            [sys.executable, "-m", "tests.simulation", "--seed", *map(str, STORIES)],
+            [sys.executable, "-m", "tests.simulation", "--seed", *map(str, TRACED_SEEDS)],
             cwd=directory,
             env={**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path)), "PYTHONHASHSEED": seed},
             stdout=subprocess.PIPE,
         )
         for directory, seed in ((Path.cwd(), "1"), (tmp_path, "2"))
     ]
-    one, other = (teller.communicate()[0] for teller in tellers)
-    assert one.count(b"\n") > 10 * len(STORIES)
+    one, other = (process.communicate()[0] for process in processes)
+    assert one.count(b"\n") > 10 * len(TRACED_SEEDS)
     assert one == other

@@ -1,4 +1,4 @@
-"""One simulated run: servers, workers and a client, what goes wrong with them, and the promises that must hold."""
+"""One simulated run: servers, workers and a client, their faults, and the guarantees that must hold."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ from tests.simulation.real import AHEAD_VERSIONS, surroundings
 from tests.simulation.scenario import Fault, Focus, Scenario, draw, focus_of
 from tests.simulation.situations import Situations
 
-#: Simulated seconds from the end of all faults in which every job must end: leases, keepalives and connection attempts
-#: run out one after the other, and then everything may have to be computed once more.
+#: Every job must end within this many simulated seconds after the last fault. Leases, keepalives and connection
+#: attempts expire one after another, and then everything may have to be recomputed.
 PATIENCE_S = 150.0
 
-#: More events than any run needs; beyond it something turns in circles.
+#: More events than any run needs. Exceeding it indicates a livelock.
 MAX_EVENTS = 20_000
 
 
@@ -64,17 +64,17 @@ class World:
         self.situations = Situations()
         s = self.scenario
         self.clock = Clock()
-        self.network = Network(self.clock, Random(seed + 1), s.latency_s, s.wild, self._focus.doubled)
+        self.network = Network(self.clock, Random(seed + 1), s.latency_s, s.unreliable, self._focus.doubled)
         count = s.partitions
         self.hosts = [
             Host(self, n, count, self._rng, lambda: self._rng.expovariate(1 / s.disk_s)) for n in range(count)
         ]
-        #: Where clients go: the server that decides.
+        #: The address of the coordinator, which clients use.
         self._first = self.hosts[0]
         self._addresses = tuple(host.name for host in self.hosts)
-        #: The connection of several servers that was looked at last.
+        #: Identifies the last observed connection between the coordinator and its followers.
         self._led = b""
-        #: How often they were connected.
+        #: How often the coordinator has connected to its followers.
         self._leads = 0
         self.oracles: dict[str, Oracle] = {}
         self._workers: dict[int, Process] = {}
@@ -85,25 +85,25 @@ class World:
         #: The shards that only one worker can read, with the number of its last process.
         self._pins: dict[int, int] = {}
         self._client = Process("client", self.clock, lambda: 0.0)
-        self._graves: list[Process] = []
-        #: Switch the policy as soon as a round is open; 0 for not.
+        self._dead_processes: list[Process] = []
+        #: If not 0, switch the policy as soon as a round is open.
         self._switch_in_round = 0
-        #: Workers that cannot compute; jobs in which one was sick may fail.
-        self._sick: set[int] = set()
-        self._sickened: set[str] = set()
-        #: Cut the power of these as soon as the client, or a worker by an acknowledgement, was promised something.
-        self._ambush: list[Host] = []
-        #: Nothing happens for which a worker could rightly be asked to compute the same again on the same stream.
-        self._is_orderly = not s.wild and not {f.kind for f in s.faults} & DISORDERLY
+        #: Workers whose next computation fails. The affected job may fail.
+        self._failing_workers: set[int] = set()
+        self._jobs_with_failures: set[str] = set()
+        #: These hosts lose power right after the next acknowledgement to the client or a worker.
+        self._power_cut_hosts: list[Host] = []
+        #: Whether no fault could justify assigning the same work twice on the same stream.
+        self._is_orderly = not s.unreliable and not {f.kind for f in s.faults} & DISORDERLY
         self._asked: set[tuple[object, ...]] = set()
-        #: Promises that were found broken.
+        #: The violations found so far.
         self.broken: list[str] = []
         self._calm = False
         self._finished = False
         self.events = 0
 
     def run(self) -> None:
-        """Controller to the end of all jobs.
+        """Run until all jobs have ended.
 
         Raises:
             Violation: if a promise is broken.
@@ -113,7 +113,7 @@ class World:
         store = type("ObservedStore", (_ObservedStore,), {"world": self})
         engine = self.situations.engine_class()
         with surroundings(self.clock, self.network, Random(self.seed + 2), s.chunk_bytes, store, engine):
-            # What a collection happens to find runs the ends of coroutines, at a time that no seed decides.
+            # Garbage collection finalizes coroutines at times that the seed does not determine.
             collects = gc.isenabled()
             gc.disable()
             try:
@@ -123,10 +123,10 @@ class World:
             finally:
                 if collects:
                     gc.enable()
-                hosts = [process for host in self.hosts for process in (*host.graves, host.process)]
-                for process in [*self._graves, *self._workers.values(), self._client, *hosts]:
+                hosts = [process for host in self.hosts for process in (*host.dead_processes, host.process)]
+                for process in [*self._dead_processes, *self._workers.values(), self._client, *hosts]:
                     if process is not None:
-                        process.bury()
+                        process.clean_up()
 
     def tell(self, text: str) -> None:
         """Write a line of the trace."""
@@ -143,8 +143,8 @@ class World:
             self._start_worker()
         self._by_client(self._drive())
         for fault in self.scenario.faults:
-            self.clock.at(start + fault.at, None, lambda fault=fault: self._strike(fault))
-        self.clock.at(start + self.scenario.calm_at, None, self._calm_down)
+            self.clock.at(start + fault.at, None, lambda fault=fault: self._inject(fault))
+        self.clock.at(start + self.scenario.calm_at, None, self._end_faults)
 
     def _go(self) -> None:
         # If the network delays some messages by a whole lease, workers keep losing their shards, and with them whole
@@ -171,11 +171,11 @@ class World:
 
     @property
     def _has_nothing_in_common(self) -> bool:
-        has_rotted = any(oracle.rotted for oracle in self.oracles.values())
-        return has_rotted and self._jobs is not None and "nothing was deleted" in self._jobs.waits_for
+        is_corrupted = any(oracle.corrupted for oracle in self.oracles.values())
+        return is_corrupted and self._jobs is not None and "nothing was deleted" in self._jobs.waits_for
 
     def _end(self) -> None:
-        """Let servers die once more: whoever was told of an end can rely on it."""
+        """Kill servers once more, to check that a reported end is durable."""
         if self._first.process is None:
             return
         job = self.scenario.jobs[-1]
@@ -225,11 +225,12 @@ class World:
         if host is self._first:
             for oracle in self.oracles.values():
                 oracle.server_died()
-        # What was acknowledged since cannot be had from an older snapshot that the log does not lead on from.
+        # With a log, acknowledged gradients could not be recovered from an older snapshot that the log does not
+        # continue.
         logs = any(job.server.durability == "log" for job in self.scenario.jobs)
-        if host.rots and not logs and host.flip_newest():
+        if host.corrupts_snapshot and not logs and host.flip_newest():
             for oracle in self.oracles.values():
-                oracle.disk_rotted()
+                oracle.disk_corrupted()
 
     def server_ended(self, host: Host) -> None:
         jobs = host.decides
@@ -240,11 +241,11 @@ class World:
 
     @property
     def _disk_failed(self) -> bool:
-        """Has a server said that it could not keep something?"""
+        """Return whether a server has reported a failed write."""
         return any(host.disk_failed_since_boot for host in self.hosts)
 
     def _check_start(self) -> None:
-        """What was acknowledged before is there, now that all servers are."""
+        """Once all servers are running, check that everything acknowledged was restored."""
         jobs = self._jobs
         assert jobs is not None
         run = jobs.run
@@ -256,12 +257,12 @@ class World:
         oracle = self.oracles[run.job_id]
         if list(self.oracles.values()).index(oracle) < list(self.oracles.values()).index(submitted[-1]):
             raise Violation(f"job {run.job_id} came back in place of a later one")
-        if run.job.train not in oracle.policies and not oracle.rotted:
+        if run.job.train not in oracle.policies and not oracle.corrupted:
             raise Violation(f"the policy is {run.job.train}, promised was one of {oracle.policies}")
         if run.lost is not None:
-            # It is over, and its parameters cannot be had: whoever submits the next job gives up the one before.
+            # The job has ended and its parameters are gone. That is allowed after the next job was submitted.
             is_last = oracle is list(self.oracles.values())[-1]
-            if not oracle.rotted and is_last and run.engine.phase != "failed":
+            if not oracle.corrupted and is_last and run.engine.phase != "failed":
                 raise Violation(f"what was promised to be kept is gone: {run.lost}")
         elif run.store is not None:
             oracle.started(run.store.version)
@@ -278,18 +279,18 @@ class World:
         return f" with job {run.job_id}, phase {engine.phase}, version {engine.version}, clocks {engine.clocks}"
 
     def _promise_when_written(self, oracle: Oracle, version: int) -> None:
-        """Hold the server to a version from when the disk operations ahead of the message are done."""
+        """Require a version to be durable once the disk operations before the message have finished."""
         server = self._first.process
         assert server is not None
 
         def promise() -> None:
             if server.alive:
                 oracle.promise_version(version)
-                self._spring()
+                self._cut_pending_power()
 
         if server.io_time <= self.clock.now:
             oracle.promise_version(version)
-        # Nobody is killed in the middle of saying it.
+        # A server that is killed before then has promised nothing.
         self.clock.at(max(server.io_time, self.clock.now), None, promise)
 
     def _number_of(self, context: Context) -> int:
@@ -315,7 +316,7 @@ class World:
                     self.tell(f"server asks worker {number} for {what}, term {assignment.term}")
 
     def acknowledgement_goes_out(self, message: bytes) -> None:
-        """Whoever is told that a gradient counts may rely on it, and on all that was in θ before it."""
+        """Require an acknowledged gradient to be durable, with everything that was applied before it."""
         c = decode_server_message(message)[0].acknowledged
         assert self._jobs is not None
         assert self._jobs.run is not None
@@ -337,7 +338,7 @@ class World:
         if isinstance(jobs, JobManager):
             self._look_at_lead(jobs)
             if not jobs.followers.is_open:
-                # The next run is being brought to where all can begin.
+                # The servers are still agreeing on where the next run begins.
                 return
         run = jobs.run
         if run is None or run.store is None:
@@ -345,13 +346,13 @@ class World:
         oracle = self.oracles[run.job_id]
         engine = run.engine
         part = oracle.parts[host.number]
-        # The coordinator's engine has decided on an update that it is about to order.
+        # The coordinator's engine has decided on an update, but has not sent the command yet.
         ahead = engine.version - run.store.version
         if not 0 <= ahead <= (isinstance(run, Controller) and bool(run.remotes)) or run.store.version != part.version:
             raise Violation(f"engine at {engine.version}, store at {run.store.version}, θ at {part.version}")
         if isinstance(jobs, Follower):
             first = self._jobs
-            # While it is being brought to where all can begin, the coordinator's run is still the one before.
+            # Until the servers agree on where to begin, the coordinator still has the previous run.
             is_led = isinstance(first, JobManager) and first.followers.is_open and first.cluster == jobs.cluster != b""
             if is_led and first is not None and first.run is not None and engine.version > first.run.engine.version:
                 raise Violation(f"{host.name} is at {engine.version}, nobody ordered that")
@@ -374,7 +375,7 @@ class World:
             self._check_start()
         run = jobs.run
         if run is not None:
-            # What was computed under one lease and is not whole everywhere; leases that ended are forgotten.
+            # Only current leases may have gradients that some servers lack. Ended leases must be forgotten.
             most = 2 * len(run.engine.shards)
             incomplete, where = len(run._arrivals._here), sum(map(len, run._arrivals._where.values()))
             if max(incomplete, where, len(run._arrivals._complete)) > most:
@@ -408,7 +409,7 @@ class World:
                 await work(lambda: self._addresses, worker_session, 1e9)
             except ParamserverError as error:
                 self.tell(f"worker {number} gives up: {error}")
-                if not self.scenario.wild:
+                if not self.scenario.unreliable:
                     process.errors.append(f"gives up: {error!r}")
             self.clock.at(self.clock.now, None, lambda: self._worker_exits(number))
 
@@ -440,9 +441,9 @@ class World:
             held = shape.flat(theta)
             versions = oracle.versions_of(held)
             await asyncio.sleep(self._rng.expovariate(1 / self.scenario.compute_s) * self._slow[number])
-            if number in self._sick:
-                self._sick.discard(number)
-                self._sickened.add(f"job {shape.number}")
+            if number in self._failing_workers:
+                self._failing_workers.discard(number)
+                self._jobs_with_failures.add(f"job {shape.number}")
                 raise ModelError("sick")
             if shape.flat(theta).tobytes() != held.tobytes():
                 raise Violation("θ changed under a worker's hands")
@@ -459,7 +460,7 @@ class World:
             try:
                 return await compute(*arguments)
             except Violation as violation:
-                # The worker would only report it as a failure and live on.
+                # The worker would only report it as a failure and keep running.
                 process.errors.append(repr(violation))
                 raise
 
@@ -469,18 +470,18 @@ class World:
         process = self._workers.pop(number)
         self.tell(f"worker {number} is gone")
         process.kill()
-        self._graves.append(process)
+        self._dead_processes.append(process)
 
     # The client.
 
     def _promised(self, what: str) -> None:
-        """The client was told something that it may rely on."""
+        """Handle an acknowledgement to the client."""
         self.tell(f"client: {what}")
-        self._spring()
+        self._cut_pending_power()
 
-    def _spring(self) -> None:
-        """Have the ambush, if there is one, fall on those that it waits for."""
-        hosts, self._ambush = self._ambush, []
+    def _cut_pending_power(self) -> None:
+        """Cut the power of the hosts that were waiting for an acknowledgement."""
+        hosts, self._power_cut_hosts = self._power_cut_hosts, []
         for host in hosts:
             host.kill(power=True)
             host.start_in(0.1)
@@ -499,7 +500,7 @@ class World:
                 self._promised(f"{job_id} is accepted")
                 if await self._watch(job_id, oracle):
                     break
-                # It was not to be kept, and the server died.
+                # The job was not durable, and the server died.
                 oracle.submitted = False
         self._finished = True
 
@@ -542,15 +543,15 @@ class World:
     def _check_end(self, status: Status, oracle: Oracle) -> None:
         self.tell(f"client: {status.job_id} is {status.state}: {status.reason}")
         if status.state == "failed":
-            # Where nothing of a job is kept, it is over with the first of several servers that is lost.
+            # Without durability, the job fails when any of several servers is lost.
             is_lost = not oracle.survives and self._leads > 1 and "nothing of the job is kept" in status.reason
-            if status.job_id not in self._sickened and not is_lost:
+            if status.job_id not in self._jobs_with_failures and not is_lost:
                 raise Violation(f"the job failed: {status.reason}")
             return
         if oracle.survives and not self._disk_failed:
             oracle.promise_end(status.state, status.version)
         run = self._jobs.run if self._jobs is not None else None
-        if run is not None and run.job_id == status.job_id and run.engine.ended and not oracle.rotted:
+        if run is not None and run.job_id == status.job_id and run.engine.ended and not oracle.corrupted:
             columns = run.history.columns()
             oracle.ended(status.state, columns["step"].tolist(), columns["loss"].tolist())
             if run.job.data.validation and status.state == "done":
@@ -560,7 +561,7 @@ class World:
         runs = [host.jobs.run for host in self.hosts if host.jobs is not None]
         stores = [each.store for each in runs if each is not None]
         if len(stores) < len(self.hosts) or not (oracle.survives or len(self.hosts) == 1):
-            # A server is down, or nobody waits for the last command.
+            # A server is down, or the job did not wait for the last command.
             return
         kept = [store.best.theta for store in stores if store is not None and store.best is not None]
         validations = [(each.version, each.loss) for each in run.history.validations]
@@ -623,7 +624,7 @@ class World:
         try:
             async for reply in self._call("SetPolicy", pb.SetPolicyRequest(**changes)):
                 told = Job.from_json(reply.job_json).train
-                if told not in oracle.policies and not oracle.rotted:
+                if told not in oracle.policies and not oracle.corrupted:
                     raise Violation(f"after a switch to {after} the server has {told}")
                 if oracle.survives and not self._disk_failed:
                     oracle.switched(after, self.clock.now)
@@ -631,9 +632,9 @@ class World:
         except grpc.aio.AioRpcError as error:
             self.tell(f"client: switch: {error.code().name}: {error.details()}")
 
-    # What goes wrong.
+    # The faults.
 
-    def _strike(self, fault: Fault) -> None:
+    def _inject(self, fault: Fault) -> None:
         now, workers = self.clock.now, sorted(self._workers)
         host = self.hosts[fault.number // 7 % len(self.hosts)]
         worker = workers[fault.number % len(workers)] if workers else 0
@@ -679,11 +680,11 @@ class World:
                 host.disk_fails = True
                 self.clock.at(now + fault.duration_s, None, lambda: setattr(host, "disk_fails", False))
             case "cut power after a promise":
-                self._ambush = self._victims(fault.number)
+                self._power_cut_hosts = self._victims(fault.number)
                 if fault.number % 2:
                     self._by_client(self._checkpoint())
             case "rot":
-                host.rots = True
+                host.corrupts_snapshot = True
             case "export":
                 self._by_client(self._export())
             case "checkpoint":
@@ -695,7 +696,7 @@ class World:
             case "stop job":
                 self._by_client(self._stop_job())
             case "sicken worker" if workers:
-                self._sick.add(worker)
+                self._failing_workers.add(worker)
 
     def _ends_of_a_cut(self, number: int) -> tuple[Process | None, Process | None]:
         """Choose two processes that talk to each other."""
@@ -712,15 +713,15 @@ class World:
         self.network.stopped(process)
         self.clock.at(self.clock.now + seconds, None, process.resume)
 
-    def _calm_down(self) -> None:
+    def _end_faults(self) -> None:
         self.tell("all is well from now on")
         self._calm = True
-        self._ambush = []
+        self._power_cut_hosts = []
         for host in self.hosts:
-            host.trap, host.disk_fails, host.rots = None, False, False
+            host.trap, host.disk_fails, host.corrupts_snapshot = None, False, False
         self.network.heal()
-        self.network.wild = False
-        for connection in list(self.network.connections) if self.scenario.wild else []:
+        self.network.unreliable = False
+        for connection in list(self.network.connections) if self.scenario.unreliable else []:
             connection.reset()
         for process in [*(host.process for host in self.hosts), *self._workers.values()]:
             if process is not None and process.stopped:
@@ -730,15 +731,15 @@ class World:
         for host in self.hosts:
             if host.process is None:
                 host.start()
-        self._sick.clear()
-        if self._sickened:
-            # One that failed gets no more work for its job.
+        self._failing_workers.clear()
+        if self._jobs_with_failures:
+            # A worker that has failed gets no more work from its job.
             self._start_worker()
         self._start_missing_workers()
 
 
 class _ObservedStore(Store):
-    """The real store, watched."""
+    """The real store, with checks."""
 
     world: World
 
@@ -774,7 +775,7 @@ class _ObservedStore(Store):
         norm = super().apply(version, step, gradients, squares, noise)
         jobs, gradients = self._host.jobs, [each for c in gradients for each in (c, *c.rest)]
         if jobs is None or jobs.run is None or jobs.run.store is not self:
-            # The log is being replayed, by a run that nobody works in yet.
+            # The log is being replayed by a run that has no workers yet.
             self._oracle.restored(self._host.number, version, self.theta)
             self._check_rows()
             return norm

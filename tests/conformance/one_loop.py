@@ -1,8 +1,8 @@
 """Servers and workers of one training in one event loop, on real sockets, real shared memory and real files.
 
-What is killed is killed by name: before the gradient of a given (shard, step) is computed. A server that is killed
-answers nobody any more, and what it still does to its files is not seen: another one starts at its address from a copy
-of its state directory. A worker that is killed drops its streams without a word, and another one starts in its place.
+A kill happens just before the gradient of a given (shard, step) is computed. A killed server stops answering, and its
+later writes are ignored: a new server starts at its address from a copy of its state directory. A killed worker drops
+its streams silently, and a new worker replaces it.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ from tests.processes.cluster import reserve_port
 #: Nothing in these tests takes this long unless it hangs.
 DEADLINE_S = 60.0
 
-#: Whatever is to happen before the gradient of a shard and step is computed.
+#: Called before the gradient of a shard and step is computed.
 Before = Callable[["OneLoop", int, int], Awaitable[None]]
 
 
 class Killed(BaseException):
-    """A worker that computes no more. Whatever else a model raises, the worker reports and lives on."""
+    """Ends a worker. For any other exception of a model, the worker reports it and keeps running."""
 
 
 class Outcome(NamedTuple):
@@ -68,13 +68,13 @@ class Outcome(NamedTuple):
 
 
 class Server:
-    """One server, over any number of lives."""
+    """One server, across any number of restarts."""
 
     def __init__(self, place: Place, folder: Path) -> None:
         self.place = place
         self._folder = folder
         self._lives = 0
-        #: Set by `OneLoop.train`, which reserves it for all lives.
+        #: Set by `OneLoop.train`, which reserves it across restarts.
         self.port = 0
         self._peers: list[str] = []
 
@@ -98,7 +98,7 @@ class Server:
         self._leading = asyncio.create_task(self.jobs.lead()) if isinstance(self.jobs, JobManager) else None
 
     async def kill(self) -> None:
-        """End without a word, and start again from what is on the disk at that moment."""
+        """Kill the server, and restart it from what is on the disk at that moment."""
         await self._server.stop(None)
         await self._written()
         before = self.state
@@ -108,7 +108,7 @@ class Server:
         await self.start(self._peers)
 
     async def _written(self) -> None:
-        """Wait for what is being written: files must not move while they are copied."""
+        """Wait for pending writes, because files must not change while they are copied."""
         if isinstance(self.jobs, Follower):
             await asyncio.get_running_loop().run_in_executor(self.jobs._thread, lambda: None)
             if self.jobs.run is not None and self.jobs.run.wal is not None:
@@ -133,11 +133,11 @@ class Server:
 
 
 class OneLoop:
-    """`partitions` servers that share θ, and workers that come back when they are killed."""
+    """`partitions` servers that share θ, and workers that are restarted when they are killed."""
 
     def __init__(self, folder: Path, transport: str, partitions: int, before: Before) -> None:
         self.servers = [Server(Place(n, partitions) if partitions > 1 else ALONE, folder) for n in range(partitions)]
-        #: What the job does not allow to share, travels.
+        #: With "auto", data that the job cannot put into shared memory is sent in messages.
         self._transport = "auto" if transport == "shm" else transport
         #: Whether each server shared memory with a worker, as seen when it computed.
         self.sharing: set[tuple[bool, ...]] = set()
