@@ -10,13 +10,17 @@ PROTO := protos/paramserver/v1
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-all oldest accounting simulate long machines compose kubernetes monitoring browser bench network memory clicks durability peers frameworks experiments chaos kills large-csv leaks soak check lint types proto check-proto clean
+.PHONY: help setup demo test test-all oldest accounting simulate long machines compose kubernetes monitoring browser windows bench network memory clicks durability peers frameworks experiments chaos kills large-csv leaks soak check lint types proto check-proto clean
 .PHONY: portable check-links workflow
 
-help: ## show the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
+# Targets marked with ### are those that a newcomer needs first.
+help:
+	@echo "To begin with:"
+	@awk -F':.* ### ' '/^[a-z-]+:.* ### /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@printf '\nFurther checks, measurements and tools:\n'
+	@awk -F':.* ## ' '/^[a-z-]+:.* ## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-setup: $(READY) ## create .venv with everything that demo and tests need
+setup: $(READY) ### create .venv with everything that demo and tests need
 
 # A .venv that is there keeps its interpreter: another one over it would make a mixture of both. Compiling all packages,
 # most of which are never imported, would double the time.
@@ -27,13 +31,13 @@ $(READY): pyproject.toml
 	$(BIN)/python -m pip install --quiet --no-compile --editable '.[all]' --group dev
 	touch $(READY)
 
-demo: $(READY) ## show what a parameter server does: 1 server and 4 workers as processes (under a minute)
+demo: $(READY) ### show what a parameter server does: 1 server and 4 workers as processes (under a minute)
 	$(BIN)/paramserver demo
 
 # Long tests stand next to each other, so whichever half is done first takes tests over from the other.
 PARALLEL := -n 2 --dist worksteal
 
-test: $(READY) ## run the whole test suite, on two cores
+test: $(READY) ### run the tests (five minutes on two cores)
 	$(BIN)/python -m pytest $(PARALLEL)
 
 portable: $(READY) ## the tests that also run on macOS and Windows
@@ -63,7 +67,7 @@ long: $(READY) ## the tests that take long: planted errors, every feature over e
 	$(BIN)/python -m pytest $(PARALLEL) -m long
 
 test-all: $(READY) ## `test` and `long` in one run
-	$(BIN)/python -m pytest $(PARALLEL) -m 'not (machines or compose or kubernetes or monitoring or browser)'
+	$(BIN)/python -m pytest $(PARALLEL) -m 'not (machines or compose or kubernetes or monitoring or browser or windows)'
 
 machines: $(READY) ## the same bits on 1 to 3 machines, with every codec and three kinds of kill (some minutes)
 	$(BIN)/python -m pytest -m machines tests/machines
@@ -78,6 +82,14 @@ kubernetes: $(READY) ## examples/kubernetes with evictions and mistakes; needs a
 
 monitoring: $(READY) ## the metrics and the alerts in a real Prometheus; needs prometheus and promtool (under a minute)
 	$(BIN)/python -m pytest -m monitoring tests/monitoring
+
+windows: .venv-windows/.ready ## smoke tests on Python for Windows; needs Wine, see docs/platforms.md (some minutes)
+	$(BIN)/mypy --platform win32 src
+	$(BIN)/python -m pytest -m windows tests/platforms
+
+.venv-windows/.ready: pyproject.toml tests/platforms/set_up_wine.sh | $(READY)
+	PYTHON=$(BIN)/python tests/platforms/set_up_wine.sh .venv-windows
+	touch .venv-windows/.ready
 
 browser: $(READY) ## the dashboard in a real browser, with five staged faults; needs Chromium (two minutes)
 	$(BIN)/python -m pytest -m browser tests/browser
@@ -143,7 +155,7 @@ soak: $(READY) ## SECONDS (an hour) of jobs with kill -9 of workers: flat memory
 leaks: $(READY) ## 200 kill -9 of workers that share memory: does anything stay behind?
 	$(BIN)/python -m benchmarks.soak --kills 200 --pause 0.3
 
-check: check-links lint types check-proto ## the links, lint, types and the stub check
+check: check-links lint types check-proto ### the links, lint, types and the stub check
 
 # Git for Windows checks out links as text files, and a tree that is committed from a copy of those keeps them.
 LINKS := v1 wire models server worker tabular frameworks client training lab
@@ -187,4 +199,4 @@ check-proto: .venv-proto/.ready ## fail if the committed stubs differ from the .
 	done && echo "stubs match the .proto"
 
 clean: ## remove what the other targets made
-	rm -rf $(VENV) .venv-oldest .venv-proto .venv-peers .venv-frameworks dist build runs .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) .venv-oldest .venv-proto .venv-peers .venv-frameworks .venv-windows dist build runs .mypy_cache .ruff_cache .pytest_cache .hypothesis

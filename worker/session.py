@@ -18,7 +18,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import to_enum, to_word
 from paramserver.wire.statistics.message_size import MAX_REASON, check_statistics
 from paramserver.wire.statistics.moments import Moments
-from paramserver.wire.transport.malloc import release_free_memory
+from paramserver.wire.system.linux.malloc import release_free_memory
 from paramserver.worker import user_warnings
 from paramserver.worker.compute import GradientComputation, without_exit
 from paramserver.worker.exchange.exchange import Exchange
@@ -301,11 +301,13 @@ class WorkerSession:
         self._exchange = None
         with self._keeping_fault():
             computation = self._current
-            declared = await self.runner.in_thread(lambda: computation.tables)
+            declared, platform = await self.runner.in_thread(lambda: (computation.tables, computation.platform))
             exchange = Exchange(self.servers, layout, computation.job, computation.methods, self.runner.has_children)
             if (tables := exchange.tables) != declared:
                 raise ModelError(f"the job has the tables {tables}, but the model on this worker declares {declared}")
             self._exchange = exchange
+        if self._exchange is not None:
+            await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(platform=platform)))
 
     async def _take_refusal(self, refusal: pb.Refusal) -> None:
         is_expected = refusal.code in (pb.Refusal.CODE_SUPERSEDED, pb.Refusal.CODE_STALE)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import getpass
 import math
-import os
 import socket
 import threading
 import time
@@ -31,15 +29,16 @@ from paramserver.server.storage.run_state import newest_snapshots
 from paramserver.server.storage.snapshot_transfer import chunks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub
-from paramserver.wire.errors import Busy, JobLost, NotReady, ProtocolError, RequestError, Unreachable
+from paramserver.wire.errors import Busy, JobLost, NotAllowed, NotReady, ProtocolError, RequestError, Unreachable
 from paramserver.wire.job.names import is_same_user
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import own_certificate
 from paramserver.wire.security.printable import make_printable, printable
+from paramserver.wire.system.linux.progress import limit_unsent
+from paramserver.wire.system.processes import user_name
 from paramserver.wire.tensors.embeddings import tables_from_proto
 from paramserver.wire.tensors.layout import Array, Layout, read_values
 from paramserver.wire.transport.address import Server, addresses_of, check_name, port_of
-from paramserver.wire.transport.progress import limit_unsent
 
 #: Pause between attempts to read the address of a server.
 _POLL_S = 0.1
@@ -437,7 +436,7 @@ class Client(AbstractContextManager["Client"]):
                         raise
                     raise JobLost(f"the server at {self.address} came back without job {job_id}") from None
                 except RequestError as error:
-                    if not job_id:
+                    if not job_id or isinstance(error, NotAllowed):
                         raise
                     # The server no longer accepts the key of this client. The job continues.
                     raise Unreachable(str(error)) from None
@@ -623,12 +622,7 @@ def new_job_id() -> str:
 
 def user_and_host() -> str:
     """Return the user's name and this machine, as in "alice@laptop", so that others see whose job a server runs."""
-    try:
-        name = getpass.getuser()
-    except (KeyError, OSError):
-        # Containers may run as a user without a name.
-        name = str(os.getuid())
-    return f"{name}@{socket.gethostname()}"
+    return f"{user_name()}@{socket.gethostname()}"
 
 
 def _wait_for_address(server: Server, timeout_s: float, check: Callable[[], None] | None) -> str:

@@ -21,6 +21,13 @@ def is_own_file(path: Path) -> bool:
     return path.stat().st_uid == os.geteuid()
 
 
+def is_own_folder(status: os.stat_result) -> bool:
+    """Return whether this user owns a folder. On Windows the status names no owner, so every folder counts."""
+    if sys.platform == "win32":
+        return True
+    return status.st_uid == os.geteuid()
+
+
 def key_exposure(path: Path, descriptor: int) -> str:
     """Return what other users can do with an open key file, and how to prevent it; empty if the file is safe."""
     if sys.platform == "win32":

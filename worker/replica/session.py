@@ -17,6 +17,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.moments import Moments
+from paramserver.wire.system.sockets import new_event_loop
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.transport.features import FEATURES, LOOP
 from paramserver.worker.compute import Gradient, GradientComputation
@@ -52,11 +53,12 @@ class ReplicaSession(WorkerSession):
     Args:
         job: the job that this process would submit. It takes part in no other.
         layout: the tensors of the vector.
+        platform: how the loop computes.
     """
 
-    def __init__(self, name: str, job: Job, layout: Layout, transport: str) -> None:
+    def __init__(self, name: str, job: Job, layout: Layout, platform: pb.Platform, transport: str) -> None:
         self.events: queue.SimpleQueue[Event] = queue.SimpleQueue()
-        identity, runner = Identity(name, features=(*FEATURES, LOOP)), _Runner(job, layout)
+        identity, runner = Identity(name, features=(*FEATURES, LOOP)), _Runner(job, layout, platform)
         super().__init__(identity, compute=self._hand_over, on_end=self.events.put, transport=transport, runner=runner)
         #: The round in which the loop is; None until it has a state. Only the loop's thread writes it.
         self.round: int | None = None
@@ -65,7 +67,7 @@ class ReplicaSession(WorkerSession):
 
     def start(self, locate: Callable[[], Sequence[str]], patience_s: float) -> None:
         """Connect in the background; the arguments are those of `reconnect.work`."""
-        self._task = asyncio.new_event_loop().create_task(work(locate, self, patience_s))
+        self._task = new_event_loop().create_task(work(locate, self, patience_s))
         self._thread.start()
 
     def stop(self) -> None:
@@ -112,22 +114,22 @@ class ReplicaSession(WorkerSession):
 
 
 class _Runner(Runner):
-    def __init__(self, job: Job, layout: Layout) -> None:
+    def __init__(self, job: Job, layout: Layout, platform: pb.Platform) -> None:
         super().__init__()
-        self._job, self._layout = job, layout
+        self._job, self._layout, self._platform = job, layout, platform
 
     def begin_job(self, job: Job, _access: Access) -> GradientComputation:
         if not job.is_loop or job.loop_name != self._job.loop_name:
             raise JobError("this process runs the training loop of another script")
-        return _NoComputation(job, self._layout)
+        return _NoComputation(job, self._layout, self._platform)
 
 
 class _NoComputation(GradientComputation):
     """Answers the questions at the start of a job. The model and the data belong to the loop."""
 
-    def __init__(self, job: Job, layout: Layout) -> None:
+    def __init__(self, job: Job, layout: Layout, platform: pb.Platform) -> None:
         super().__init__(job)
-        self._layout, self.tables = layout, {}
+        self._layout, self.tables, self.platform = layout, {}, platform
 
     def shard_stats(self, shard: int) -> tuple[pb.ShardStats, Moments | None]:
         return pb.ShardStats(shard=shard, rows=ROWS, features=1), None

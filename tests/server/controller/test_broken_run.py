@@ -97,7 +97,7 @@ def test_parameters_for_which_there_is_no_room_end_the_job(monkeypatch: pytest.M
     def refuse(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("paramserver.wire.transport.shared_memory.os.pwrite", refuse)
+    monkeypatch.setattr("os.pwrite", refuse)
     monkeypatch.setattr("paramserver.wire.transport.shared_memory.AVAILABLE", True)
     training = Training()
     assert training.run.engine.phase == "failed"
