@@ -11,6 +11,11 @@ from pathlib import Path
 import pytest
 
 from paramserver.client.cli.app import app
+from paramserver.client.cli.output import print_status
+from paramserver.client.connection.status import Status
+from paramserver.client.local.process import LocalProcess
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.schema import Job
 from paramserver.wire.system.streams import tolerate_any_encoding
 
 
@@ -62,6 +67,24 @@ def test_every_help_can_be_printed(monkeypatch: pytest.MonkeyPatch, encoding: st
 @pytest.mark.parametrize("module", ["paramserver.server", "paramserver.worker"])
 def test_servers_and_workers_spell_out_symbols_too(module: str) -> None:
     assert b"--theta" in output("ascii", module, "--θ", status=2)
+
+
+@pytest.mark.parametrize("encoding", ["ascii", "cp1252", "cp437"])
+def test_a_status_can_be_printed(monkeypatch: pytest.MonkeyPatch, encoding: str) -> None:
+    written = redirect(monkeypatch, encoding)
+    worker = pb.WorkerStatus(name="猫", state=pb.WORKER_STATE_READY, shards=[0, 1, 2])
+    job = Job.from_dict({"task": {"use": "mlp"}, "data": {"source": "a.csv"}})
+    print_status(
+        Status(pb.StatusResponse(job_id="j", job_json=job.to_json(), state=pb.JOB_STATE_TRAIN, workers=[worker]))
+    )
+    assert written.getvalue().count(b"\\u") == written.getvalue().count(b"\\u732b") > 0
+
+
+def test_the_log_of_a_local_process_is_utf8(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONIOENCODING", "cp1252")
+    member = LocalProcess("printer", tmp_path, "timeit", "-n1", "-r1", "print('é θ')")
+    assert member.process.wait() == 0
+    assert "  é θ\n" in member.exit_report()
 
 
 def test_training_predictions_and_errors_in_cp1252(tmp_path: Path) -> None:

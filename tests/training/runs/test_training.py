@@ -263,6 +263,8 @@ def test_the_show_kills_a_worker_and_still_reaches_the_closed_form(
     short = {"STEP_S": 0.05, "SLOW_STEP_S": 0.2, "SCENE_S": 1.2, "_SHORT_STEP_S": 0.003, "_KILL_AFTER_S": 0.3}
     for name, seconds in short.items():
         monkeypatch.setattr(show, name, seconds)
+    # The timelines have characters that not every console has.
+    sys.stdout.reconfigure(encoding="ascii")
     assert run_cli("demo", "--workers", "3") == 0
     rows = [line.split() for line in capsys.readouterr().out.splitlines()]
     assert [row[0] for row in rows if row[-1:] == ["killed"]] == ["worker-1"]
