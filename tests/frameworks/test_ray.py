@@ -14,21 +14,26 @@ ray = pytest.importorskip("ray", reason="needs Ray: make frameworks")
 from ray.cluster_utils import Cluster  # noqa: E402
 
 import paramserver as ps  # noqa: E402
+from tests.processes.gate import Gate  # noqa: E402
 
 pytestmark = [pytest.mark.filterwarnings("default"), pytest.mark.timeout(300)]
 
-#: Ray notices a lost node after one second instead of fifteen.
-HEALTH = {"health_check_initial_delay_ms": 500, "health_check_period_ms": 500, "health_check_failure_threshold": 2}
+#: Ray notices a lost node after one second instead of fifteen. The delay of the first check lets a node start.
+HEALTH = {"health_check_period_ms": 500, "health_check_failure_threshold": 2}
 
 #: The built-in name would choose another problem than the subclass below, see the recipes.
 FAST = "paramserver.tabular.models.linear:SoftmaxRegression"
 
 SLOW = """
+import os
 import time
+from pathlib import Path
 from paramserver.tabular.models.linear import SoftmaxRegression
+from tests.processes.gate import Gate
 
 class Slow(SoftmaxRegression):
     def loss_and_grad(self, params, batch):
+        Gate(Path(os.environ["GATE"])).wait(batch.place[2])
         time.sleep(0.01)
         return super().loss_and_grad(params, batch)
 """
@@ -70,7 +75,8 @@ def nodes(code: Path) -> Iterator[dict[str, Callable[[], None]]]:
                 node = cluster.add_node(node_ip_address=address, num_cpus=3, **small)
                 found[address] = partial(cluster.remove_node, node, allow_graceful=False)
             # A killed process leaves its temporary files.
-            runtime = {"working_dir": str(code), "env_vars": {"TMPDIR": folder}}
+            variables = {"TMPDIR": folder, "GATE": str(code), "PYTHONPATH": str(Path(__file__).parents[2])}
+            runtime = {"working_dir": str(code), "env_vars": variables}
             ray.init(address=cluster.address, runtime_env=runtime)
             yield found
         finally:
@@ -88,8 +94,10 @@ def test_ray_gets_the_bits_of_a_local_run_even_if_it_loses_nodes(
             left.pop(next(address for address in left if address != at))()
         elif len(left) == 1 and update.step >= 200:
             left.pop(at)()
+            Gate(code).open()
 
     calm, left = ps.train(job(FAST), workers=0), dict(nodes)
+    Gate(code).hold(399)
     with ps.RayCluster(workers=4, state=tmp_path / "state", server_per_machine=True) as cluster:
         with ps.Client(cluster) as client:
             assert len(client.status().workers) <= len(client.status().partitions) == 3

@@ -11,6 +11,7 @@ import grpc
 import numpy as np
 import pytest
 
+from paramserver.client.connection.client import Client
 from paramserver.client.connection.status import Status
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.features import PROTOCOL
@@ -581,16 +582,19 @@ def test_a_wrong_job_is_refused_at_submission_and_nothing_is_started(control: Co
     assert "task.options" in rejected(control, surrogate)
 
 
-def test_a_second_job_is_refused_while_one_runs_and_the_same_one_is_not(
+def test_a_second_job_waits_while_one_runs_and_the_same_one_is_not_added_again(
     control: Control, join: Callable[[str], RawWorker]
 ) -> None:
     join("raw")
     control.submit(job(), job_id="first")
     control.submit(job(), job_id="first")
-    with pytest.raises(grpc.RpcError) as caught:
-        control.submit(job(), job_id="second")
-    assert caught.value.code() is grpc.StatusCode.ALREADY_EXISTS
-    assert "first" in caught.value.details()
+    control.submit(job(), job_id="second")
+    with Client(control.address) as client:
+        states = [each.state for each in client.jobs()]
+        client.follow("second")
+        client.stop()
+    assert states[-2:] == ["statistics", "waiting"]
+    assert (states.count("waiting"), control.status().job_id) == (1, "first")
     with pytest.raises(grpc.RpcError) as caught:
         control.theta()
     assert caught.value.code() is grpc.StatusCode.NOT_FOUND
