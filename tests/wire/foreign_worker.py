@@ -1,8 +1,8 @@
 """A worker that was written with only the .proto and docs/wire-format.md.
 
-It imports nothing of paramserver, and no numpy: bytes, batches and sums are spelled out as the specification does.
-Usage: foreign_worker.py STUBS ADDRESS NAME TABLE, where STUBS holds what protoc made of the .proto and TABLE is a csv
-file with a header whose last column is the label. It does one job, and leaves when its standard input ends.
+It imports neither paramserver nor numpy: bytes, batches and sums follow the specification step by step. Usage:
+foreign_worker.py STUBS ADDRESS NAME TABLE, where STUBS holds the output of protoc for the .proto and TABLE is a csv
+file with a header whose last column is the label. It does one job, and exits when its standard input ends.
 """
 
 import csv

@@ -40,7 +40,7 @@ def everything() -> list[type[ParamserverError]]:
     return [e for e in vars(errors).values() if isinstance(e, type) and issubclass(e, ParamserverError)]
 
 
-def test_the_tree_in_the_docstring_is_the_tree() -> None:
+def test_the_tree_in_the_docstring_matches_the_error_classes() -> None:
     assert errors.__doc__ is not None
     drawn = [line for line in errors.__doc__.splitlines() if "──" in line]
     indents = {line.split("── ")[1].split()[0]: line.index("──") for line in drawn}
@@ -50,9 +50,7 @@ def test_the_tree_in_the_docstring_is_the_tree() -> None:
 
 
 @pytest.mark.parametrize(("kind", "code"), STATUS_CODES)
-def test_an_error_that_crosses_the_network_is_the_same_error_again(
-    kind: type[ParamserverError], code: grpc.StatusCode
-) -> None:
+def test_an_error_keeps_its_class_across_the_network(kind: type[ParamserverError], code: grpc.StatusCode) -> None:
     sent = kind("the reason")
     assert status_code(sent) is code
     received = from_rpc_error(Failed(code, str(sent)), "host:1")
@@ -60,7 +58,7 @@ def test_an_error_that_crosses_the_network_is_the_same_error_again(
     assert "the reason" in str(received)
 
 
-def test_every_error_crosses_as_itself_or_its_nearest_ancestor() -> None:
+def test_every_error_arrives_as_itself_or_its_nearest_ancestor() -> None:
     table = dict(STATUS_CODES)
     assert len(set(table.values())) == len(table), "or the way back would be ambiguous"
     for error in everything()[1:]:
@@ -73,26 +71,26 @@ def test_every_error_crosses_as_itself_or_its_nearest_ancestor() -> None:
 
 
 @pytest.mark.parametrize("code", [grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED])
-def test_no_answer_names_the_address(code: grpc.StatusCode) -> None:
+def test_the_error_for_an_unreachable_server_names_the_address(code: grpc.StatusCode) -> None:
     for details in ("refused", None):
         error = from_rpc_error(Failed(code, details), "host:1")
         assert type(error) is Unreachable
         assert str(error) == f"no server answers at host:1: {details or code.name}"
 
 
-def test_a_connection_that_breaks_because_of_changed_data_counts_as_broken() -> None:
+def test_corrupted_data_is_reported_as_a_broken_connection() -> None:
     details = "Stream removed (Unwrap failed (TSI_DATA_CORRUPTED))"
     assert isinstance(from_rpc_error(Failed(grpc.StatusCode.UNKNOWN, details), "host:1"), Unreachable)
 
 
-def test_a_status_that_we_never_send_is_still_our_error() -> None:
+def test_an_unexpected_status_code_still_becomes_our_error() -> None:
     error = from_rpc_error(Failed(grpc.StatusCode.UNIMPLEMENTED, "odd"), "host:1")
     assert type(error) is ParamserverError
     assert str(error) == "host:1: UNIMPLEMENTED: odd"
     assert type(from_rpc_error(Failed(grpc.StatusCode.NOT_FOUND, None), "host:1")) is NotReady
 
 
-def test_the_nearest_spelling_is_offered_only_if_it_is_near() -> None:
+def test_a_spelling_is_suggested_only_if_it_is_close() -> None:
     assert nearest("shard", ["shards", "source"]) == ", did you mean 'shards'?"
     assert nearest("zzz", ["shards", "source"]) == ""
     assert nearest("x", []) == ""

@@ -31,7 +31,7 @@ DEADLINE_S = 60.0
 def stubs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     pytest.importorskip("grpc_tools", reason="grpcio-tools compiles the .proto")
     out = tmp_path_factory.mktemp("stubs")
-    # In a process of its own: its descriptors must not meet ours, and its protoc writes to stderr as it likes.
+    # Run in a separate process, because its descriptors would clash with ours and protoc writes to stderr.
     command = [sys.executable, "-m", "grpc_tools.protoc", f"-I{PROTO.parent}", f"--python_out={out}"]
     subprocess.run([*command, f"--grpc_python_out={out}", PROTO.name], check=True, timeout=DEADLINE_S)
     subprocess.run([sys.executable, "-m", "paramserver.client.cli", "key", "--pem", str(out / "pem")], check=True)
@@ -40,7 +40,7 @@ def stubs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def table(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """203 rows, so that neither shards nor batches come out even."""
+    """203 rows, so that neither shards nor batches divide evenly."""
     path = tmp_path_factory.mktemp("data") / "table.csv"
     rng = np.random.default_rng(7)
     x = rng.normal(size=(203, 2)) * [1.0, 3.0] + [0.5, -2.0]
@@ -69,7 +69,7 @@ class Cluster:
 
     def foreign(self, name: str, stubs: Path, table: Path) -> subprocess.Popen[str]:
         script = Path(__file__).with_name("foreign_worker.py")
-        # -I: neither PYTHONPATH nor the working directory shows it our packages.
+        # With -I, it cannot find our packages through PYTHONPATH or the working directory.
         return self._start(name, ["-I", str(script), str(stubs), self.address, name, str(table)], "joined")
 
     def _start(self, name: str, arguments: list[str], ready: str) -> subprocess.Popen[str]:
@@ -166,20 +166,22 @@ def test_the_program_in_the_document_trains(cluster: Cluster, stubs: Path, table
         worker.communicate()
 
 
-def test_alone_it_reaches_the_least_squares_solution(cluster: Cluster, stubs: Path, table: Path) -> None:
+def test_a_foreign_worker_alone_reaches_the_least_squares_solution(cluster: Cluster, stubs: Path, table: Path) -> None:
     worker = cluster.foreign("foreign", stubs, table)
     job = linear_job(table, steps=200)
     job["data"]["batch_size"] = 0
     job["optimizer"]["learning_rate"] = 0.3
     theta, _ = cluster.train(job)
     np.testing.assert_allclose(flat(theta), least_squares(table), rtol=1e-9)
-    # Its last act is to check that it imported nothing of ours.
+    # Before it exits, it checks that it imported none of our modules.
     assert worker.communicate(timeout=DEADLINE_S)[0] == "JOB_STATE_DONE\n"
     assert worker.returncode == 0
 
 
 @pytest.mark.parametrize("batch_of", ["shard", "step"])
-def test_it_draws_the_batches_that_our_workers_draw(cluster: Cluster, stubs: Path, table: Path, batch_of: str) -> None:
+def test_a_foreign_worker_draws_the_same_batches_as_ours(
+    cluster: Cluster, stubs: Path, table: Path, batch_of: str
+) -> None:
     job = linear_job(table, steps=13)
     job["data"]["batch_of"] = batch_of
     cluster.ours("ours")
@@ -191,7 +193,9 @@ def test_it_draws_the_batches_that_our_workers_draw(cluster: Cluster, stubs: Pat
 
 
 @pytest.mark.parametrize("mode", ["async", "ssp"])
-def test_beside_ours_it_trains_without_rounds(cluster: Cluster, stubs: Path, table: Path, mode: str) -> None:
+def test_a_foreign_worker_trains_together_with_ours_without_rounds(
+    cluster: Cluster, stubs: Path, table: Path, mode: str
+) -> None:
     cluster.ours("ours")
     cluster.foreign("foreign", stubs, table)
     theta, status = cluster.train(linear_job(table, mode=mode, epochs=20))
@@ -199,7 +203,7 @@ def test_beside_ours_it_trains_without_rounds(cluster: Cluster, stubs: Path, tab
     np.testing.assert_allclose(flat(theta), least_squares(table), atol=0.05)
 
 
-def test_a_vector_of_many_chunks_goes_both_ways(cluster: Cluster, stubs: Path, table: Path) -> None:
+def test_a_vector_of_many_chunks_is_pulled_and_pushed(cluster: Cluster, stubs: Path, table: Path) -> None:
     cluster.foreign("foreign", stubs, table)
     size = 300_001
     theta, _ = cluster.train(

@@ -66,7 +66,7 @@ def defaults() -> dict[str, Any]:
 
 
 def rows_in_blocks() -> list[list[int]]:
-    """Return some rows of each shard of data that is large enough to be dealt in blocks."""
+    """Return some rows of each shard of data that is large enough to be sharded in blocks."""
     data = DataSection(source="any", shards=3)
     return [[int(row) for row in dealt_rows(data, 5, shard, 10_000)[::400]] for shard in range(3)]
 
@@ -103,7 +103,7 @@ def test_defaults_are_those_of_this_version(recorded: Any) -> None:
     assert defaults() == recorded["defaults"], ADVICE
 
 
-def test_large_data_is_dealt_as_in_this_version(recorded: Any) -> None:
+def test_large_data_is_sharded_as_in_this_version(recorded: Any) -> None:
     assert rows_in_blocks() == recorded["rows"], ADVICE
 
 

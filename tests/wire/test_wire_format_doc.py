@@ -1,4 +1,4 @@
-"""The bytes and batches that the pages on the wire format show are the real ones."""
+"""The bytes and batches in the wire format documents match the implementation."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from threadpoolctl import threadpool_info
 
 from paramserver.worker.blas_threads import single_threaded_blas
 
-#: Prints how many pages the first product has mapped that a process makes after getting ready for it.
+#: Prints how many pages the first matrix product maps after the process has prepared for it.
 FIRST_PRODUCT = """
 from resource import RUSAGE_SELF, getrusage
 import numpy as np
@@ -22,14 +22,14 @@ with single_threaded_blas():
 """
 
 
-def test_blas_has_one_thread_as_long_as_asked() -> None:
+def test_blas_uses_one_thread_while_the_limit_is_active() -> None:
     before = [library["num_threads"] for library in threadpool_info()]
     with single_threaded_blas():
         assert {library["num_threads"] for library in threadpool_info()} == {1}
     assert [library["num_threads"] for library in threadpool_info()] == before
 
 
-def test_two_trainings_in_a_program_leave_its_own_setting() -> None:
+def test_two_trainings_in_a_program_restore_its_thread_setting() -> None:
     def threads() -> list[int]:
         return [library["num_threads"] for library in threadpool_info()]
 
@@ -43,6 +43,6 @@ def test_two_trainings_in_a_program_leave_its_own_setting() -> None:
     assert threads() == before
 
 
-def test_the_buffer_of_products_is_mapped_before_the_first_gradient() -> None:
+def test_the_blas_buffer_is_mapped_before_the_first_gradient() -> None:
     pages = subprocess.run([sys.executable, "-c", FIRST_PRODUCT], check=True, capture_output=True, text=True).stdout
-    assert int(pages) < 20  # More than 400 without getting ready.
+    assert int(pages) < 20  # More than 400 without preparation.

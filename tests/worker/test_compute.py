@@ -81,11 +81,11 @@ def test_a_text_file_is_parsed_once(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert len(parsed) == 1
 
 
-def test_a_shard_that_went_to_another_worker_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_shard_that_moved_to_another_worker_is_freed(monkeypatch: pytest.MonkeyPatch) -> None:
     forgotten: list[int] = []
     monkeypatch.setattr(GradientComputation, "forget", lambda _self, shard: forgotten.append(shard))
     job = Job.from_dict({"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear", "shards": 3}})
-    # Shard 1 is a step ahead, as it may be with backup workers, and shard 2 comes no more.
+    # Shard 1 is a step ahead, as it may be with backup workers, and shard 2 is no longer assigned.
     followed(job, work((0, 1, 5), (2, 1, 5)), work((1, 1, 6)), work((0, 1, 6)))
     assert forgotten == []
     followed(job, work((0, 1, 5), (1, 1, 5), (2, 1, 5)), work((0, 1, 6), (1, 1, 6)), work((0, 1, 7), (1, 1, 7)))

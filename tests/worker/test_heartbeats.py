@@ -23,16 +23,16 @@ from tests.worker.script import followed, work
 JOB = Job.from_dict({"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear", "shards": 2}})
 
 
-def test_heartbeats_end_with_their_stream_if_their_pace_was_the_last_that_came() -> None:
+def test_heartbeats_end_with_their_stream_if_the_last_message_changed_their_interval() -> None:
     last = work((0, 1, 5))
     last.work.heartbeat_s = 50.0
-    # Which fails if anything goes on.
+    # This fails if any task is still running.
     followed(JOB, last)
 
 
-#: Set whenever the server has heard of a worker.
+#: Set whenever the server receives a heartbeat.
 HEARD = threading.Event()
-#: How often the user's code had to take long, by what it was.
+#: How often each part of the user's code had to wait for a heartbeat.
 WAITED: Counter[str] = Counter()
 
 
@@ -74,7 +74,7 @@ class Slow:
         return 1.0, {name: np.zeros_like(values) for name, values in params.items()}
 
 
-def test_heartbeats_go_on_whatever_reads_data_or_is_the_users_code(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heartbeats_continue_while_data_is_read_or_user_code_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     prepare = JobData.prepare
 
     def slow_prepare(*arguments: Any) -> None:
@@ -97,7 +97,7 @@ def test_heartbeats_go_on_whatever_reads_data_or_is_the_users_code(monkeypatch: 
     assert WAITED == {
         "the constructor": 1,
         "tables": 1,
-        # Of one row, to see how many features there are, and of the 7 ranges of rows in the two shards.
+        # One read of a row to count the features, and 7 reads for the row ranges of the two shards.
         "reading": 8,
         "preparing": 1,
         "init": 1,
@@ -106,7 +106,7 @@ def test_heartbeats_go_on_whatever_reads_data_or_is_the_users_code(monkeypatch: 
     }
 
 
-def test_data_for_a_loop_of_ones_own_is_read_beside_the_event_loop() -> None:
+def test_data_for_a_custom_loop_is_read_outside_the_event_loop() -> None:
     loops: list[object] = []
 
     class Reader:

@@ -10,7 +10,7 @@ from tests.in_process import at_once
 from tests.server.several_servers import DEADLINE_S, Servers
 
 
-def test_it_begins_anew_with_all_of_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_worker_reconnects_to_all_servers_when_it_loses_a_follower(monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
         async with asyncio.timeout(DEADLINE_S):
             servers = Servers(3)

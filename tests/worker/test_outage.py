@@ -58,7 +58,7 @@ def pass_time(monkeypatch: pytest.MonkeyPatch, outcomes: list[tuple[str, Busy | 
     monkeypatch.setattr(reconnect, "time", SimpleNamespace(monotonic=lambda: 10.0 * (count - len(outcomes))))
 
 
-def test_a_standing_worker_outlasts_an_hour_and_logs_three_lines(
+def test_a_worker_without_a_timeout_waits_over_an_hour_and_logs_three_lines(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     pass_time(monkeypatch, [("refused", None)] * 400)
@@ -71,7 +71,9 @@ def test_a_standing_worker_outlasts_an_hour_and_logs_three_lines(
     ]
 
 
-def test_a_standing_worker_gives_up_a_minute_after_its_name_was_first_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_worker_without_a_timeout_gives_up_a_minute_after_its_name_was_first_refused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     outcomes: list[tuple[str, Busy | None]] = [*[("refused", None)] * 20, *[("taken", Busy("taken"))] * 10]
     pass_time(monkeypatch, outcomes)
     session: Any = SimpleNamespace(joined=False)
@@ -83,7 +85,7 @@ def test_a_standing_worker_gives_up_a_minute_after_its_name_was_first_refused(mo
 @pytest.mark.parametrize(
     ("options", "patience_s"), [([], math.inf), (["--once"], 600), (["--once", "--connect-timeout", "5"], 5)]
 )
-def test_only_once_or_a_timeout_limits_the_wait(
+def test_only_the_once_and_timeout_options_limit_the_wait(
     monkeypatch: pytest.MonkeyPatch, options: list[str], patience_s: float
 ) -> None:
     given = []

@@ -26,14 +26,14 @@ def pushed(*messages: pb.TrainResponse) -> list[tuple[int, int, int]]:
     return [(push.shard, push.term, push.step) for push in together]
 
 
-def test_work_that_comes_twice_is_done_once() -> None:
+def test_a_duplicate_assignment_is_computed_once() -> None:
     both = (0, 1, 5), (1, 2, 5)
     assert pushed(work(*both), work(*both)) == [*both]
     assert pushed(work(*both), work((0, 1, 6), both[1])) == [*both, (0, 1, 6)], "only what is new is done"
     assert pushed(work(*both), refusal(0, 5, pb.Refusal.CODE_DUPLICATE), work(*both)) == [*both]
 
 
-def test_what_did_not_count_or_is_under_a_new_lease_is_done_again() -> None:
+def test_a_refused_step_or_one_under_a_new_lease_is_recomputed() -> None:
     name = (0, 1, 5)
     for code in (pb.Refusal.CODE_STALE, pb.Refusal.CODE_INVALID, pb.Refusal.CODE_FENCED):
         assert pushed(work(name), refusal(0, 5, code), work(name)) == [name, name]

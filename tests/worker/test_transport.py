@@ -69,7 +69,7 @@ def test_the_probe_of_another_server_with_the_same_process_id_is_no_proof() -> N
     assert proofs("auto", welcome(pb.SharedMemory(pid=os.getpid(), descriptor=other.descriptor))) == []
 
 
-def test_memory_that_is_seen_is_proved_unless_it_shall_not_be() -> None:
+def test_visible_shared_memory_is_used_unless_the_transport_is_stream() -> None:
     probe = SharedVector.create(PROBE_BYTES, np.dtype(np.uint8))
     probe.values[:] = np.arange(PROBE_BYTES)
     seen = welcome(pb.SharedMemory(pid=os.getpid(), descriptor=probe.descriptor))
@@ -85,13 +85,15 @@ def test_memory_that_is_seen_is_proved_unless_it_shall_not_be() -> None:
         (NOBODY, r"the server at there:50051 runs on another machine, in another container or as another user"),
     ],
 )
-def test_memory_that_is_not_seen_is_done_without_or_named(probe: pb.SharedMemory | None, reason: str) -> None:
+def test_without_shared_memory_auto_falls_back_and_shm_fails_with_the_reason(
+    probe: pb.SharedMemory | None, reason: str
+) -> None:
     assert proofs("auto", welcome(probe)) == []
     with pytest.raises(ProtocolError, match=f"transport shm is impossible: {reason}"):
         proofs("shm", welcome(probe))
 
 
-def test_a_server_that_sends_theta_all_the_same_is_named() -> None:
+def test_shm_fails_if_the_server_cannot_read_the_memory_of_the_worker() -> None:
     started = pb.TrainResponse(job=pb.JobStarted(job_id="j", job_json=JOB.to_json(), heartbeat_s=100.0))
     layout = pb.TrainResponse(layout=pb.Layout(tensors=[pb.Tensor(name="w", shape=[1])]))
     assert proofs("auto", started, layout) == []

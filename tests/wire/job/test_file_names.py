@@ -26,12 +26,12 @@ def test_backslashes_in_the_names_of_files_become_slashes() -> None:
 
 
 @pytest.mark.parametrize(("key", "name"), [("label", r"in\out"), ("source", r"/a\b.csv"), ("source", r"s3://a/b\c")])
-def test_a_backslash_stays_where_it_separates_no_folders(key: str, name: str) -> None:
+def test_a_backslash_that_separates_no_folders_is_kept(key: str, name: str) -> None:
     job = Job.from_dict({"task": {"use": "mlp"}, "data": {"source": "a.csv", key: name}})
     assert getattr(job.data, key) == name
 
 
-def test_the_colon_of_a_drive_names_no_code_and_no_url() -> None:
+def test_the_colon_of_a_drive_is_not_mistaken_for_code_or_a_url() -> None:
     assert all(map(is_own, [r"C:\x\net.py:Net", "c:/net.py:Net", "m:Net"]))
     assert not any(map(is_own, [r"C:\data.csv", "c:/data.csv"]))
     assert is_url("s3://bucket/a.csv")

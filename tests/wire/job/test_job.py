@@ -14,7 +14,7 @@ from paramserver.wire.errors import JobError
 from paramserver.wire.job import schema_errors as job_faults
 from paramserver.wire.job.schema import Job
 
-LEAST = {"task": {"use": "linear_regression"}, "data": {"source": "train.csv"}}
+MINIMAL = {"task": {"use": "linear_regression"}, "data": {"source": "train.csv"}}
 
 TOML = """
 [task]
@@ -51,7 +51,7 @@ lease_s = 5
 
 
 def test_every_key_but_two_has_its_documented_default() -> None:
-    job = Job.from_dict(LEAST)
+    job = Job.from_dict(MINIMAL)
     assert (job.data.shards, job.data.batch_size, job.data.standardize) == (4, 256, False)
     assert (job.train.mode, job.train.staleness, job.train.reduce) == ("sync", 3, "mean")
     assert (job.train.seed, job.train.dtype, job.train.epochs) == (0, "float32", None)
@@ -60,7 +60,7 @@ def test_every_key_but_two_has_its_documented_default() -> None:
     assert job.server.partitions == 1
 
 
-def test_toml_and_json_say_the_same(tmp_path: Path) -> None:
+def test_toml_and_json_give_the_same_job(tmp_path: Path) -> None:
     path = tmp_path / "job.toml"
     path.write_text(TOML, encoding="utf-8")
     job = Job.from_toml(path)
@@ -71,8 +71,8 @@ def test_toml_and_json_say_the_same(tmp_path: Path) -> None:
 
 
 def test_a_default_never_changes_since_it_is_not_sent() -> None:
-    """A process of another version would train with the other value, without a word: add a new key instead."""
-    found = Job.from_dict(LEAST | {"privacy": {"noise": 1.0}}).model_dump(mode="json", exclude={"task", "versions"})
+    """A process of another version would silently train with the other value. Add a new key instead."""
+    found = Job.from_dict(MINIMAL | {"privacy": {"noise": 1.0}}).model_dump(mode="json", exclude={"task", "versions"})
     known = json.loads(Path(__file__).with_name("job_defaults.json").read_text(encoding="utf-8"))
     for section, defaults in known.items():
         assert defaults == {key: found[section][key] for key in defaults}
@@ -82,8 +82,8 @@ def test_a_default_never_changes_since_it_is_not_sent() -> None:
 
 
 def test_only_keys_that_differ_from_their_defaults_are_sent() -> None:
-    job = Job.from_dict(LEAST | {"train": {"mode": "async", "seed": 0}, "stop": {}})
-    assert json.loads(job.to_json()) == LEAST | {"train": {"mode": "async"}}
+    job = Job.from_dict(MINIMAL | {"train": {"mode": "async", "seed": 0}, "stop": {}})
+    assert json.loads(job.to_json()) == MINIMAL | {"train": {"mode": "async"}}
 
 
 #: Path of a key, its wrong value, and what the message must say.
@@ -137,8 +137,10 @@ WRONG: list[tuple[str, Any, list[str]]] = [
 
 
 @pytest.mark.parametrize(("path", "value", "said"), WRONG, ids=[f"{path}={value!r:.20}" for path, value, _ in WRONG])
-def test_a_wrong_key_is_named_with_what_was_found_and_what_is_allowed(path: str, value: Any, said: list[str]) -> None:
-    tables: dict[str, Any] = json.loads(json.dumps(LEAST))
+def test_an_invalid_key_is_reported_with_its_value_and_the_allowed_values(
+    path: str, value: Any, said: list[str]
+) -> None:
+    tables: dict[str, Any] = json.loads(json.dumps(MINIMAL))
     *table, key = path.split(".")
     (tables.setdefault(table[0], {}) if table else tables)[key] = value
     with pytest.raises(JobError) as caught:
@@ -147,7 +149,7 @@ def test_a_wrong_key_is_named_with_what_was_found_and_what_is_allowed(path: str,
         assert part in str(caught.value)
 
 
-def test_all_that_is_wrong_is_said_at_once() -> None:
+def test_all_errors_of_a_job_are_reported_at_once() -> None:
     with pytest.raises(JobError) as caught:
         Job.from_dict({"task": {}, "train": {"mode": "x", "sed": 1}})
     lines = str(caught.value).splitlines()
@@ -162,9 +164,9 @@ def test_all_that_is_wrong_is_said_at_once() -> None:
     ]
 
 
-def test_of_many_faults_the_first_ten_are_explained() -> None:
+def test_only_the_first_ten_errors_are_explained() -> None:
     with pytest.raises(JobError) as caught:
-        Job.from_dict(LEAST | {f"lerning{n}": 1 for n in range(500)})
+        Job.from_dict(MINIMAL | {f"lerning{n}": 1 for n in range(500)})
     lines = str(caught.value).splitlines()
     assert ["'lerning0'" in lines[0], "'lerning9'" in lines[9]] == [True, True]
     assert lines[10:] == ["job: 490 more keys or values are wrong"]
@@ -184,7 +186,7 @@ HUGE: list[dict[str, Any]] = [
 
 
 @pytest.mark.parametrize("tables", HUGE, ids=range(len(HUGE)))
-def test_a_huge_fault_gets_a_short_answer_for_little_work(tables: dict[str, Any], monkeypatch: Any) -> None:
+def test_a_huge_invalid_value_gets_a_short_error_at_little_cost(tables: dict[str, Any], monkeypatch: Any) -> None:
     explained = []
 
     def count(detail: Any, job: Any) -> str:
@@ -194,7 +196,7 @@ def test_a_huge_fault_gets_a_short_answer_for_little_work(tables: dict[str, Any]
     explain = job_faults.explain
     monkeypatch.setattr(job_faults, "explain", count)
     with pytest.raises(JobError) as caught:
-        Job.from_json(json.dumps(LEAST | tables))
+        Job.from_json(json.dumps(MINIMAL | tables))
     assert len(str(caught.value)) < 5_000
     assert len(explained) <= 10
 
@@ -203,15 +205,15 @@ def test_options_are_nested_only_as_deep_as_a_job_can_be_sent() -> None:
     def nested(depth: int) -> dict[str, Any]:
         return {"task": {"use": "m", "options": {"a": json.loads("[" * depth + "]" * depth)}}}
 
-    job = Job.from_dict(LEAST | nested(250))
+    job = Job.from_dict(MINIMAL | nested(250))
     assert Job.from_json(job.to_json()) == job
     with pytest.raises(JobError, match=r"task.options: .* more than 250 levels deep"):
-        Job.from_dict(LEAST | nested(300))
+        Job.from_dict(MINIMAL | nested(300))
 
 
 def test_epochs_and_steps_together_are_refused() -> None:
     with pytest.raises(JobError, match=r"train: epochs = 2.0 and steps = 5 are both set; give one of them"):
-        Job.from_dict(LEAST | {"train": {"epochs": 2, "steps": 5}})
+        Job.from_dict(MINIMAL | {"train": {"epochs": 2, "steps": 5}})
 
 
 @pytest.mark.parametrize(
@@ -225,20 +227,20 @@ def test_epochs_and_steps_together_are_refused() -> None:
         ("null", "a JSON object is expected, found NoneType"),
     ],
 )
-def test_what_is_no_json_object_is_refused(text: str, said: str) -> None:
+def test_json_that_is_not_an_object_is_refused(text: str, said: str) -> None:
     with pytest.raises(JobError, match=said):
         Job.from_json(text)
 
 
 def test_a_default_of_the_format_that_conflicts_with_a_key_is_a_job_error() -> None:
     with pytest.raises(JobError, match=r"data\.batch_of = 'shard' cannot be combined with privacy"):
-        Job.from_json(json.dumps(LEAST | {"privacy": {"clip": 1.0, "noise": 1.0, "delta": 1e-5}}))
+        Job.from_json(json.dumps(MINIMAL | {"privacy": {"clip": 1.0, "noise": 1.0, "delta": 1e-5}}))
 
 
 @pytest.mark.parametrize(
     ("content", "said"), [(b"[task\n", "not valid TOML"), (b"\xff\xfe", "cannot be read"), (None, "no such job file")]
 )
-def test_what_is_no_job_file_is_refused_by_its_path(tmp_path: Path, content: bytes | None, said: str) -> None:
+def test_an_invalid_job_file_is_refused_with_its_path(tmp_path: Path, content: bytes | None, said: str) -> None:
     path = tmp_path / "job.toml"
     if content is not None:
         path.write_bytes(content)
@@ -251,7 +253,7 @@ def test_what_is_no_job_file_is_refused_by_its_path(tmp_path: Path, content: byt
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_job_file_of_a_windows_editor_is_read(tmp_path: Path, encoding: str) -> None:
+def test_a_job_file_from_a_windows_editor_is_read(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "job.toml"
     path.write_bytes('[task]\r\nuse = "linear_regression"\r\n[data]\r\nsource = "größe.csv"\r\n'.encode(encoding))
     assert Job.from_toml(path).data.source == "größe.csv"

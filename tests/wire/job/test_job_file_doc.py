@@ -95,7 +95,7 @@ def literal(value: object) -> str:
 
 
 @pytest.mark.parametrize("section", sections())
-def test_a_table_tells_what_the_model_takes(section: str) -> None:
+def test_each_documented_section_matches_the_schema(section: str) -> None:
     assert documented(section) == real(sections()[section])
 
 

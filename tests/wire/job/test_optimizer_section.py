@@ -1,4 +1,4 @@
-"""The `[optimizer]` table: what each optimizer takes, and what is refused."""
+"""The `[optimizer]` table: the options that each optimizer accepts and refuses."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ def test_every_optimizer_has_its_options_listed() -> None:
 
 
 @pytest.mark.parametrize("name", OPTIMIZER_OPTIONS)
-def test_every_optimizer_has_defaults_that_cross_the_wire(name: str) -> None:
+def test_the_defaults_of_every_optimizer_survive_serialization(name: str) -> None:
     data = {"source": "d", "batch_size": 0}
     job = Job.from_dict({"task": {"use": "t"}, "data": data, "optimizer": {"name": name}})
     assert Job.from_json(job.to_json()) == job
 
 
-def test_an_option_of_another_optimizer_is_refused_with_what_is_taken() -> None:
+def test_an_option_of_another_optimizer_is_refused_with_the_valid_options() -> None:
     message = refusal(name="adam", momentum=0.9)
     assert "momentum = 0.9" in message
     assert "adam, which takes beta1, beta2, epsilon, weight_decay" in message
@@ -54,7 +54,7 @@ def test_an_option_of_another_optimizer_is_refused_with_what_is_taken() -> None:
         ({"name": "rmsprop", "rho": 1.0}, "rho"),
     ],
 )
-def test_what_cannot_work_is_refused_by_name(options: dict[str, Any], named: str) -> None:
+def test_invalid_optimizer_options_are_refused_by_name(options: dict[str, Any], named: str) -> None:
     assert named in refusal(**options)
 
 
@@ -80,7 +80,7 @@ def test_what_cannot_work_is_refused_by_name(options: dict[str, Any], named: str
         ("optimizer", "groups", [{"tensors": ["b"], "learning_rate": 1.0}]),
     ],
 )
-def test_a_search_refuses_what_hides_the_loss_of_all_rows(section: str, key: str, value: Any) -> None:
+def test_lbfgs_refuses_options_that_prevent_an_exact_full_batch_loss(section: str, key: str, value: Any) -> None:
     tables: dict[str, dict[str, Any]] = {
         "task": {"use": "t"},
         "data": {"source": "d", "batch_size": 0},

@@ -1,4 +1,4 @@
-"""States and causes are enums in the protocol, and words in Python."""
+"""States and causes are enums in the protocol, and strings in Python."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from paramserver.wire.job import states
 
 
 @pytest.mark.parametrize("name", ["JobState", "Cause", "FailureKind", "WorkerState", "WorkerActivity"])
-def test_every_value_of_an_enum_has_its_word(name: str) -> None:
+def test_every_enum_value_has_a_string(name: str) -> None:
     enum, words = getattr(pb, name), {"", *get_args(getattr(states, name))}
     assert {states.to_word(enum, value) for value in enum.values()} == words
     assert {states.to_word(enum, states.to_enum(enum, word)) for word in words} == words
     assert states.to_word(enum, 99) == ""
 
 
-def test_a_status_has_words_also_after_pickling() -> None:
+def test_a_status_keeps_its_strings_after_pickling() -> None:
     message = pb.StatusResponse(state=pb.JOB_STATE_TRAIN, workers=[pb.WorkerStatus(state=pb.WORKER_STATE_STUCK)])
     status = pickle.loads(pickle.dumps(Status(message)))
     assert (status.state, status.cause, status.workers[0].state) == ("train", "", "stuck")

@@ -1,4 +1,4 @@
-"""The `[wire]` table: what each codec takes, and what is refused."""
+"""The `[wire]` table: the options that each codec accepts and refuses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def job(wire: dict[str, Any], **tables: Any) -> Job:
     return Job.from_dict({"task": {"use": "t"}, "data": {"source": "d"}, "wire": wire, **tables})
 
 
-def test_every_codec_crosses_the_wire() -> None:
+def test_the_settings_of_every_codec_survive_serialization() -> None:
     pushes = WireSection.model_fields["push"].annotation.__args__  # type: ignore[union-attr]
     for push in pushes:
         found = job({"push": push, "pull": "bf16"})
@@ -35,7 +35,7 @@ def test_every_codec_crosses_the_wire() -> None:
         ({"push": "topk"}, {}, "copy examples/methods/top_k.py to your folder and set wire.push = 'top_k.py:TopK'"),
     ],
 )
-def test_what_does_not_fit_is_refused(wire: dict[str, Any], tables: dict[str, Any], said: str) -> None:
+def test_invalid_codec_options_are_refused(wire: dict[str, Any], tables: dict[str, Any], said: str) -> None:
     with pytest.raises(JobError) as caught:
         job(wire, **tables)
     assert said in str(caught.value)
@@ -50,5 +50,5 @@ def test_the_last_step_of_a_window_is_exact() -> None:
     ("push", "pull", "elements"),
     [("full", "full", 256), ("bf16", "full", 256), ("full", "fp16", 256), ("int8", "bf16", 256), ("bf16", "fp16", 512)],
 )
-def test_a_chunk_of_halves_both_ways_has_twice_the_values(push: str, pull: str, elements: int) -> None:
+def test_a_chunk_holds_twice_the_values_if_push_and_pull_use_16_bits(push: str, pull: str, elements: int) -> None:
     assert chunk_elements(job({"push": push, "pull": pull}), 1024) == elements

@@ -1,4 +1,4 @@
-"""Text of others on terminals and in logs: shown, and not obeyed."""
+"""Control characters in untrusted text are escaped on terminals and in logs."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_the_error_of_a_model_keeps_its_lines() -> None:
     assert status.reason == "shapes differ:\n(2,)\\x1b"
 
 
-def test_nobody_can_forge_a_line_of_the_log() -> None:
+def test_untrusted_text_cannot_forge_a_log_line() -> None:
     program = (
         "import logging, sys; from paramserver.wire.system.logs import log_to_stderr; log_to_stderr()\n"
         "logging.info('job %s', sys.argv[1])\n"

@@ -1,4 +1,4 @@
-"""One key: where it lies, who can read it, and whom its certificates convince."""
+"""The shared key: where it is stored, who can read it, and who accepts its certificates."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def test_a_key_file_that_is_open_to_others_is_refused_but_not_a_mounted_secret(
             security.own_key()
 
 
-def test_an_old_key_is_kept_for_a_week_and_still_vouches_for_what_it_signed(home: Path) -> None:
+def test_an_old_key_is_kept_for_a_week_and_its_signatures_stay_valid(home: Path) -> None:
     assert security.change_key() is None
     first, signature = security.own_key(), security.sign("mine")
     until = security.change_key()
@@ -150,7 +150,7 @@ def test_an_old_key_is_kept_for_a_week_and_still_vouches_for_what_it_signed(home
 
 
 @pytest.mark.usefixtures("home")
-def test_the_processes_of_a_run_accept_only_its_key_and_sign_with_the_users(
+def test_the_processes_of_a_run_accept_only_its_key_and_sign_with_the_key_of_the_user(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     security.ensure_key()
@@ -168,7 +168,7 @@ OLD, NEW, THIRD = (security._decode(security.new_key(), "") for _ in range(3))
 SOON, PAST = datetime.now(UTC) + timedelta(days=1), datetime.now(UTC) - timedelta(days=1)
 
 
-def test_while_a_key_is_changed_nobody_is_locked_out(tmp_path: Path) -> None:
+def test_key_rotation_locks_out_no_process(tmp_path: Path) -> None:
     old, new = certificate_for(OLD), certificate_for(NEW)
     both = certificate_for(NEW, (Key(OLD, SOON),))
     later = certificate_for(THIRD, (Key(NEW, SOON), Key(OLD, SOON)))
@@ -179,8 +179,8 @@ def test_while_a_key_is_changed_nobody_is_locked_out(tmp_path: Path) -> None:
     assert not _meet(tmp_path, old, certificate_for(NEW, (Key(OLD, PAST),))), "its time is over"
 
 
-def test_a_run_does_not_get_the_trust_of_the_users_old_key(tmp_path: Path) -> None:
-    """What a process shows in a handshake must not let the others sign certificates for third parties."""
+def test_a_run_key_cannot_impersonate_the_old_key_of_the_user(tmp_path: Path) -> None:
+    """The certificates that a process sends in a handshake must not let its peers sign for third parties."""
     old, run = certificate_for(OLD), certificate_for(THIRD)
     shown = certificate_for(NEW, (Key(OLD, SOON), Key(THIRD, FOREVER))).certificate
     authorities = shown[shown.index(b"-----END") :].partition(b"\n")[2]
@@ -189,13 +189,13 @@ def test_a_run_does_not_get_the_trust_of_the_users_old_key(tmp_path: Path) -> No
     assert not _meet(tmp_path, old, forged)
 
 
-def test_a_certificate_for_tools_is_no_server(tmp_path: Path) -> None:
+def test_a_certificate_for_tools_cannot_be_used_by_a_server(tmp_path: Path) -> None:
     ours, tool = certificate_for(OLD), certificate_for(OLD, only_as_client=True)
     assert _shakes_hands(tmp_path, server=ours, client=tool)
     assert not _shakes_hands(tmp_path, server=tool, client=ours)
 
 
-def test_certificates_convince_those_who_have_the_key_and_nobody_else(tmp_path: Path) -> None:
+def test_certificates_are_accepted_only_by_holders_of_the_key(tmp_path: Path) -> None:
     certificate_for.cache_clear()
     mine = certificate_for(OLD)
     certificate_for.cache_clear()

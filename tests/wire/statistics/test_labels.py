@@ -36,11 +36,11 @@ def test_whole_numbers_can_be_classes(y: Any, labels: list[int]) -> None:
         assert class_numbers(y, labels).tolist() == np.unique(y, return_inverse=True)[1].tolist()
 
 
-def test_a_label_that_is_none_of_the_classes_has_no_number() -> None:
+def test_an_unknown_label_has_no_class_number() -> None:
     assert class_numbers(np.array([0, 1, 2, 3, 4, 2.5]), [1, 3]).tolist() == [-1, 0, -1, 1, -1, -1]
 
 
-def test_too_many_classes_together_are_none() -> None:
+def test_too_many_combined_classes_give_no_classes() -> None:
     assert len(combined([range(65536)])) == 65536
     assert not combined([range(65536), range(-1, 5)])
 
@@ -70,5 +70,5 @@ def test_types_decide_whether_labels_are_classes_or_values(stats: dict[str, Any]
         (["bool"] * 2, "bool"),
     ],
 )
-def test_parts_of_the_data_have_one_type_of_labels(types: list[str], common: str) -> None:
+def test_the_label_types_of_all_parts_combine_to_one_type(types: list[str], common: str) -> None:
     assert common_type(types) == common

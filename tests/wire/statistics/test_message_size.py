@@ -1,4 +1,4 @@
-"""What is too large to be sent says so before it ends the connection."""
+"""An oversized message is reported before it can break the connection."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ def test_statistics_that_are_too_large_name_the_largest_part(kind: type[pb.Shard
     )
 
 
-def test_means_and_class_names_count_too() -> None:
+def test_means_and_class_names_count_towards_the_size_limit() -> None:
     with pytest.raises(DataError, match=r"means and deviations of the features take 22.9 MiB; .* use fewer features"):
         check_statistics(pb.ShardStats(counts=[1.0] * 1_000_000), 16_000_000)
     with pytest.raises(DataError, match="the class names of the label 'y' take 17 MiB"):
         check_statistics(pb.DatasetStats(names=categories(17 << 20), label="y"), 0)
 
 
-def test_the_message_of_a_worker_is_named() -> None:
+def test_an_oversized_worker_message_is_named_in_the_error() -> None:
     message = pb.TrainRequest(scores=pb.Scores())
     check_size(message, MAX_BYTES)
     with pytest.raises(RequestError, match=r"message 'scores' takes 32 MiB; 16 MiB are allowed: .* too many metrics"):

@@ -26,7 +26,7 @@ def test_moments_of_any_disjoint_parts_combine_to_those_of_the_whole(x, cuts):
     np.testing.assert_allclose(total.std, x.std(axis=0), rtol=1e-7, atol=1e-4)
 
 
-def test_far_from_zero_the_deviation_keeps_its_digits():
+def test_the_deviation_stays_accurate_far_from_zero():
     x = 1e9 + np.random.default_rng(0).standard_normal((1000, 1))
     total = combine([of(part) for part in np.array_split(x, 7)])
     np.testing.assert_allclose(total.std, x.std(axis=0), rtol=1e-6)
@@ -50,6 +50,6 @@ def test_the_flat_form_is_read_back_bit_for_bit():
         (1, np.array([np.nan, 1.0])),
     ],
 )
-def test_a_flat_form_that_no_moments_have_is_refused(count, flat):
+def test_invalid_flat_moments_are_refused(count, flat):
     with pytest.raises(DataError):
         Moments.from_flat(count, flat)

@@ -1,4 +1,4 @@
-"""New files: never written through a link, whole or not there at all, and closed to others where that was promised."""
+"""New files are written atomically, never through a link, and are private if requested."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ def test_a_failure_leaves_the_old_file_and_no_other(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_a_link_in_the_place_of_the_new_file_is_not_followed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_link_at_the_path_of_the_new_file_is_not_followed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     precious = tmp_path / "precious"
     precious.write_text("thesis")
-    # A colleague has guessed the name.
+    # Another user has guessed the name.
     monkeypatch.setattr(new_files.secrets, "token_hex", lambda _: "guessed")
     (tmp_path / ".out.guessed").symlink_to(precious)
     with pytest.raises(FileExistsError):
@@ -58,7 +58,7 @@ def test_without_replace_the_first_file_stays(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [tmp_path / "x"]
 
 
-def test_an_existing_directory_is_closed_to_others_and_keeps_its_group_bit(tmp_path: Path) -> None:
+def test_an_existing_directory_becomes_private_and_keeps_its_group_bit(tmp_path: Path) -> None:
     (tmp_path / "run").mkdir()
     (tmp_path / "run").chmod(0o2775)
     new_files.make_private(tmp_path / "run")

@@ -1,4 +1,4 @@
-"""A temporary folder disappears after its process, however that ends, and never before."""
+"""A temporary folder is removed after its process ends in any way, and never before."""
 
 from __future__ import annotations
 
@@ -51,14 +51,14 @@ def abandoned_in(parent: Path) -> Path:
     return file
 
 
-def test_a_folder_stays_while_its_process_lives_and_goes_when_it_exits(tmp_path: Path) -> None:
+def test_a_folder_exists_until_its_process_exits(tmp_path: Path) -> None:
     with owner_in(tmp_path) as (_, file):
         remove_abandoned(tmp_path)
         assert file.read_text() == "rows"
     assert not [*tmp_path.iterdir()]
 
 
-def test_the_next_folder_removes_that_of_a_killed_process(tmp_path: Path) -> None:
+def test_creating_a_folder_removes_those_of_killed_processes(tmp_path: Path) -> None:
     file = abandoned_in(tmp_path)
     with TemporaryFolder(tmp_path) as path:
         assert not file.exists()

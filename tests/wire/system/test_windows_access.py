@@ -36,7 +36,7 @@ def test_an_entry_for_another_user_is_named(mask: int, verb: str) -> None:
     assert found.endswith(f'`icacls "key" /inheritance:r /grant:r *{ANN}:F /remove:g *{BOB}`')
 
 
-def test_another_owner_can_change_the_key_whatever_the_list_says() -> None:
+def test_a_key_with_another_owner_is_unsafe_whatever_its_access_list_says() -> None:
     found = listed_exposure(Path("key"), Permissions(BOB, ((ANN, FULL),)), ANN)
     assert "can change" in found
     assert f"/setowner *{ANN}" in found

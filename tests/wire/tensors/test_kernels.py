@@ -13,7 +13,7 @@ from paramserver.wire.tensors.kernels import AVAILABLE
 
 pytestmark = pytest.mark.skipif(not AVAILABLE, reason="numba is not installed")
 
-#: Prints what 3 + 1 is to a loop, and whether it was fetched from disk.
+#: Prints the result of 3 + 1 in a compiled loop, and whether the loop came from the cache.
 SCRIPT = """
 import numba, numpy
 from paramserver.wire.tensors.kernels import compiled
@@ -29,7 +29,7 @@ print(values[0], len(made.stats.cache_hits))
 """
 
 
-def test_a_loop_is_compiled_once_and_again_if_what_was_kept_is_damaged(tmp_path: Path) -> None:
+def test_a_loop_is_compiled_once_and_again_if_the_cache_is_damaged(tmp_path: Path) -> None:
     script, kept = tmp_path / "script.py", tmp_path / "kept"
     script.write_text(SCRIPT, encoding="utf-8")
 
@@ -44,5 +44,5 @@ def test_a_loop_is_compiled_once_and_again_if_what_was_kept_is_damaged(tmp_path:
     for path in files:
         os.truncate(path, path.stat().st_size // 2)
     assert run(str(script)) == "4.0 0"
-    # What has no file has no place either.
+    # Code without a source file is not cached.
     assert run("-c", SCRIPT) == "4.0 0"

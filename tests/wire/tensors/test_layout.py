@@ -21,9 +21,7 @@ NAMED_SHAPES = st.dictionaries(st.text(st.characters(codec="utf-8"), min_size=1,
 
 
 @given(shapes=NAMED_SHAPES.filter(lambda found: sum(map(math.prod, found.values())) > 0), dtype=st.sampled_from("fd"))
-def test_packing_lays_tensors_back_to_back_and_views_find_them_again(
-    shapes: dict[str, tuple[int, ...]], dtype: str
-) -> None:
+def test_tensors_are_packed_back_to_back_and_read_through_views(shapes: dict[str, tuple[int, ...]], dtype: str) -> None:
     rng = np.random.default_rng(0)
     arrays = {name: rng.standard_normal(shape).astype(dtype) for name, shape in shapes.items()}
     layout = Layout.of(arrays, np.dtype(dtype).name)
@@ -39,7 +37,7 @@ def test_packing_lays_tensors_back_to_back_and_views_find_them_again(
 
 BIG = 2**64 - 1
 
-LIES: list[tuple[list[tuple[str, list[int]]], str]] = [
+INVALID_LAYOUTS: list[tuple[list[tuple[str, list[int]]], str]] = [
     ([], "the parameters have no elements"),
     ([("w", [0])], "the parameters have no elements"),
     ([("", [1])], "tensor name '' has 0 characters, allowed are 1 to 256"),
@@ -56,21 +54,21 @@ LIES: list[tuple[list[tuple[str, list[int]]], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("tensors", "said"), LIES, ids=[said[:40] for _, said in LIES])
-def test_a_layout_that_lies_is_refused_with_what_is_allowed(tensors: list[tuple[str, list[int]]], said: str) -> None:
+@pytest.mark.parametrize(("tensors", "said"), INVALID_LAYOUTS, ids=[said[:40] for _, said in INVALID_LAYOUTS])
+def test_an_invalid_layout_is_refused_with_the_limits(tensors: list[tuple[str, list[int]]], said: str) -> None:
     with pytest.raises(TensorError) as caught:
         Layout.from_proto([pb.Tensor(name=name, shape=shape) for name, shape in tensors], "float32")
     assert said in str(caught.value)
 
 
 @given(shapes=st.lists(st.lists(st.sampled_from([0, 1, 2, 7, 2**20, 2**40, 2**63, BIG]), max_size=9), max_size=3))
-def test_whatever_a_peer_declares_is_refused_or_can_be_made(shapes: list[list[int]]) -> None:
+def test_any_layout_from_a_peer_is_either_refused_or_usable(shapes: list[list[int]]) -> None:
     try:
         layout = Layout.from_proto([pb.Tensor(name=str(i), shape=s) for i, s in enumerate(shapes)], "float64")
     except TensorError:
         return
     assert 1 <= layout.size <= MAX_ELEMENTS
-    # Without memory behind it, so that only the shape is tried.
+    # No memory is allocated, so only the shape is tested.
     nothing = np.broadcast_to(np.float64(0), (layout.size,))
     if layout.size < 1000:
         assert [view.shape for view in layout.views(nothing).values()] == [tuple(s) for s in shapes]
@@ -89,7 +87,7 @@ def test_whatever_a_peer_declares_is_refused_or_can_be_made(shapes: list[list[in
         (4, 2**64 - 1, 4, "offset 18446744073709551615 does not fit"),
     ],
 )
-def test_a_chunk_that_lies_is_refused_with_its_numbers(size: int, offset: int, total: int, said: str) -> None:
+def test_an_invalid_chunk_is_refused_with_its_numbers(size: int, offset: int, total: int, said: str) -> None:
     with pytest.raises(TensorError, match="chunk") as caught:
         read_values(memoryview(bytes(size)), np.dtype("<f4"), offset, total)
     assert said in str(caught.value)
@@ -113,7 +111,7 @@ LARGEST = float(np.finfo(np.float32).max)
 
 
 @given(values=st.lists(st.floats(width=32) | st.sampled_from([LARGEST, -LARGEST, math.inf, math.nan]), min_size=1))
-def test_finite_means_that_every_value_is(values: list[float]) -> None:
+def test_an_array_is_finite_only_if_every_value_is(values: list[float]) -> None:
     for dtype in ("float32", "float64"):
         array: np.ndarray[Any, Any] = np.array(values, dtype)
         assert is_finite(array) == bool(np.isfinite(array).all())
@@ -121,7 +119,7 @@ def test_finite_means_that_every_value_is(values: list[float]) -> None:
 
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("times", [1, FEW], ids=["a few", "many"])
-def test_values_whose_sum_overflows_are_finite_all_the_same(times: int) -> None:
+def test_values_whose_sum_overflows_are_still_finite(times: int) -> None:
     assert is_finite(np.full(100 * times, LARGEST, np.float32))
     assert is_finite(np.array([1e308, 1e308, -1e308, -1e308] * 100 * times))
     assert not is_finite(np.array([math.inf, -math.inf] * times))
@@ -132,7 +130,7 @@ SIZES = st.lists(st.sampled_from([0, 1, 5, GRID - 1, GRID, 3 * GRID + 7, 40 * GR
 
 
 @given(sizes=SIZES.filter(any), parts=st.integers(1, 7))
-def test_parts_are_consecutive_even_and_all_there_is(sizes: list[int], parts: int) -> None:
+def test_partitions_are_consecutive_even_and_complete(sizes: list[int], parts: int) -> None:
     whole = Layout([(f"t{n}", (size,)) for n, size in enumerate(sizes)], "float32")
     found = divide(whole, parts)
     assert [part.start for part in found] == [0, *itertools.accumulate(part.size for part in found)][:-1]

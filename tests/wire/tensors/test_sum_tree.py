@@ -12,7 +12,7 @@ from paramserver.wire.tensors import sum_tree
 from paramserver.wire.tensors.sum_tree import PartialSums, SumTree
 
 
-def test_the_example_is_right() -> None:
+def test_the_docstring_example_runs() -> None:
     assert doctest.testmod(sum_tree) == (0, 1)
 
 
@@ -25,7 +25,7 @@ def test_equal_machines_send_one_sum_each(machines: int, each: int) -> None:
 
 
 @given(held=st.lists(st.booleans(), min_size=1, max_size=40))
-def test_a_cover_has_exactly_the_shards_and_no_two_halves(held: list[bool]) -> None:
+def test_a_cover_has_exactly_the_shards_and_no_sibling_nodes(held: list[bool]) -> None:
     tree, shards = SumTree(len(held)), [shard for shard in range(len(held)) if held[shard]]
     nodes = tree.cover(reversed(shards))
     assert [shard for first, count in nodes for shard in range(first, first + count)] == shards

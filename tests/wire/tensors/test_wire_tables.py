@@ -43,7 +43,7 @@ def test_mix_is_the_published_finalizer(key: int) -> None:
 
 
 @given(st.lists(KEYS, min_size=1, max_size=20), st.integers(1, 64))
-def test_a_key_belongs_to_the_same_partition_in_any_company(keys: list[int], partitions: int) -> None:
+def test_the_partition_of_a_key_does_not_depend_on_other_keys(keys: list[int], partitions: int) -> None:
     found = partition_of(np.array(keys, np.int64), partitions)
     assert found.tolist() == [(mixed(key & MASK) >> 32) * partitions >> 32 for key in keys]
 
@@ -65,7 +65,7 @@ def test_an_initial_row_is_a_function_of_seed_table_key_and_column(seed: int, ke
         assert row.tolist() == np.array(expected).astype(dtype).tolist()
 
 
-def test_initial_rows_are_uniform_and_unlike_in_other_tables_columns_and_seeds() -> None:
+def test_initial_rows_are_uniform_and_differ_by_table_column_and_seed() -> None:
     keys = np.arange(20_000)
     table, dtype = Table(2, 2.0), np.dtype(np.float64)
     rows = initial_rows(1, "a", table, keys, dtype)
@@ -84,7 +84,7 @@ def test_a_table_out_of_bounds_is_refused(dim: Any, scale: float) -> None:
         Table(dim, scale)
 
 
-def test_tables_cross_the_wire() -> None:
+def test_table_definitions_survive_serialization() -> None:
     tables = {"w": Table(1), "v": Table(8, 0.01)}
     assert tables_from_proto(tables_to_proto(tables), ["b"]) == tables
 
@@ -109,7 +109,7 @@ def test_names_must_differ_from_each_other_and_from_tensors() -> None:
         ("optimizer", {"name": "lamb.py:Lamb"}, "optimizer.name"),
     ],
 )
-def test_what_tables_cannot_have_is_named(section: str, options: dict[str, Any], named: str) -> None:
+def test_options_that_tables_do_not_support_are_named(section: str, options: dict[str, Any], named: str) -> None:
     base = {"task": {"use": "m"}, "data": {"source": "d"}}
     check_job(Job.from_dict(base), ["w"])
     with pytest.raises(JobError, match=named):
@@ -127,7 +127,7 @@ def test_groups_may_average_tensors_but_no_tables() -> None:
     check_job(followed, ["films.table", "users.table"])
 
 
-def test_keys_must_rise_and_fit_their_payload() -> None:
+def test_keys_must_be_ascending_and_match_their_payload() -> None:
     payload = memoryview(np.array([-5, 0, 7], "<i8").tobytes())
     assert read_keys(payload, 3).tolist() == [-5, 0, 7]
     for wrong, count in ((payload, 4), (payload, 0), (memoryview(b""), 1)):

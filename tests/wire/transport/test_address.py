@@ -11,7 +11,7 @@ from paramserver.wire.transport.address import addresses_of, check_address, is_l
 @pytest.mark.parametrize(
     "address", ["localhost:1", "10.0.0.1:50051", "a-b.c_d:65535", "[::1]:80", "unix:/tmp/x y.sock"]
 )
-def test_addresses_that_are_taken_as_they_are(address: str) -> None:
+def test_valid_addresses_are_accepted_unchanged(address: str) -> None:
     assert check_address(address) == address
 
 
@@ -35,14 +35,14 @@ def test_malformed_addresses_are_refused_by_name(address: str) -> None:
         ("host:99999", "the port must be a number from 1 to 65535"),
     ],
 )
-def test_usual_mistakes_are_told_with_the_way_out(address: str, hint: str) -> None:
+def test_common_mistakes_are_reported_with_a_remedy(address: str, hint: str) -> None:
     for refuse in (check_address, Client, Worker):
         with pytest.raises(RequestError) as caught:
             refuse(address)
         assert hint in str(caught.value)
 
 
-def test_an_address_in_a_file_or_of_a_function_is_read_each_time(tmp_path: Path) -> None:
+def test_an_address_from_a_file_or_a_function_is_read_each_time(tmp_path: Path) -> None:
     file = tmp_path / "address"
     with pytest.raises(Unreachable, match=r"there is no server address in .*No such file"):
         addresses_of(f"@{file}")
@@ -54,7 +54,7 @@ def test_an_address_in_a_file_or_of_a_function_is_read_each_time(tmp_path: Path)
         addresses_of(lambda: "")
 
 
-def test_the_likely_cause_of_silence_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_likely_cause_of_an_unreachable_server_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as here:
         port = here.getsockname()[1]
         assert likely_cause(f"127.0.0.1:{port}") == ""
@@ -63,13 +63,13 @@ def test_the_likely_cause_of_silence_is_told(monkeypatch: pytest.MonkeyPatch) ->
         assert "start it again with the same --listen and --state" in advice
         # Other machines must not reach a server that was meant for this one.
         assert advice.endswith(f"paramserver serve --listen {nowhere}")
-        # As a server that listens on the loopback address looks from elsewhere.
+        # This is how a server on the loopback address looks from another machine.
         monkeypatch.setattr("paramserver.wire.transport.address.is_loopback", lambda _: False)
         assert f"start it there with --listen 0.0.0.0:{port}, and with the same --state" in likely_cause(nowhere)
     assert "no such socket" in likely_cause("unix:/nowhere")
 
 
-def test_a_name_that_nobody_knows_is_said_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unknown_host_name_is_reported_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     def unknown(*_: object, **__: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
@@ -78,7 +78,7 @@ def test_a_name_that_nobody_knows_is_said_at_once(monkeypatch: pytest.MonkeyPatc
         client.status()
 
 
-def test_who_reaches_a_server(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loopback_addresses_are_recognized(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [is_loopback(address) for address in ("127.0.0.1:1", "[::1]:1", "0.0.0.0:1")] == [True, True, False]
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [(2, 1, 6, "", ("127.0.1.1", 1))])
     assert is_loopback("box:1")

@@ -51,7 +51,7 @@ class End:
                 await self.news.wait()
 
     async def drained(self) -> None:
-        """Wait to be told that all is sent; the other end may have it before the thread that sends has come back."""
+        """Wait until the channel reports that all is sent. The peer may get the data before that."""
         async with asyncio.timeout(10):
             while not self.line.is_drained:
                 self.news.clear()
@@ -95,7 +95,7 @@ def descriptors() -> set[str]:
 
 
 @ways
-def test_messages_of_any_size_come_whole_and_in_order_both_ways(ends: Ends) -> None:
+def test_messages_of_any_size_arrive_complete_and_in_order_both_ways(ends: Ends) -> None:
     up = [b"", b"a", os.urandom(100), os.urandom(3 << 20), b"z" * 5, os.urandom(70_000), b""]
     up += [os.urandom(n) for n in (32_764, 32_765, 32_768, 32_769, 32_772, 1)] + [b"s" * 20] * 3_000
     down = [os.urandom(n) for n in range(1, 3_000_000, 299_999)]
@@ -122,7 +122,7 @@ def test_messages_of_any_size_come_whole_and_in_order_both_ways(ends: Ends) -> N
 
 @ways
 @pytest.mark.parametrize("size", [1 << 18, 1 << 19], ids=["at once", "by a thread"])
-def test_a_tensor_apart_is_sent_as_it_was_when_its_owner_had_it_kept(ends: Ends, size: int) -> None:
+def test_a_split_message_keeps_its_values_once_the_owner_has_copied_it(ends: Ends, size: int) -> None:
     async def talk() -> None:
         worker, server = ends()
         values = [np.full(size, n, np.float32) for n in range(6)]
@@ -131,7 +131,7 @@ def test_a_tensor_apart_is_sent_as_it_was_when_its_owner_had_it_kept(ends: Ends,
         worker.send(*messages)
         assert not worker.line.is_drained
         assert worker.line._thread_sends == (size > 1 << 18 or ends is encrypted)
-        # Some are sent, one is in part; the owner changes all of them.
+        # Some messages are sent, and one is partly sent. The owner then changes all of them.
         for message, value in zip(messages, values, strict=True):
             assert isinstance(message, SplitMessage)
             message.whole()
@@ -149,7 +149,7 @@ def test_a_tensor_apart_is_sent_as_it_was_when_its_owner_had_it_kept(ends: Ends,
 
 
 @ways
-def test_what_is_no_message_is_told_once_and_nothing_comes_after_it(ends: Ends) -> None:
+def test_invalid_data_is_reported_once_and_ends_the_channel(ends: Ends) -> None:
     async def talk() -> None:
         worker, server = ends()
         worker.send(b"fine")
@@ -161,7 +161,7 @@ def test_what_is_no_message_is_told_once_and_nothing_comes_after_it(ends: Ends) 
             f"received a message of {MAX_BYTES + 1} bytes; the maximum is {MAX_BYTES}"
         ]
         worker.line.close()
-        # Nobody reads, and nobody minds.
+        # Sending to a closed peer raises no error.
         server.send(b"x" * 10)
         assert server.line.is_drained
         server.line.close()
@@ -169,7 +169,7 @@ def test_what_is_no_message_is_told_once_and_nothing_comes_after_it(ends: Ends) 
     asyncio.run(talk())
 
 
-def test_an_end_that_is_gone_is_told_if_nothing_else_tells_of_it() -> None:
+def test_a_closed_peer_is_reported_after_the_grace_period() -> None:
     async def talk() -> None:
         worker, server = by_socket()
         worker.line.close()
@@ -182,7 +182,7 @@ def test_an_end_that_is_gone_is_told_if_nothing_else_tells_of_it() -> None:
     asyncio.run(talk())
 
 
-def test_who_closes_in_time_hears_nothing_of_an_end_that_is_gone() -> None:
+def test_closing_within_the_grace_period_suppresses_the_error() -> None:
     async def talk() -> None:
         worker, server = by_socket()
         worker.line.close()
@@ -197,7 +197,7 @@ def test_who_closes_in_time_hears_nothing_of_an_end_that_is_gone() -> None:
     asyncio.run(talk())
 
 
-def test_a_line_that_is_closed_while_it_sends_much_lets_its_descriptors_go() -> None:
+def test_a_channel_that_is_closed_during_a_large_send_releases_its_descriptors() -> None:
     async def talk() -> None:
         before = descriptors()
         worker, server = by_socket()
@@ -214,7 +214,7 @@ def test_a_line_that_is_closed_while_it_sends_much_lets_its_descriptors_go() -> 
     asyncio.run(talk())
 
 
-def test_who_awaits_a_large_message_is_not_woken_for_every_packet(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reader_of_a_large_message_is_not_woken_for_every_packet(monkeypatch: pytest.MonkeyPatch) -> None:
     async def talk() -> None:
         reads = 0
 
@@ -230,13 +230,13 @@ def test_who_awaits_a_large_message_is_not_woken_for_every_packet(monkeypatch: p
         os.write(worker.line._descriptor, (packets * size).to_bytes(4, "little"))
         for _ in range(packets):
             os.write(worker.line._descriptor, b"p" * size)
-            # The server would have its turn after every one of them.
+            # Give the server a chance to run after every packet.
             await asyncio.sleep(0)
             await asyncio.sleep(0)
         await server.until(1)
         assert len(server.came[0]) == packets * size
         assert reads < packets / 4
-        # What comes next is news at once, however short.
+        # The next message wakes the reader at once, however short it is.
         worker.send(b"!")
         await server.until(2)
         for end in (worker, server):
@@ -246,7 +246,7 @@ def test_who_awaits_a_large_message_is_not_woken_for_every_packet(monkeypatch: p
 
 
 @pytest.mark.parametrize(("size", "awaited"), [(1 << 21, 1 << 20), (1 << 22, 1 << 20), (1 << 23, 1 << 21)])
-def test_of_a_large_message_a_quarter_is_awaited_and_the_rest_at_the_end(size: int, awaited: int) -> None:
+def test_the_low_water_mark_is_a_quarter_of_a_large_message_and_then_the_rest(size: int, awaited: int) -> None:
     async def talk() -> None:
         worker, server = by_tcp()
 

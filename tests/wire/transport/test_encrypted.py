@@ -1,4 +1,4 @@
-"""What goes into an encrypted connection comes out of it, nobody in between reads it, and changes are noticed."""
+"""An encrypted connection delivers its data, hides it from eavesdroppers, and detects changes."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def carried(sender: EncryptedConnection, receiver: EncryptedConnection, parts: l
     room=st.integers(1, 5000),
     record=st.integers(1, 3000),
 )
-def test_what_is_sent_arrives_whatever_the_pieces(parts: list[bytes], room: int, record: int) -> None:
+def test_data_arrives_for_any_read_and_write_sizes(parts: list[bytes], room: int, record: int) -> None:
     worker, server = socket.socketpair()
     with worker, server, pytest.MonkeyPatch.context() as patch:
         patch.setattr(encrypted, "RECORD_BYTES", record)
@@ -68,12 +68,12 @@ def test_what_is_sent_arrives_whatever_the_pieces(parts: list[bytes], room: int,
         assert carried(down, up, parts, room) == b"".join(parts)
 
 
-def test_more_than_the_connection_holds_arrives(ends: tuple[socket.socket, socket.socket]) -> None:
+def test_data_larger_than_the_socket_buffer_arrives(ends: tuple[socket.socket, socket.socket]) -> None:
     data = bytes(range(256)) * 20_000
     assert carried(sealing(ends[0], False), sealing(ends[1], True), [b"head", data], 1 << 20) == b"head" + data
 
 
-def test_nobody_in_between_sees_the_data(ends: tuple[socket.socket, socket.socket]) -> None:
+def test_an_eavesdropper_does_not_see_the_data(ends: tuple[socket.socket, socket.socket]) -> None:
     sealing(ends[0], False).write([b"the parameters"])
     seen = ends[1].recv(1000)
     assert len(seen) == 4 + 14 + 16
@@ -90,7 +90,7 @@ def test_a_changed_record_is_refused(ends: tuple[socket.socket, socket.socket], 
         sealing(ends[1], True).read(memoryview(bytearray(100)))
 
 
-def test_records_repeated_reversed_or_of_another_connection_are_refused(
+def test_replayed_reordered_reflected_and_foreign_records_are_refused(
     ends: tuple[socket.socket, socket.socket],
 ) -> None:
     room = memoryview(bytearray(100))
@@ -107,7 +107,7 @@ def test_records_repeated_reversed_or_of_another_connection_are_refused(
             down.read(room)
         with pytest.raises(Unreachable, match="belongs to another connection"):
             down.read(room)
-    # What a server sends is not taken for what a worker sends.
+    # A record from the server is not accepted as one from the worker.
     sealing(ends[0], True).write([b"one"])
     with pytest.raises(Unreachable):
         sealing(ends[1], True).read(room)

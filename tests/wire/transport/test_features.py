@@ -39,7 +39,9 @@ def make_job(**tables: dict[str, Any]) -> Job:
         ({"wire": {"push": "int8", "pull": "bf16"}}, ["wire.push=int8", "wire.pull=bf16"]),
     ],
 )
-def test_a_job_needs_what_changes_the_work_of_its_workers(tables: dict[str, Any], features: list[str]) -> None:
+def test_a_job_requires_the_features_that_change_the_work_of_its_workers(
+    tables: dict[str, Any], features: list[str]
+) -> None:
     assert needed(make_job(**tables)) == features
     assert needed(make_job(**tables), has_tables=True) == [*features, "tables"]
 

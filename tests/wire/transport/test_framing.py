@@ -44,9 +44,7 @@ PAYLOADS = st.binary(max_size=200) | st.integers(126, 129).map(bytes) | st.integ
 
 
 @given(header=HEADERS, payload=PAYLOADS)
-def test_what_we_write_is_plain_protobuf_and_what_protobuf_writes_is_read(
-    header: pb.TrainRequest, payload: bytes
-) -> None:
+def test_framing_is_compatible_with_protobuf_in_both_directions(header: pb.TrainRequest, payload: bytes) -> None:
     plain = pb.TrainRequest(payload=payload)
     plain.MergeFrom(header)
     ours = encode(header, np.frombuffer(payload, np.uint8))
@@ -61,7 +59,7 @@ def test_what_we_write_is_plain_protobuf_and_what_protobuf_writes_is_read(
 
 
 @given(values=st.lists(st.floats(width=32), min_size=1), version=U64)
-def test_a_tensor_arrives_bit_by_bit_without_a_copy(values: list[float], version: int) -> None:
+def test_a_tensor_arrives_bit_for_bit_without_a_copy(values: list[float], version: int) -> None:
     array = np.array(values, np.float32)
     data = encode(pb.TrainResponse(work=pb.Work(version=version)), array)
     message, view = decode_server_message(data)
@@ -71,7 +69,7 @@ def test_a_tensor_arrives_bit_by_bit_without_a_copy(values: list[float], version
     assert np.frombuffer(view, "<f4").tobytes() == array.tobytes()
 
 
-#: Fixed for good: a worker in another language was written against these bytes.
+#: These bytes must never change: workers in other languages depend on them.
 GOLDEN: list[tuple[str, Any, bytes, str]] = [
     (
         "join",

@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[3]
 
 
 class Silent(rpc.ControlServiceServicer, rpc.TrainingServiceServicer):
-    """Answers a status with none, and ends a worker's stream."""
+    """Returns an empty status, and ends a worker's stream."""
 
     async def Status(self, request: Any, context: Any) -> pb.StatusResponse:  # noqa: ARG002
         return pb.StatusResponse(state=pb.JOB_STATE_IDLE)
@@ -31,7 +31,7 @@ class Silent(rpc.ControlServiceServicer, rpc.TrainingServiceServicer):
         """End the stream."""
 
 
-def test_a_proxy_for_web_pages_is_not_asked_for_a_server(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_web_proxy_is_not_used_to_reach_a_server(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("http_proxy", "https_proxy", "grpc_proxy"):
         monkeypatch.setenv(name, "http://127.0.0.1:9")
     for name in ("no_proxy", "no_grpc_proxy", "NO_PROXY"):

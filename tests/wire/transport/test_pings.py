@@ -13,7 +13,7 @@ from paramserver.wire.transport.pings import MAX_UNANSWERED, Pings
 
 
 class Channel:
-    """What pings use of a data channel."""
+    """The part of a data channel that pings use."""
 
     def __init__(self) -> None:
         self.received = 0
@@ -46,7 +46,7 @@ def conversation(talk: Callable[[Channel, Pings], None], expects_answers: bool) 
     return asyncio.run(run())
 
 
-def test_a_peer_that_answers_now_and_then_is_there() -> None:
+def test_a_peer_that_answers_occasionally_is_alive() -> None:
     def talk(channel: Channel, pings: Pings) -> None:
         for _ in range(5):
             for _ in range(MAX_UNANSWERED - 1):
@@ -59,7 +59,7 @@ def test_a_peer_that_answers_now_and_then_is_there() -> None:
     assert len(channel.outbox) == 5 * MAX_UNANSWERED
 
 
-def test_a_peer_that_stays_silent_is_gone() -> None:
+def test_a_silent_peer_fails_the_channel() -> None:
     def talk(channel: Channel, pings: Pings) -> None:
         for number in range(MAX_UNANSWERED):
             assert not channel.failures, number
@@ -69,7 +69,7 @@ def test_a_peer_that_stays_silent_is_gone() -> None:
     assert isinstance(failure, Unreachable)
 
 
-def test_the_end_that_answers_sends_as_much_as_it_hears_and_never_fails() -> None:
+def test_the_answering_end_replies_to_each_ping_and_never_fails() -> None:
     def talk(channel: Channel, pings: Pings) -> None:
         for _ in range(3 * MAX_UNANSWERED):
             pings._ping()

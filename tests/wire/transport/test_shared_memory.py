@@ -42,7 +42,7 @@ def test_a_segment_holds_what_was_written_to_its_draft() -> None:
 
 
 @pytest.mark.skipif(not sharing.AVAILABLE, reason="this system has no anonymous memory files")
-def test_a_draft_takes_the_memory_of_what_was_written_however_much_was_announced() -> None:
+def test_a_draft_takes_only_the_memory_written_whatever_size_was_announced() -> None:
     before = _segments()
     draft = SharedVectorWriter(2**40, np.dtype("<f4"))
     draft.append(np.ones(SIZE, np.float32))
@@ -64,5 +64,5 @@ def _target(descriptor: int) -> str:
     try:
         return os.readlink(f"/proc/self/fd/{descriptor}")
     except FileNotFoundError:
-        # That of the listing itself.
+        # The descriptor of the directory listing itself.
         return ""

@@ -1,4 +1,4 @@
-"""The TCP connections of data channels: how they are opened, and what is known of them within one machine."""
+"""The TCP connections of data channels: opening them, and recognizing local ones."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_both_ends_within_a_machine_are_not_paced(host: str) -> None:
 
 
 @paced
-def test_where_the_ends_have_different_addresses_the_system_chooses() -> None:
+def test_a_connection_between_different_addresses_keeps_its_congestion_control() -> None:
     if not others():
         pytest.skip("Reno is all there is")
     with socket.create_server(("127.0.0.2", 0)) as listener, socket.socket() as connection:
@@ -84,7 +84,7 @@ def test_only_the_two_ends_of_one_connection_have_the_same_identity(listens_on: 
         assert name not in (identity_of(another, is_server=False), identity_of(server, is_server=False), "")
 
 
-def test_idle_connections_keep_no_worker_from_the_data_port() -> None:
+def test_idle_connections_do_not_block_workers_from_the_data_port() -> None:
     async def meet() -> None:
         data_port = DataPort("127.0.0.1", 0)
         with contextlib.ExitStack() as idle:

@@ -71,7 +71,7 @@ def test_seed_shard_and_epoch_each_change_the_order():
     assert len({tuple(order) for order in orders}) == 4
 
 
-def test_the_order_is_what_the_documented_recipe_gives_forever():
+def test_the_batch_order_always_follows_the_documented_recipe():
     assert epoch_order(seed=1, shard=2, epoch=3, rows=8).tolist() == [1, 0, 4, 5, 7, 6, 3, 2]
 
 

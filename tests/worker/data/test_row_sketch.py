@@ -62,7 +62,7 @@ class Augmented(Examples):
     ("kind", "sketch_of"),
     [(ArrayExamples, sketch_of_examples), (lambda x, y: ArraySource("rows", x, y), sketch_of_table)],
 )
-def test_other_rows_differ_but_other_last_bits_do_not(kind: Any, sketch_of: Any, scale: float) -> None:
+def test_different_rows_are_detected_but_rounding_differences_are_not(kind: Any, sketch_of: Any, scale: float) -> None:
     x = X * np.float32(scale)
     version = sketch_of(kind(x, Y))
     assert not versions_differ(version, sketch_of(kind(np.nextafter(x, np.float32(np.inf)), Y)))
@@ -91,7 +91,7 @@ def test_a_worker_that_joins_later_needs_the_same_rows(tmp_path: Path, function:
             later.batch(1, 0)
 
 
-def test_a_url_that_changes_has_another_version(tmp_path: Path) -> None:
+def test_a_url_gets_a_new_version_when_its_content_changes(tmp_path: Path) -> None:
     file = tmp_path / "rows.npy"
     data = {"source": file.as_uri(), "shards": 2}
     job = Job.from_dict({"task": {"use": "linear_regression"}, "data": data, "train": {"steps": 1}})

@@ -1,4 +1,4 @@
-"""Rows and examples are dealt to the shards at random."""
+"""Rows and examples are assigned to shards at random."""
 
 from __future__ import annotations
 
@@ -162,7 +162,7 @@ def test_weighted_shards_cut_all_rows_into_contiguous_parts_of_these_proportions
     np.testing.assert_allclose([stop - start for start, stop in ranges], exact, atol=1 + 1e-6)
 
 
-def test_equal_weights_are_no_weights():
+def test_equal_weights_give_the_same_shards_as_no_weights():
     for shard in range(7):
         assert shard_range(100, 7, shard, [0.3] * 7) == shard_range(100, 7, shard)
 

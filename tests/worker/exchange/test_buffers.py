@@ -1,4 +1,4 @@
-"""Buffers are used again, but not while a server may read them."""
+"""Buffers are reused, but not while a server may read them."""
 
 from __future__ import annotations
 

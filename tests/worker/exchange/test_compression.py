@@ -69,7 +69,7 @@ ALL = [
 
 
 @pytest.mark.parametrize("wire", ALL, ids=str)
-def test_the_server_reads_what_is_laid_down_in_shared_memory(wire: dict[str, Any]) -> None:
+def test_shared_memory_holds_the_values_that_the_server_would_decode(wire: dict[str, Any]) -> None:
     asked = job(**wire)
     sender, sharer = encoder_of(asked, LAYOUT, [CHUNK]), encoder_of(asked, LAYOUT, [CHUNK])
     for step, gradient in enumerate(gradients(7)):
@@ -81,7 +81,7 @@ def test_the_server_reads_what_is_laid_down_in_shared_memory(wire: dict[str, Any
 
 
 @pytest.mark.parametrize("wire", ALL, ids=str)
-def test_chunks_made_when_they_are_asked_for_are_the_same(wire: dict[str, Any]) -> None:
+def test_lazily_encoded_chunks_are_the_same(wire: dict[str, Any]) -> None:
     at_once, one_by_one = encoder_of(job(**wire), LAYOUT, [CHUNK]), encoder_of(job(**wire), LAYOUT, [CHUNK])
     for step, gradient in enumerate(gradients(5)):
         [expected] = at_once.encode(gradient.copy(), (3, 1), step)
@@ -93,7 +93,7 @@ def test_chunks_made_when_they_are_asked_for_are_the_same(wire: dict[str, Any]) 
 
 
 @pytest.mark.parametrize("wire", [{"push": "bf16"}, {"push": SIGN, "exact_every": 1}], ids=str)
-def test_the_last_chunk_is_sent_as_the_last(wire: dict[str, Any]) -> None:
+def test_the_last_chunk_is_marked_as_last(wire: dict[str, Any]) -> None:
     sent: list[list[bytes]] = []
 
     class DataChannel:
@@ -110,17 +110,17 @@ def test_the_last_chunk_is_sent_as_the_last(wire: dict[str, Any]) -> None:
     line: Any = DataChannel()
     asyncio.run(send_chunks(line, chunks, framed))
     assert told == [(0, False), (CHUNK, True)]
-    # What lies in one place is sent before the next one is made.
+    # Chunks share a buffer, so each is sent before the next one is encoded.
     assert [len(messages) for messages in sent] == ([2] if isinstance(chunks, list) else [1, 1])
 
 
-def test_chunks_of_one_server_without_memory_lie_in_one_place() -> None:
+def test_chunks_for_one_server_without_shared_memory_reuse_one_buffer() -> None:
     [coming] = encoder_of(job(push="bf16"), LAYOUT, [CHUNK]).encode_lazily(gradients(1)[0], (0, 1), 0)
     first, second = (chunk for _, chunk in coming)
     assert np.shares_memory(first, second)
 
 
-def test_what_cannot_be_encoded_is_found_before_any_of_several_servers_has_its_part() -> None:
+def test_an_encoding_error_is_raised_before_any_server_gets_its_part() -> None:
     asked = Job.from_dict(job(push="bf16").model_dump() | {"server": {"partitions": 2}})
     gradient = gradients(1)[0]
     gradient[75_003] = np.nan
@@ -129,7 +129,7 @@ def test_what_cannot_be_encoded_is_found_before_any_of_several_servers_has_its_p
 
 
 @pytest.mark.parametrize("wire", [w for w in ALL if "exact_every" in w], ids=str)
-def test_what_arrives_over_a_window_is_the_sum_of_its_gradients(wire: dict[str, Any]) -> None:
+def test_the_pushes_of_a_window_add_up_to_its_gradients(wire: dict[str, Any]) -> None:
     asked = job(**wire)
     encoder, every = encoder_of(asked, LAYOUT, [CHUNK]), wire["exact_every"]
     for window in range(2):
@@ -151,7 +151,7 @@ def signs_of(values: Array) -> Array:
 
 
 @pytest.mark.parametrize(("push", "compressed"), [(TOP_K, largest_of), (SIGN, signs_of)], ids=["top-k", SIGN])
-def test_what_is_not_sent_is_added_to_the_next_gradient(push: str, compressed: Any) -> None:
+def test_the_residual_is_added_to_the_next_gradient(push: str, compressed: Any) -> None:
     asked = job(push=push, exact_every=4)
     encoder, error = encoder_of(asked, LAYOUT, [CHUNK]), np.zeros(LAYOUT.size, np.float32)
     for step, gradient in enumerate(gradients(11)):
@@ -161,20 +161,20 @@ def test_what_is_not_sent_is_added_to_the_next_gradient(push: str, compressed: A
         error -= found
 
 
-def test_a_shard_that_comes_from_elsewhere_begins_with_nothing() -> None:
+def test_a_shard_that_was_taken_over_starts_without_a_residual() -> None:
     asked = job(push=TOP_K, exact_every=4)
     first, *others = gradients(4)
     encoder = encoder_of(asked, LAYOUT, [CHUNK])
     for step in (0, 1):
         encoder.encode(first.copy(), (0, 1), step)
-    # Step 2 was computed by somebody else, or this one is taken back to the beginning of the window.
+    # Another worker computed step 2, or this worker was rolled back to the start of the window.
     for step in (3, 0, 4):
         found = received(asked, encoder.encode(others[0].copy(), (0, 1), step)[0], step)
         expected = received(asked, encoder_of(asked, LAYOUT, [CHUNK]).encode(others[0].copy(), (0, 1), step)[0], step)
         np.testing.assert_array_equal(found, expected)
 
 
-def test_in_rounds_the_memory_of_shards_that_others_compute_is_freed() -> None:
+def test_in_sync_the_residuals_of_shards_that_moved_away_are_freed() -> None:
     encoder = encoder_of(job(push=SIGN, exact_every=4), LAYOUT, [CHUNK])
     for shard, step in ((0, 0), (1, 0), (1, 1), (1, 2), (1, 3), (1, 4)):
         encoder.encode(gradients(1)[0], (shard, 1), step)
@@ -183,7 +183,7 @@ def test_in_rounds_the_memory_of_shards_that_others_compute_is_freed() -> None:
 
 @pytest.mark.parametrize("wire", ALL, ids=str)
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
-def test_what_is_not_finite_is_refused_with_its_tensor(wire: dict[str, Any], value: float) -> None:
+def test_a_non_finite_value_is_refused_with_its_tensor(wire: dict[str, Any], value: float) -> None:
     gradient = gradients(1)[0]
     encoder = encoder_of(job(**wire), LAYOUT, [CHUNK])
     gradient[75_003] = value
@@ -191,7 +191,7 @@ def test_what_is_not_finite_is_refused_with_its_tensor(wire: dict[str, Any], val
         encoder.encode(gradient, (2, 1), 9)
 
 
-def test_what_a_codec_cannot_hold_is_refused_with_its_place() -> None:
+def test_a_value_outside_the_range_of_a_codec_is_refused_with_its_position() -> None:
     gradient = gradients(1)[0]
     gradient[75_003] = 70000
     with pytest.raises(
@@ -200,7 +200,7 @@ def test_what_a_codec_cannot_hold_is_refused_with_its_place() -> None:
         encoder_of(job(push="fp16"), LAYOUT, [CHUNK]).encode(gradient, (2, 1), 9)
 
 
-def test_what_grows_too_large_in_what_is_kept_back_is_refused() -> None:
+def test_an_overflowing_residual_is_refused() -> None:
     gradient = np.full(LAYOUT.size, 3e38, np.float32)
     encoder = encoder_of(job(push=TOP_K), LAYOUT, [CHUNK])
 
@@ -214,7 +214,9 @@ def test_what_grows_too_large_in_what_is_kept_back_is_refused() -> None:
 
 @settings(max_examples=60)
 @given(st.sampled_from(ALL), st.integers(0, 6), st.data())
-def test_no_bytes_make_the_decoder_fail_otherwise_than_it_says(wire: dict[str, Any], step: int, drawn: Any) -> None:
+def test_the_decoder_raises_only_its_documented_error_for_any_bytes(
+    wire: dict[str, Any], step: int, drawn: Any
+) -> None:
     layout = Layout([("w", (30, 20)), ("b", (9,))], "float32")
     decoder = decoder_of(job(**wire), layout)
     length = drawn.draw(st.sampled_from([decoder.nbytes(step), decoder.nbytes(step) - 4, 0, 1, 5000]))

@@ -13,7 +13,7 @@ NAMED = arrays(np.int64, array_shapes(min_dims=1, max_dims=3, max_side=6), eleme
 
 
 @given(NAMED, st.integers(1, 3))
-def test_every_place_gets_the_row_of_its_key(named: np.ndarray, dim: int) -> None:
+def test_every_occurrence_of_a_key_gets_its_row(named: np.ndarray, dim: int) -> None:
     wanted = Wanted.of(named)
     assert wanted.keys.tolist() == sorted(set(named.ravel().tolist()))
     rows = wanted.keys[:, None] * 10.0 + np.arange(dim)
@@ -24,7 +24,7 @@ def test_every_place_gets_the_row_of_its_key(named: np.ndarray, dim: int) -> Non
 
 
 @given(NAMED, st.integers(1, 3), st.sampled_from([np.float32, np.float64]), st.integers(1, 9))
-def test_gradients_of_one_key_are_summed_in_the_order_of_naming(
+def test_gradients_of_one_key_are_summed_in_order_of_occurrence(
     named: np.ndarray, dim: int, dtype: type, samples: int
 ) -> None:
     rng = np.random.default_rng(0)
@@ -41,7 +41,7 @@ def test_gradients_of_one_key_are_summed_in_the_order_of_naming(
         assert row.tolist() == expected.tolist() or wanted.inverse is None
 
 
-def test_keys_that_rise_are_taken_as_they_are() -> None:
+def test_ascending_keys_are_used_unchanged() -> None:
     named = np.array([-3, 0, 8])
     wanted = Wanted.of(named)
     assert wanted.inverse is None

@@ -1,4 +1,4 @@
-"""Joining several servers, and pulling the range of θ from one that hands out no work."""
+"""Joining several servers, and pulling a range of θ from a follower."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Refusing:
 
 
 @pytest.mark.parametrize("turns", [(0, 5, 2), (5, 0, 2), (9, 3, 0)])
-def test_of_several_servers_that_refuse_a_worker_the_first_in_the_list_is_heard(turns: tuple[int, ...]) -> None:
+def test_if_several_servers_refuse_a_worker_the_first_in_the_list_is_reported(turns: tuple[int, ...]) -> None:
     asked: list[pb.Join] = []
     streams: list[Any] = [Refusing(f"server {n}", t, asked) for n, t in enumerate((0, *turns))]
     with pytest.raises(ProtocolError, match="server 1 refuses"):
@@ -85,13 +85,13 @@ class Answering:
     ("answers", "wanted", "found"),
     [
         ([(1, 3, 3.0), (1, 3, 3.0), (2, 4, 4.0)], [3, 4], 4.0),
-        # Of a job before, in which versions were higher.
+        # An answer from the previous job, in which versions were higher.
         ([(1, 3, 3.0), (1, 4, 4.0), (2, 1, 1.0)], [3, 0], 1.0),
-        # It holds version 5 already, of which the server then sends nothing.
+        # The worker already holds version 5, so the server sends no values.
         ([(1, 5, 5.0), (1, 5, 9.0), (2, 5, None)], [4, 4], 5.0),
     ],
 )
-def test_an_answer_that_comes_twice_is_not_taken_for_the_next_one(
+def test_a_duplicate_answer_is_not_mistaken_for_the_next_one(
     answers: list[tuple[int, int, float | None]], wanted: list[int], found: float
 ) -> None:
     theta = np.zeros(1)
@@ -105,7 +105,7 @@ def test_an_answer_that_comes_twice_is_not_taken_for_the_next_one(
     assert theta[0] == found
 
 
-def asked_ahead(
+def prefetched(
     answers: list[tuple[int, int, float | None]], wanted: int, in_step: bool = True
 ) -> tuple[Answering, float]:
     """Fetch version 3, push a gradient in two chunks that also ask for the next version, and fetch that."""
@@ -124,10 +124,10 @@ def asked_ahead(
     return asyncio.run(fetch()), theta[0]
 
 
-def test_what_was_asked_for_with_a_push_is_not_asked_for_again() -> None:
-    stream, found = asked_ahead([(1, 3, 3.0), (2, 4, 4.0)], 4)
+def test_a_prefetched_version_is_not_pulled_again() -> None:
+    stream, found = prefetched([(1, 3, 3.0), (2, 4, 4.0)], 4)
     assert [pull.number for pull in stream.pulls] == [1]
-    # With the last chunk alone.
+    # Only the last chunk carries the request.
     assert [push.number for push in stream.pushes] == [0, 2]
     assert found == 4.0
 
@@ -138,17 +138,17 @@ def test_what_was_asked_for_with_a_push_is_not_asked_for_again() -> None:
     ids=["another shard of the round", "under another policy"],
 )
 @pytest.mark.parametrize("answers", [[(1, 3, 3.0), (3, 5, 5.0)], [(1, 3, 3.0), (2, 4, 4.0), (3, 5, 5.0)]])
-def test_what_is_wanted_after_all_is_asked_for(
+def test_a_version_other_than_the_prefetched_one_is_pulled(
     wanted: int, in_step: bool, answers: list[tuple[int, int, float | None]]
 ) -> None:
-    stream, found = asked_ahead(answers, wanted, in_step)
+    stream, found = prefetched(answers, wanted, in_step)
     assert [pull.number for pull in stream.pulls] == [1, 3]
-    # What came ahead, or has begun to, may lie where the version was that it held.
+    # The prefetched answer may have overwritten the version that the worker held.
     assert not stream.pulls[-1].HasField("held")
     assert found == 5.0
 
 
-def test_what_was_asked_for_in_the_job_before_is_passed_over() -> None:
+def test_a_prefetch_from_the_previous_job_is_ignored() -> None:
     """Such an answer may have several chunks that do not fit the new parameters, and may arrive before their layout."""
     chunk = pb.TrainResponse(work=pb.Work(version=9, offset=2)), np.full(2, 9.0).data.cast("B")
     last = pb.TrainResponse(work=pb.Work(version=9, offset=4, number=1, last=True)), np.full(2, 9.0).data.cast("B")

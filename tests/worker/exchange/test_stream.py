@@ -24,7 +24,7 @@ def refusal(step: int, reason: str = "") -> bytes:
 
 
 class Server:
-    """In place of a gRPC call: moves to a connection, and keeps the messages that arrive there."""
+    """Replaces a gRPC call. It moves to a data channel, and records the messages that arrive there."""
 
     def __init__(self, ahead: list[bytes], connection: socket.socket, moves: bool) -> None:
         self.ahead = [*ahead, encode(pb.TrainResponse(moved=pb.Moved(done=moves)))]
@@ -112,12 +112,12 @@ def test_messages_keep_their_order_from_before_the_move_to_the_end_of_the_stream
     conversation(talk, ahead=(refusal(0), refusal(1)))
 
 
-def test_whoever_waits_hears_of_the_end() -> None:
+def test_waiting_calls_are_woken_when_the_stream_ends() -> None:
     async def talk(stream: Stream, server: Server) -> None:
         server.status = grpc.StatusCode.UNAVAILABLE
         receiving = asyncio.create_task(stream.receive())
         await asyncio.sleep(0)
-        # Nobody reads what is sent, so that it waits for room.
+        # The peer does not read, so the send waits for buffer space.
         assert server.line is not None
         asyncio.get_running_loop().remove_reader(server.line._descriptor)
         sending = asyncio.create_task(stream.send(pb.TrainRequest(failure=pb.Failure(reason="x" * 3_000_000))))
@@ -131,7 +131,7 @@ def test_whoever_waits_hears_of_the_end() -> None:
     conversation(talk)
 
 
-def test_whoever_waits_for_two_things_hears_which_of_them_came() -> None:
+def test_waiting_for_a_message_or_a_future_reports_which_came_first() -> None:
     async def talk(stream: Stream, server: Server) -> None:
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiting = asyncio.create_task(stream.arrives(done))
@@ -167,7 +167,7 @@ def test_if_the_server_does_not_move_everything_stays_on_the_stream() -> None:
     [(worker_stream.YIELD_S / 2, 101), (worker_stream.YIELD_S * 2, 1)],
     ids=["alone", "shared core"],
 )
-def test_a_worker_polls_for_a_moment_and_not_again_at_once(
+def test_a_worker_polls_briefly_and_then_pauses_polling(
     monkeypatch: pytest.MonkeyPatch, turn_s: float, most: int
 ) -> None:
     now, polls = 100.0, 0

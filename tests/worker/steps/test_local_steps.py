@@ -53,7 +53,7 @@ def result(training: Training) -> Array:
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_difference_with_rate_1_is_federated_averaging(workers: int) -> None:
+def test_local_update_difference_with_rate_1_is_federated_averaging(workers: int) -> None:
     job = make_job({"learning_rate": 1.0}, local_steps=5, local_update="difference", local_learning_rate=0.2)
     formula = Formula(job)
     theta = formula.start
@@ -65,7 +65,7 @@ def test_difference_with_rate_1_is_federated_averaging(workers: int) -> None:
     np.testing.assert_allclose(result(Training(job).finish(*[at_once] * workers)), theta, rtol=1e-12)
 
 
-def test_difference_with_nesterov_is_the_outer_step_of_diloco() -> None:
+def test_local_update_difference_with_nesterov_is_the_outer_step_of_diloco() -> None:
     outer = {"learning_rate": 0.7, "momentum": 0.9, "nesterov": True}
     job = make_job(outer, local_steps=4, local_update="difference", local_learning_rate=0.1)
     formula, velocity = Formula(job), np.zeros(2)
@@ -80,7 +80,7 @@ def test_difference_with_nesterov_is_the_outer_step_of_diloco() -> None:
 
 @pytest.mark.parametrize("rate", [None, 0.05])
 @pytest.mark.parametrize("reduce", ["mean", "sum"])
-def test_gradient_is_that_of_all_batches_each_where_the_worker_was(rate: float | None, reduce: str) -> None:
+def test_local_update_gradient_sums_the_gradients_along_the_local_path(rate: float | None, reduce: str) -> None:
     outer = 0.3 if reduce == "mean" else 1e-4
     extra = {} if rate is None else {"local_learning_rate": rate}
     job = make_job({"learning_rate": outer}, local_steps=4, reduce=reduce, **extra)
@@ -110,7 +110,7 @@ def test_an_averaged_tensor_becomes_the_mean_of_its_values_after_the_local_steps
     np.testing.assert_allclose(result(Training(job).finish(at_once, at_once)), theta, rtol=1e-11)
 
 
-def test_in_async_every_gradient_is_a_step_of_its_own() -> None:
+def test_in_async_each_local_update_is_applied_separately() -> None:
     job = make_job(
         {"learning_rate": 1.0}, mode="async", local_steps=3, local_update="difference", local_learning_rate=0.2
     )
@@ -130,7 +130,7 @@ def test_one_local_step_of_either_kind_is_the_normal_step() -> None:
     np.testing.assert_allclose(result(Training(difference).finish(None)), result(plain), rtol=1e-12)
 
 
-def test_the_trainer_itself_takes_local_steps() -> None:
+def test_the_default_computation_of_a_worker_takes_local_steps() -> None:
     job = make_job({"learning_rate": 1.0}, local_steps=5, local_update="difference", local_learning_rate=0.2)
     thetas = [result(Training(job).finish(compute)) for compute in (None, at_once)]
     assert thetas[0].tobytes() == thetas[1].tobytes()
@@ -156,7 +156,7 @@ def test_an_epoch_has_fewer_steps_and_the_same_batches() -> None:
         ({"local_update": "difference", "local_learning_rate": 0.1, "reduce": "sum"}, "needs reduce = 'mean'"),
     ],
 )
-def test_what_makes_no_sense_is_refused(train: dict[str, Any], told: str) -> None:
+def test_invalid_local_step_options_are_refused(train: dict[str, Any], told: str) -> None:
     with pytest.raises(JobError) as refused:
         make_job(**train)
     assert told in str(refused.value)

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-#: Says how far the heap reaches with three large blocks, without them, and after giving back, in MiB; touches nothing.
+#: Prints the heap size in MiB with three large blocks, after freeing them, and after the release. Touches no pages.
 PROGRAM = """
 import ctypes
 from paramserver.wire.system.linux.malloc import release_free_memory, keep_freed_memory
@@ -30,7 +30,7 @@ print(*((end - before) >> 20 for end in reached))
 
 
 @pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "mallopt"), reason="not the C library that is tuned")
-def test_more_than_two_gigabytes_are_kept_until_they_are_given_back() -> None:
+def test_more_than_two_gigabytes_are_kept_until_they_are_released() -> None:
     said = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True).stdout
     full, freed, given_back = map(int, said.split())
     assert full >= 2700
@@ -38,7 +38,7 @@ def test_more_than_two_gigabytes_are_kept_until_they_are_given_back() -> None:
     assert given_back < 200
 
 
-#: Frees a block of 64 MiB below another one. Says how many MiB leave the process in each of two calls.
+#: Frees a block of 64 MiB below another one. Prints how many MiB each of two calls releases.
 GAPS = """
 import ctypes
 from paramserver.wire.system.linux.malloc import keep_freed_memory, release_gaps
@@ -63,7 +63,7 @@ for _ in range(2):
 
 
 @pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "malloc_trim"), reason="not the C library that is tuned")
-def test_gaps_are_given_back_only_after_the_heap_has_grown() -> None:
+def test_gaps_are_released_only_after_the_heap_has_grown() -> None:
     said = subprocess.run([sys.executable, "-c", GAPS], capture_output=True, text=True, check=True).stdout
     after_growth, in_steady_state = map(int, said.split())
     assert after_growth > 48

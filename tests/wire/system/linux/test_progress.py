@@ -1,4 +1,4 @@
-"""The kernel's counters tell a transfer from heartbeats, and postpone deadlines."""
+"""The kernel's counters distinguish a transfer from heartbeats, and postpone deadlines."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_a_meter_sees_transfers_and_no_heartbeats(pair: Pair, counts_sent: bool)
     assert meter.has_moved() == counts_sent
 
 
-def test_packets_behind_a_lost_one_are_a_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_packets_after_a_lost_one_count_as_a_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
     meter, readings = Meter(lambda: [3]), iter([(9000, 0, 0, 1), (9000, 0, 0, 500)])
     monkeypatch.setattr("paramserver.wire.system.linux.progress._read_info", lambda _: next(readings))
     assert [meter.idle_s(), meter.idle_s()] == [math.inf, 0]

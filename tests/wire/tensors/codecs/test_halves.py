@@ -1,4 +1,4 @@
-"""Halves of float32 values: against an independent rounding, on every kind of value, with and without numba."""
+"""bf16 and fp16, compared with an independent rounding for every kind of value, with and without numba."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ def widened(codec: Codec, bits: np.ndarray) -> np.ndarray:
 
 
 def nearest(value: float) -> int:
-    """Return the bfloat16 next to a finite value, the even one if two are, by exact fractions."""
+    """Return the nearest bfloat16 to a finite value, with ties to even, using exact fractions."""
 
     def exact(bits: int) -> Fraction:
-        # What would come behind the largest has the place of infinity.
+        # Infinity takes the place of the value after the largest one.
         return Fraction(2) ** 128 if bits == 0x7F80 else Fraction(struct.unpack("<f", struct.pack("<I", bits << 16))[0])
 
     magnitude = struct.unpack("<I", struct.pack("<f", abs(value)))[0]
@@ -71,7 +71,7 @@ def test_bf16_by_numba_and_by_numpy_have_the_same_bits() -> None:
 
 
 @pytest.mark.parametrize("fast", FLAVOURS)
-def test_bf16_widens_every_pattern_and_comes_back(fast: bool) -> None:
+def test_every_bf16_bit_pattern_survives_a_round_trip(fast: bool) -> None:
     codec = BFloat16(fast)
     every = np.arange(2**16, dtype=np.uint16)
     values = widened(codec, every)
@@ -84,7 +84,7 @@ CODECS = [BFloat16(False), BFloat16(), Float16()]
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_a_payload_may_lie_anywhere(codec: Codec) -> None:
+def test_a_payload_may_be_unaligned(codec: Codec) -> None:
     values = np.linspace(-3, 3, 101, dtype=np.float32)
     expected = widened(codec, coded(codec, values))
     out = np.empty(values.size, np.float32)
@@ -94,14 +94,14 @@ def test_a_payload_may_lie_anywhere(codec: Codec) -> None:
 
 
 @given(st.lists(st.floats(-65519, 65519, width=32), min_size=1, max_size=40))
-def test_fp16_errs_by_half_of_the_last_place(numbers: list[float]) -> None:
+def test_the_fp16_error_is_at_most_half_a_unit_in_the_last_place(numbers: list[float]) -> None:
     values = np.array(numbers, np.float32)
     found = widened(Float16(), coded(Float16(), values))
     bound = np.maximum(np.abs(values) * 2.0**-11, 2.0**-25)
     assert (np.abs(found.astype(np.float64) - values) <= bound).all()
 
 
-def test_fp16_keeps_nan_and_infinity_and_overflows_to_it() -> None:
+def test_fp16_keeps_nan_and_infinity_and_overflows_to_infinity() -> None:
     values = np.array([np.nan, np.inf, -np.inf, 65504, 65519, 65520, -1e9, 2.0**-25, 3 * 2.0**-26, -0.0], np.float32)
     expected = [np.nan, np.inf, -np.inf, 65504, 65504, np.inf, -np.inf, 0, 2.0**-24, -0.0]
     np.testing.assert_array_equal(widened(Float16(), coded(Float16(), values)), np.array(expected, np.float32))

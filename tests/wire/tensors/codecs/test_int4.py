@@ -28,7 +28,7 @@ def test_the_bytes_are_those_of_the_specification() -> None:
     np.testing.assert_array_equal(rounded(values), values)
 
 
-def test_a_value_becomes_a_level_beside_it_however_the_vector_is_cut() -> None:
+def test_a_value_rounds_to_a_neighbouring_level_however_the_vector_is_split() -> None:
     rng = np.random.default_rng(0)
     values = (rng.normal(size=(300, 256)) * 10.0 ** rng.integers(-9, 9, (300, 1))).astype(np.float32)
     found = rounded(values.ravel())
@@ -39,13 +39,13 @@ def test_a_value_becomes_a_level_beside_it_however_the_vector_is_cut() -> None:
     np.testing.assert_array_equal(rounded(values.ravel()[GRID + 256 :], offset=GRID + 256), found[GRID + 256 :])
 
 
-def test_on_average_a_value_is_itself() -> None:
+def test_stochastic_rounding_is_unbiased() -> None:
     values, draws = np.array([1.0, 0.3, -0.3, 0.5 / 7, -0.01, 0.0, -1.0], np.float32), 1000
     mean = np.mean([rounded(values, step) for step in range(draws)], axis=0)
-    # Of each draw the deviation is at most half a level, so this is five standard errors.
+    # The deviation of each draw is at most half a level, so this is five standard errors.
     np.testing.assert_allclose(mean, values, atol=5 * 0.5 / 7 / draws**0.5)
 
 
-def test_the_level_that_no_encoder_writes_is_refused() -> None:
+def test_the_unused_level_is_refused() -> None:
     with pytest.raises(TensorError, match="a level is -8"):
         Int4().decode(memoryview(np.float32(1).tobytes() + b"\x81"), np.empty(2, np.float32))

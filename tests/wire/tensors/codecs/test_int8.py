@@ -1,4 +1,4 @@
-"""int8 with stochastic rounding: the error's bound, no bias, bits that are a function of their place alone."""
+"""int8 with stochastic rounding: the error is bounded, there is no bias, and the bits depend only on the position."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def decoded(bits: Array, count: int) -> Array:
     return out
 
 
-#: Values that float32 has levels between: a scale below 2⁻¹¹² would have a denormal step.
+#: Magnitudes whose levels float32 can represent. A scale below 2⁻¹¹² would have a denormal step.
 MAGNITUDES = st.just(0.0) | st.floats(2.0**-112, 2.0**126, width=32)
 
 
@@ -41,7 +41,7 @@ MAGNITUDES = st.just(0.0) | st.floats(2.0**-112, 2.0**126, width=32)
     st.integers(0, 2**32 - 1),
     st.integers(0, 10**15),
 )
-def test_a_value_becomes_one_of_the_two_levels_beside_it(values: Array, seed: int, step: int) -> None:
+def test_a_value_rounds_to_one_of_its_two_neighbouring_levels(values: Array, seed: int, step: int) -> None:
     found = decoded(coded(values, Origin(seed, 3, step, 0)), values.size).astype(np.float64)
     for start in range(0, values.size, BUCKET):
         part, near = values[start : start + BUCKET].astype(np.float64), found[start : start + BUCKET]
@@ -51,16 +51,16 @@ def test_a_value_becomes_one_of_the_two_levels_beside_it(values: Array, seed: in
         np.testing.assert_allclose(levels, np.rint(levels), atol=1e-3)
 
 
-def test_on_average_a_value_is_itself() -> None:
+def test_stochastic_rounding_is_unbiased() -> None:
     draws = 4000
     values = np.array([1.0, 0.3, -0.3, 1 / 127, 0.5 / 127, -0.01 / 127, 0.0, -1.0, 1e-12], np.float32)
     found = np.array([decoded(coded(values, Origin(1, 0, step, 0)), values.size) for step in range(draws)])
-    # Of each draw the deviation is at most half a level, so this is five standard errors.
+    # The deviation of each draw is at most half a level, so this is five standard errors.
     np.testing.assert_allclose(found.mean(axis=0), values, atol=5 * 0.5 / 127 / draws**0.5)
     assert (found[:, [0, 6, 7]] == values[[0, 6, 7]]).all()
 
 
-def test_the_bits_depend_on_the_place_and_not_on_the_cut() -> None:
+def test_the_bits_depend_on_the_position_and_not_on_chunk_boundaries() -> None:
     values = np.random.default_rng(0).normal(size=2 * GRID + 100).astype(np.float32)
     whole = decoded(coded(values, Origin(7, 2, 5, 0)), values.size)
     part = decoded(coded(values[GRID:], Origin(7, 2, 5, GRID)), values.size - GRID)
@@ -82,12 +82,12 @@ def test_the_random_numbers_are_those_of_the_specification() -> None:
     ("scale", "level", "said"),
     [(-1.0, 1, "a scale is -1.0"), (np.nan, 1, "a scale is nan"), (1.0, -128, "a level is -128")],
 )
-def test_what_no_encoder_writes_is_refused(scale: float, level: int, said: str) -> None:
+def test_invalid_payloads_are_refused(scale: float, level: int, said: str) -> None:
     payload = np.float32(scale).tobytes() + np.array([1, level], np.int8).tobytes()
     with pytest.raises(TensorError, match=said):
         CODEC.decode(memoryview(payload), np.empty(2, np.float32))
 
 
-def test_an_infinite_scale_is_told() -> None:
+def test_decoding_reports_an_infinite_scale() -> None:
     payload = np.float32(np.inf).tobytes() + np.array([1, 0], np.int8).tobytes()
     assert not CODEC.decode(memoryview(payload), np.empty(2, np.float32))

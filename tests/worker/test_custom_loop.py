@@ -19,23 +19,27 @@ pytestmark = pytest.mark.timeout(20)
 
 
 @pytest.fixture
-def nobody() -> Iterator[str]:
+def unused_address() -> Iterator[str]:
     """An address at which no server listens."""
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{bound.getsockname()[1]}"
 
 
-def test_without_a_server_the_loop_ends_with_the_address_and_how_long_it_was_tried(nobody: str) -> None:
-    with Worker(nobody, connect_timeout_s=0.1) as worker:
+def test_without_a_server_the_loop_ends_with_the_address_and_the_time_waited(unused_address: str) -> None:
+    with Worker(unused_address, connect_timeout_s=0.1) as worker:
         for _ in range(2):
-            with pytest.raises(Unreachable, match=f"at {nobody} for 0.1 s: .*start a new one with: paramserver serve"):
+            with pytest.raises(
+                Unreachable, match=f"at {unused_address} for 0.1 s: .*start a new one with: paramserver serve"
+            ):
                 next(worker.steps())
-    # Leaving the block says nothing more: the error was dealt with.
+    # Leaving the block raises nothing more, because the error was handled.
 
 
 @pytest.mark.parametrize("error", [OSError(28, "No space left on device"), MemoryError(), SystemExit(3)])
-def test_whatever_ends_the_worker_reaches_the_loop(error: BaseException, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_any_error_that_ends_the_worker_is_raised_in_the_loop(
+    error: BaseException, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def broken(*_: Any) -> None:
         raise error
 
@@ -45,8 +49,8 @@ def test_whatever_ends_the_worker_reaches_the_loop(error: BaseException, monkeyp
     assert caught.value is error
 
 
-def test_steps_outside_the_block_are_refused(nobody: str) -> None:
-    worker = Worker(nobody)
+def test_steps_outside_the_block_are_refused(unused_address: str) -> None:
+    worker = Worker(unused_address)
     with pytest.raises(ParamserverError, match="only inside a with block"):
         next(worker.steps())
     with worker:
