@@ -62,7 +62,7 @@ def model_of(loss: Any) -> Any:
 
 
 @pytest.mark.parametrize("name", LOSSES)
-def test_the_gradient_of_plain_numpy_is_that_of_finite_differences(name: str) -> None:
+def test_the_gradient_of_plain_numpy_matches_finite_differences(name: str) -> None:
     loss = LOSSES[name]
     value, gradient = loss_and_gradient(model_of(loss), PARAMS, BATCH)
     assert value == pytest.approx(float(loss(PARAMS, BATCH)))
@@ -76,7 +76,7 @@ def test_the_gradient_of_plain_numpy_is_that_of_finite_differences(name: str) ->
             assert gradient[key][place] == pytest.approx((values[0] - values[1]) / 2e-6, abs=1e-6), (key, place)
 
 
-def test_sparse_features_and_the_dtype_of_the_parameters() -> None:
+def test_sparse_features_work_and_the_gradient_keeps_the_parameter_dtype() -> None:
     sparse = pytest.importorskip("scipy.sparse")
     small = {name: value.astype(np.float32) for name, value in PARAMS.items()}
     model = model_of(LOSSES["mean"])
@@ -110,12 +110,12 @@ def adds_in_place(p: Any, _: Batch) -> Any:
         (lambda p, _: p["v"], r"\.loss raised KeyError: 'v'"),
     ],
 )
-def test_what_has_no_gradient_is_explained(loss: Any, message: str) -> None:
+def test_an_operation_without_a_gradient_is_explained(loss: Any, message: str) -> None:
     with pytest.raises(ModelError, match=message):
         loss_and_gradient(model_of(loss), PARAMS, BATCH)
 
 
-def test_a_loss_that_ignores_the_weights_of_the_rows_is_refused() -> None:
+def test_a_loss_that_ignores_row_weights_is_refused() -> None:
     weighted = Batch(BATCH.x, BATCH.y, row_weights=RowWeights(np.ones(ROWS)))
     for compute in (loss_and_gradient, loss_of):
         with pytest.raises(ModelError, match="weights"):

@@ -1,4 +1,4 @@
-"""Scores of weighted examples are those of scikit-learn with `sample_weight`."""
+"""Scores of weighted examples match scikit-learn with `sample_weight`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def weights(request: pytest.FixtureRequest) -> NDArray[Any] | None:
 
 
 @pytest.mark.parametrize("classes", [2, 3])
-def test_classes_are_scored_as_scikit_learn_scores_them(classes: int, weights: NDArray[Any] | None) -> None:
+def test_classification_scores_match_scikit_learn(classes: int, weights: NDArray[Any] | None) -> None:
     # Rounded, so that some examples have equal probabilities.
     probabilities = RANDOM.dirichlet(np.ones(classes), ROWS).round(1) + 0.01
     probabilities /= probabilities.sum(axis=1, keepdims=True)
@@ -45,7 +45,7 @@ def test_classes_are_scored_as_scikit_learn_scores_them(classes: int, weights: N
 
 
 @pytest.mark.parametrize("shape", [(ROWS,), (ROWS, 2)])
-def test_values_are_scored_as_scikit_learn_scores_them(shape: tuple[int, ...], weights: NDArray[Any] | None) -> None:
+def test_regression_scores_match_scikit_learn(shape: tuple[int, ...], weights: NDArray[Any] | None) -> None:
     y, predicted = RANDOM.normal(5, 2, shape), RANDOM.normal(5, 1, shape)
     expected = {
         "rmse": metrics.mean_squared_error(y, predicted, sample_weight=weights) ** 0.5,

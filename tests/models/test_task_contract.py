@@ -16,7 +16,7 @@ def gradient(**changes):
     return {name: np.ones_like(value) for name, value in PARAMS.items()} | changes
 
 
-def test_a_right_gradient_passes_also_where_its_sum_overflows():
+def test_a_valid_gradient_passes_even_if_its_sum_overflows():
     check_gradient(PARAMS, gradient(), np.float32(1.5))
     check_gradient(PARAMS, gradient(bias=np.full(3, 3e38, np.float32)), 0)
 
@@ -39,12 +39,12 @@ def test_a_right_gradient_passes_also_where_its_sum_overflows():
         (gradient(), np.ones(3), "the loss is a float64 array"),
     ],
 )
-def test_a_wrong_gradient_is_refused_and_named(grad, loss, message):
+def test_an_invalid_gradient_is_refused_and_named(grad, loss, message):
     with pytest.raises(ModelError, match=message):
         check_gradient(PARAMS, grad, loss)
 
 
-class Foreign:
+class OtherLibraryArray:
     """An array of another library, such as a JAX array."""
 
     def __init__(self, value):
@@ -54,7 +54,7 @@ class Foreign:
         return np.array(self.value, dtype)
 
 
-class Exchanged:
+class DLPackArray:
     """An array that other libraries can only read through DLPack."""
 
     def __init__(self, value):
@@ -68,14 +68,14 @@ class Exchanged:
 
 
 class OnDevice:
-    """What torch does with a tensor on a GPU."""
+    """Behaves like a torch tensor on a GPU."""
 
     def __array__(self, dtype=None, copy=None):
         raise TypeError("can't convert cuda:0 device type tensor to numpy")
 
 
-@pytest.mark.parametrize("kind", [Foreign, Exchanged])
-def test_arrays_of_other_libraries_are_taken(kind):
+@pytest.mark.parametrize("kind", [OtherLibraryArray, DLPackArray])
+def test_arrays_of_other_libraries_are_accepted(kind):
     given = {name: kind(value) for name, value in gradient().items()}
     task = SimpleNamespace(loss_and_grad=lambda _params, _batch: (np.float32(1.5), given), init=lambda *_: given)
     for found in (
@@ -96,7 +96,7 @@ def test_an_array_that_numpy_cannot_read_is_explained():
     ("result", "message"),
     [(1.0, "a pair \\(loss, gradient\\)"), ((1.0, {}, 2), "a pair")],
 )
-def test_what_is_no_pair_is_refused(result, message):
+def test_a_result_that_is_not_a_pair_is_refused(result, message):
     task = SimpleNamespace(loss_and_grad=lambda _params, _batch: result)
     with pytest.raises(ModelError, match=message):
         loss_and_gradient(task, PARAMS, BATCH)
@@ -109,7 +109,7 @@ def test_an_exception_of_the_task_names_the_method_and_keeps_its_cause():
     assert isinstance(caught.value.__cause__, KeyError)
 
 
-def test_where_a_task_went_wrong_is_told_by_the_line_of_its_own_code_that_called_a_library():
+def test_an_error_inside_a_library_names_the_calling_line_of_the_task():
     def loss_and_grad(_params, _batch):
         return np.linalg.inv(np.zeros((2, 2)))
 
@@ -118,7 +118,7 @@ def test_where_a_task_went_wrong_is_told_by_the_line_of_its_own_code_that_called
         loss_and_gradient(SimpleNamespace(loss_and_grad=loss_and_grad), PARAMS, BATCH)
 
 
-def test_first_parameters_take_the_dtype_of_the_batch():
+def test_initial_parameters_take_the_dtype_of_the_batch():
     task = SimpleNamespace(init=lambda rng, _batch: {"w": rng.standard_normal((2, 2)).T, "n": np.int64(3)})
     params = initial_parameters(task, np.random.default_rng(0), BATCH)
     assert {value.dtype for value in params.values()} == {np.dtype(np.float32)}
@@ -137,7 +137,7 @@ def test_first_parameters_take_the_dtype_of_the_batch():
         ({"w": np.array([np.nan])}, "NaN or infinity in 'w'"),
     ],
 )
-def test_wrong_first_parameters_are_refused(params, message):
+def test_invalid_initial_parameters_are_refused(params, message):
     task = SimpleNamespace(init=lambda _rng, _batch: params)
     with pytest.raises(ModelError, match=message):
         initial_parameters(task, np.random.default_rng(0), BATCH)
@@ -153,7 +153,7 @@ def test_metrics_come_from_the_task_or_its_predictions_or_are_empty():
     assert metrics(SimpleNamespace(), PARAMS, BATCH) == {}
 
 
-def test_values_predicted_for_whole_number_labels_are_not_scored_as_classes():
+def test_regression_on_integer_labels_is_not_scored_as_classification():
     assert BATCH.classes
     regression = SimpleNamespace(predict=lambda _p, batch: batch.y + 0.5)
     assert metrics(regression, PARAMS, BATCH)["rmse"] == pytest.approx(0.5)

@@ -86,7 +86,7 @@ def test_unsigned_keys_keep_their_bits() -> None:
     assert found["w"].tolist() == [-1, -(2**63), 5]
 
 
-def test_rows_of_a_whole_theta_and_initial_ones_for_keys_that_it_lacks() -> None:
+def test_rows_are_looked_up_in_theta_and_missing_keys_get_initial_rows() -> None:
     tables = {"w": Table(2, 0.5)}
     task = Model(tables, {"w": np.array([[7, 1], [9, 7]])})
     theta = {"b": np.zeros(1), "w.keys": np.array([1, 7]), "w.rows": np.array([[1.0, 2.0], [3.0, 4.0]])}

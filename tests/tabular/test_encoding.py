@@ -1,4 +1,4 @@
-"""What a model sees of tables with text, empty cells and weights."""
+"""How tables with text, empty cells and weights are encoded for a model."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def trained(tmp_path: Any) -> Any:
     return train
 
 
-def test_categories_and_means_are_those_of_all_shards(trained: Any, tmp_path: Any) -> None:
+def test_categories_and_means_are_computed_over_all_shards(trained: Any, tmp_path: Any) -> None:
     described, _, encoding = trained(weight="weight", test="table.csv")
     assert encoding.feature_names() == ["age", "city=", "city=Bari", "city=Graz", "city=Oslo"]
     assert list(encoding.stats.names) == ["apple", "fig", "pear"]
@@ -76,13 +76,13 @@ def test_a_row_has_the_same_features_in_every_shard_and_as_test_data(trained: An
     assert whole.x[:, 0].std() == pytest.approx(1)
 
 
-def test_rows_with_gaps_can_be_left_out(trained: Any) -> None:
+def test_rows_with_missing_values_can_be_dropped(trained: Any) -> None:
     _, _, encoding = trained(missing="drop", features=["age", "city"], shards=2)
     assert encoding.stats.rows == 4
     assert encoding.stats.left_out_rows
 
 
-def test_a_text_that_training_never_saw_is_no_feature_but_a_class_is_refused(trained: Any, tmp_path: Any) -> None:
+def test_an_unseen_category_is_ignored_but_an_unseen_class_is_refused(trained: Any, tmp_path: Any) -> None:
     described, training, encoding = trained(test="new.csv", ignore=["weight"])
     (tmp_path / "new.csv").write_text("fruit,city,age\npear,Rome,20\n")
     batch = open_test(described, encoding, Access.unrestricted(tmp_path))
@@ -94,7 +94,7 @@ def test_a_text_that_training_never_saw_is_no_feature_but_a_class_is_refused(tra
 
 
 @pytest.mark.parametrize(("repeated", "note"), [(130, "the 130 most frequent have a feature"), (0, "has no effect")])
-def test_of_many_categories_those_of_several_rows_have_a_feature(
+def test_among_many_categories_only_repeated_ones_get_a_feature(
     trained: Any, tmp_path: Any, repeated: int, note: str
 ) -> None:
     names = [*range(300), *range(repeated)]

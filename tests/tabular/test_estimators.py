@@ -1,4 +1,4 @@
-"""The estimators behave as scikit-learn expects, and as people use them."""
+"""The estimators follow the conventions of scikit-learn and work in typical use."""
 
 from __future__ import annotations
 
@@ -51,14 +51,14 @@ def test_the_number_of_workers_does_not_change_the_result() -> None:
     assert (pickle.loads(pickle.dumps(one)).predict(x) == other.predict(x)).all()
 
 
-def test_a_table_with_text_and_gaps_is_taken_as_it_is() -> None:
+def test_a_table_with_text_and_missing_values_needs_no_preprocessing() -> None:
     random = np.random.default_rng(0)
     city = random.choice(["Graz", "Oslo"], 200)
     x = pd.DataFrame({"city": city, "age": np.where(random.random(200) < 0.1, np.nan, random.normal(40, 9, 200))})
     model = ps.Classifier(missing="mean").fit(x, np.where(city == "Oslo", "far", "near"))
     assert model.classes_.tolist() == ["far", "near"]
     assert model.score(x, np.where(city == "Oslo", "far", "near")) == 1
-    # Without titles that scikit-learn compares, columns are found in any order.
+    # If scikit-learn has no column names to compare, the columns may come in any order.
     assert (model.model_.predict(x.iloc[:, ::-1]) == model.predict(x)).all()
 
 
@@ -70,7 +70,7 @@ def shifts(rows: int = 300) -> tuple[pd.DataFrame, NDArray[Any]]:
 
 
 @pytest.mark.parametrize("kind", [pd.DataFrame, polars.from_pandas, pyarrow.Table.from_pandas])
-def test_every_kind_of_table_can_have_text_and_weights_and_come_in_parts(kind: Any) -> None:
+def test_every_kind_of_table_supports_text_weights_and_partial_fit(kind: Any) -> None:
     x, y = shifts()
     weights = np.arange(300) % 2
     wrong = np.where(weights, y, np.where(y == "low", "high", "low"))
@@ -78,7 +78,7 @@ def test_every_kind_of_table_can_have_text_and_weights_and_come_in_parts(kind: A
     assert accuracy_score(y, whole.predict(kind(x))) > 0.95
     one, parts = ps.Classifier(epochs=1).fit(kind(x), y), ps.Classifier()
     parts.partial_fit(kind(x), y, classes=["low", "high"])
-    # The deviations of the features are part of the weights, and may differ in their last digit.
+    # The weights depend on the standard deviations of the features, which may differ in the last digit.
     assert parts.model_.theta["w"] == pytest.approx(one.model_.theta["w"], rel=1e-14)
     for _ in range(20):
         parts.partial_fit(kind(x[:150]), y[:150]).partial_fit(kind(x[150:]), y[150:])
@@ -110,7 +110,7 @@ def test_a_row_of_weight_0_counts_like_an_absent_one(kind: Any) -> None:
     random = np.random.default_rng(0)
     x, y, weights = random.normal(size=(300, 3)), np.arange(300) % 5 == 0, np.arange(300) % 2
     x[:, 0] += y
-    # The balance of the classes is another one without these rows.
+    # Without these rows, the class balance is different.
     weights[:100] = ~y[:100]
     for estimator, labels in ((ps.Classifier(class_weight="balanced"), y), (ps.Regressor(), x[:, 0] + 3)):
         estimator.set_params(batch_size=0, epochs=50)
@@ -137,7 +137,7 @@ def test_empty_labels_are_named(estimator: Any) -> None:
             estimator.fit(np.eye(4), each)
 
 
-def test_weights_of_classes_find_a_rare_one() -> None:
+def test_class_weights_help_to_find_a_rare_class() -> None:
     random = np.random.default_rng(0)
     y = np.arange(400) % 20 == 0
     x = random.normal(size=(400, 2)) + 1.5 * y[:, None]
@@ -145,7 +145,7 @@ def test_weights_of_classes_find_a_rare_one() -> None:
     assert recalls[0] < 0.5 < 0.8 < recalls[1]
 
 
-def test_learning_in_parts_and_from_the_last_result() -> None:
+def test_partial_fit_and_warm_start_continue_training() -> None:
     x, y = make_regression(300, 5, noise=1.0, random_state=0)
     parts = ps.Regressor()
     for _ in range(15):
@@ -162,7 +162,7 @@ def test_learning_in_parts_and_from_the_last_result() -> None:
     assert classifier.score(x, labels) > 0.9
 
 
-def test_a_model_of_ones_own_is_an_estimator_too() -> None:
+def test_a_custom_model_works_as_an_estimator() -> None:
     class Absolute:
         def init(self, _rng: Any, batch: Any) -> dict[str, Any]:
             return {"w": np.zeros(batch.x.shape[1]), "b": np.zeros(1)}
@@ -192,7 +192,7 @@ def test_a_warm_start_learns_new_classes() -> None:
         warm.fit(x, np.arange(200) % 2)
 
 
-def test_the_decision_function_is_that_of_scikit_learn() -> None:
+def test_the_decision_function_matches_scikit_learn() -> None:
     for x, y in (load_breast_cancer(return_X_y=True), load_iris(return_X_y=True)):
         own, known = ps.Classifier(), make_pipeline(StandardScaler(), LogisticRegression(tol=1e-8, max_iter=1000))
         expected = known.fit(x, y).decision_function(x)
@@ -226,7 +226,7 @@ def test_validation_takes_text_and_class_weights(class_weight: Any) -> None:
     )
 
 
-def test_validation_scores_of_values_have_their_units() -> None:
+def test_regression_validation_scores_are_in_the_unit_of_the_labels() -> None:
     x, y = load_diabetes(return_X_y=True, as_frame=True)
     model = ps.Regressor([16], epochs=500, early_stopping=5).fit(x[:350], y[:350], eval_set=(x[350:], y[350:]))
     best = min(model.validation_scores_, key=lambda scores: scores["loss"])

@@ -1,4 +1,4 @@
-"""Linear models without settings, beside those of scikit-learn."""
+"""Linear models with default settings, compared with scikit-learn."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ ROWS, SHOPS = 4000, 700
 
 @pytest.fixture(scope="module")
 def sales() -> pd.DataFrame:
-    """A table with a column of 700 texts, which are not equally frequent, and each of which matters."""
+    """Return a table with 700 categories of unequal frequency, each of which affects the label."""
     rng = np.random.default_rng(0)
     shop = np.append(np.arange(SHOPS), (rng.random(ROWS - SHOPS) ** 2 * SHOPS).astype(int))
-    # No text occurs only once, which would count as rare.
+    # No category occurs only once, which would count as rare.
     shop = np.tile(shop, 2)
     size = rng.normal(170, 9, 2 * ROWS)
     amount = rng.normal(size=SHOPS)[shop] + (size - 170) / 9 + rng.normal(size=2 * ROWS)
@@ -40,18 +40,18 @@ def pipeline(model: Any) -> Any:
 
 
 @pytest.mark.parametrize("label", ["sold", "class"])
-def test_hundreds_of_texts_and_several_classes_give_the_model_of_scikit_learn(sales: pd.DataFrame, label: str) -> None:
+def test_hundreds_of_categories_and_several_classes_match_scikit_learn(sales: pd.DataFrame, label: str) -> None:
     x = sales[["shop", "size"]]
     expected = pipeline(LogisticRegression(tol=1e-8, max_iter=10_000)).fit(x, sales[label])
     result = ps.train("logistic_regression", sales[["shop", "size", label]], label=label, workers=0)
     np.testing.assert_allclose(result.predict_proba(x), expected.predict_proba(x), atol=1e-3)
     assert len(result.coefficients) == SHOPS + 2
-    # A text that nobody has seen has no effect.
+    # An unseen category has no effect.
     new = pd.DataFrame({"shop": ["new"], "size": [170.0]})
     assert np.isfinite(result.predict_proba(new)).all()
 
 
-def test_values_have_the_weights_of_scikit_learn(sales: pd.DataFrame) -> None:
+def test_regression_weights_match_scikit_learn(sales: pd.DataFrame) -> None:
     expected = pipeline(Ridge(alpha=0.001)).fit(sales[["shop", "size"]], sales["amount"] + 1e4)
     table = sales[["shop", "size"]].assign(amount=sales["amount"] + 1e4)
     result = ps.train("linear_regression", table, label="amount", workers=0)

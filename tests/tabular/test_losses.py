@@ -1,4 +1,4 @@
-"""Every loss finds what scikit-learn finds, whatever the unit of the labels."""
+"""Every loss gives the same fit as scikit-learn, for any unit of the labels."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SAME: list[tuple[str, dict[str, Any], Any, float]] = [
 
 @pytest.mark.parametrize("unit", [1e-5, 1, 1e5])
 @pytest.mark.parametrize(("loss", "options", "reference", "precision"), SAME, ids=[each[0] for each in SAME])
-def test_a_linear_model_predicts_what_that_of_scikit_learn_does(
+def test_a_linear_model_predicts_like_scikit_learn(
     loss: str, options: dict[str, Any], reference: Any, precision: float, unit: float
 ) -> None:
     result = ps.train("linear_regression", (X, Y * unit), options={"loss": loss, **options}, workers=0)
@@ -47,7 +47,7 @@ def test_most_labels_may_be_zero() -> None:
     assert np.abs(result.predict(X)).max() < 0.01
 
 
-def test_a_quantile_is_scored_as_one() -> None:
+def test_a_quantile_model_is_scored_with_the_quantile_loss() -> None:
     options = {"loss": "quantile", "quantile": 0.9}
     result = ps.train("linear_regression", (X, Y), test=(X, Y), options=options, workers=0)
     assert result.metrics["test_coverage"] == pytest.approx(0.9, abs=0.01)
@@ -66,7 +66,7 @@ def test_the_estimator_takes_every_loss(hidden: tuple[int, ...], loss: str, quan
 
 
 @pytest.mark.parametrize("quantile", [0.005, 0.995])
-def test_a_quantile_near_the_end_has_its_share_of_the_labels(quantile: float) -> None:
+def test_an_extreme_quantile_covers_its_share_of_the_labels(quantile: float) -> None:
     rng = np.random.default_rng(0)
     x, y = rng.normal(size=(20_000, 1)), rng.exponential(size=20_000)
     result = ps.train("linear_regression", x, y, loss="quantile", quantile=quantile, workers=0)

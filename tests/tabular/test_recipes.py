@@ -93,7 +93,7 @@ def test_a_network_continues_with_the_earlier_scaling_of_its_labels(tmp_path: Pa
         (np.where(IS_HIGH, 7, np.where(X[:, 0] > 40, -1, 3)), {np.int64(7): 3, -1: 2}),
     ],
 )
-def test_class_weights_are_those_of_logistic_regression(labels: Any, class_weight: Any) -> None:
+def test_class_weights_match_the_logistic_regression_of_scikit_learn(labels: Any, class_weight: Any) -> None:
     order = np.argsort(labels, kind="stable")
     x, y = X[order], labels[order]
     reference = LogisticRegression(class_weight=class_weight, tol=1e-10, max_iter=1000)

@@ -1,4 +1,4 @@
-"""The weights of rows count in everything that is computed from rows."""
+"""Row weights apply to everything that is computed from rows."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ def test_a_row_of_weight_0_counts_like_an_absent_one_in_every_score(workers: int
     assert whole.best.scores["accuracy"] == whole.metrics["test_accuracy"]
 
 
-def test_weights_choose_the_best_parameters() -> None:
-    """The heavy validation rows agree with the training rows, and the many light ones with their opposite."""
+def test_validation_weights_decide_which_parameters_are_best() -> None:
+    """The heavy validation rows agree with the training rows, and the many light ones contradict them."""
     x = np.random.default_rng(0).normal(size=(400, 1))
     y, weights = np.where(np.arange(400) < 100, 1, -1) * x[:, 0], np.where(np.arange(400) < 100, 100.0, 1.0)
     settings: dict[str, Any] = {"epochs": 10, "learning_rate": 0.05, "workers": 0}
@@ -60,7 +60,7 @@ def test_a_trained_model_scores_weighted_rows_as_scikit_learn_does() -> None:
     assert result.model.evaluate((x, data.y, weights))["accuracy"] == pytest.approx(expected)
 
 
-def test_rows_without_the_column_of_weights_count_alike_and_a_warning_says_so_once(
+def test_rows_without_the_weight_column_count_equally_with_one_warning(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("paramserver.wire.system.logs._logged", set())
@@ -73,7 +73,7 @@ def test_rows_without_the_column_of_weights_count_alike_and_a_warning_says_so_on
     assert caplog.messages == ["the data: there is no column 'w' with weights, so all rows count alike"]
 
 
-def test_a_first_batch_without_any_weight_is_no_obstacle_but_data_without_any_is() -> None:
+def test_zero_weights_are_allowed_in_the_first_batch_but_not_in_all_rows() -> None:
     x = np.random.default_rng(0).normal(size=(400, 2))
     y, weights = x[:, 0] + 0.5, np.where(np.arange(400) < 200, 0.0, 1.0)
     settings: dict[str, Any] = {"workers": 0, "batch_size": 0, "epochs": 200}

@@ -27,7 +27,7 @@ def test_the_first_value_that_is_not_finite_is_named(monkeypatch, order, block):
         ArraySource("data", x, y).read(0, 30)
 
 
-OWN = """
+CUSTOM_SOURCES = """
 import numpy as np
 X, Y = np.load("PATH/x.npy"), np.load("PATH/y.npy")
 def whole(): return X, Y
@@ -40,7 +40,7 @@ part.rows = len(X)
 @pytest.mark.parametrize(
     "source", ["table.npy", "x.npy", "data.npz", "own.py:whole", "own.py:part", "x.idx", "a.parquet", "a.csv"]
 )
-def test_every_source_refuses_gaps_where_the_row_is_read(tmp_path, source, wrong):
+def test_every_source_refuses_missing_values_when_the_row_is_read(tmp_path, source, wrong):
     x, y = np.ones((9, 3)), np.ones(9)
     (x if wrong == "x" else y)[6] = np.nan
     np.save(tmp_path / "x.npy", x)
@@ -50,7 +50,7 @@ def test_every_source_refuses_gaps_where_the_row_is_read(tmp_path, source, wrong
     table = pd.DataFrame(x, columns=["a", "b", "c"]).assign(y=y)
     table.to_parquet(tmp_path / "a.parquet")
     table.to_csv(tmp_path / "a.csv", index=False)
-    (tmp_path / "own.py").write_text(OWN.replace("PATH", str(tmp_path)))
+    (tmp_path / "own.py").write_text(CUSTOM_SOURCES.replace("PATH", str(tmp_path)))
     for name, array in (("x.idx", x), ("y.idx", y)):
         shape = np.array(array.shape, ">u4").tobytes()
         (tmp_path / name).write_bytes(bytes([0, 0, 0x0E, array.ndim]) + shape + array.astype(">f8").tobytes())
@@ -63,7 +63,7 @@ def test_every_source_refuses_gaps_where_the_row_is_read(tmp_path, source, wrong
 
 
 @pytest.mark.parametrize("name", ["x.npy", "x.idx"])
-def test_gaps_may_be_allowed_but_infinity_may_not(tmp_path, name):
+def test_missing_values_can_be_allowed_but_infinity_cannot(tmp_path, name):
     for value, allowed in ((np.nan, True), (np.inf, False)):
         x, y = np.array([[1.0, value]]), np.zeros(1)
         np.save(tmp_path / "x.npy", x)

@@ -1,4 +1,4 @@
-"""Sparse models with the settings that `train` chooses, on data as people have it."""
+"""Sparse models with the default settings of `train`, on realistic data."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ VISITS = pd.DataFrame({"city": RNG.choice(["Graz", "Oslo"], 200), "age": RNG.int
 VISITS["buys"] = np.where(VISITS["city"] == "Oslo", "yes", "no")
 
 
-def test_epochs_are_passes_over_little_data_too() -> None:
+def test_an_epoch_is_one_pass_even_over_a_small_data_set() -> None:
     # The 600 rows are one batch.
     one = ps.train(LINEAR, (X, Y), epochs=3, batch_size=1000, workers=0)
     assert (one.job.train.local_steps, one.steps) == (1, 3)
@@ -51,7 +51,7 @@ def test_column_numbers_may_be_as_large_as_ids() -> None:
     assert (result.theta["w.rows"] == expected.theta["w.rows"]).all()
 
 
-def test_sparse_rows_with_a_gap_can_be_left_out() -> None:
+def test_sparse_rows_with_a_missing_value_can_be_dropped() -> None:
     gap = X.copy()
     gap.data[gap.indptr[7]] = np.nan
     others = np.arange(600) != 7
@@ -76,6 +76,6 @@ def test_sparse_rows_with_a_gap_can_be_left_out() -> None:
         ),
     ],
 )
-def test_a_mistake_is_answered_with_the_way_on(model: str, data: Any, settings: Any, message: str) -> None:
+def test_an_error_names_the_remedy(model: str, data: Any, settings: Any, message: str) -> None:
     with pytest.raises(ps.ParamserverError, match=message):
         ps.train(model, data, workers=0, **settings)

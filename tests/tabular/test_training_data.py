@@ -1,4 +1,4 @@
-"""What a user is told of the data, and what stays beside θ."""
+"""The description of the data that a user sees, and the files that are saved with θ."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.in_process import Training, at_once
 
 
 def train(folder: Path, use: str, **data: Any) -> tuple[Job, dict[str, Any], pb.StatusResponse]:
-    """Train on `train.csv` in this process; return the job, θ, and what the server would say of it."""
+    """Train on `train.csv` in this process; return the job, θ, and the status that the server would report."""
     job = Job.from_dict(
         {
             "task": {"use": use, "options": {"hidden": [4]} if use == "mlp" else {}},
@@ -42,7 +42,7 @@ def write(path: Path, x: Any, y: Any, titles: str = "age,income,y") -> None:
     np.savetxt(path, np.column_stack([x, y]), fmt="%.17g", delimiter=",", header=titles, comments="")
 
 
-def test_theta_of_a_standardised_run_predicts_raw_rows_by_the_files_beside_it(tmp_path: Path) -> None:
+def test_theta_and_its_companion_files_predict_raw_rows_after_a_standardised_run(tmp_path: Path) -> None:
     random = np.random.default_rng(1)
     x = random.normal([40, 2000], [12, 300], (80, 2))
     y = 3 * x[:, 0] + 0.2 * x[:, 1] + 7 + random.normal(size=80)
@@ -73,9 +73,9 @@ def test_theta_of_a_standardised_run_predicts_raw_rows_by_the_files_beside_it(tm
         ("linear_regression", [1, 2, 3], "60 rows, 2 features, values to predict, label 'y'", "test_r2"),
     ],
 )
-def test_labels_mean_what_the_line_says(tmp_path: Path, use: str, y: Any, line: str, metric: str) -> None:
+def test_the_data_summary_describes_the_labels_correctly(tmp_path: Path, use: str, y: Any, line: str, metric: str) -> None:
     labels = np.resize(list(y), 60)
-    # Shards stand in the order of the labels, so that none sees all of them.
+    # The rows are sorted by label, so no shard sees all labels.
     labels.sort()
     x = (np.random.default_rng(1).normal(size=(60, 2)) / 3 + (labels[:, None] - labels.mean()) / labels.std()) / 2
     write(tmp_path / "train.csv", x, labels)
@@ -92,7 +92,7 @@ def test_labels_mean_what_the_line_says(tmp_path: Path, use: str, y: Any, line: 
     ("count", "line"),
     [(2, "2 classes (kind-a, kind-b)"), (10, "kind-i, kind-j)"), (11, "11 classes (kind-a, kind-b, … kind-k)")],
 )
-def test_any_number_of_named_classes_has_a_line(count: int, line: str) -> None:
+def test_the_data_summary_describes_any_number_of_named_classes(count: int, line: str) -> None:
     names = np.array([f"kind-{chr(ord('a') + number)}" for number in range(count)])
     x = np.eye(count).repeat(3, axis=0)
     result = ps.train("softmax_regression", (x, names.repeat(3)), steps=2, workers=0)

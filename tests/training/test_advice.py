@@ -27,12 +27,12 @@ def test_filling_empty_cells_leaves_out_only_the_rows_without_a_label():
     ("dtype", "options", "is_noted"),
     [(int, {"output": "value"}, False), (float, {"output": "value"}, False), (float, {}, True)],
 )
-def test_few_labels_get_a_note_only_if_their_type_made_them_values(dtype, options, is_noted):
+def test_few_distinct_labels_get_a_note_only_if_their_type_made_the_task_a_regression(dtype, options, is_noted):
     result = ps.train("mlp", (X, (np.arange(120) % 5).astype(dtype)), steps=1, workers=0, **options)
     assert any("different values" in note for note in result.data.notes) == is_noted
 
 
-def test_a_period_is_the_date_on_which_it_starts():
+def test_a_pandas_period_is_read_as_its_start_date():
     starts = pd.Series(pd.date_range("2020-01-01", periods=120, freq="MS"))
     dates = pd.DataFrame({"month": starts, "y": X[:, 0]})
     periods = dates.assign(month=starts.dt.to_period("M"))

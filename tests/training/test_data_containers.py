@@ -1,4 +1,4 @@
-"""The same data give the same model, whatever holds them, and labels come back as they were given."""
+"""The same data give the same model in every container, and predicted labels keep their original type."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def file(name: str, table: pd.DataFrame, **options: Any) -> str:
     return f"table.{name}"
 
 
-#: Ways to hold the same table. In those of `UNTYPED`, nothing says that the shops are categories.
+#: Containers for the same table. Those in `UNTYPED` do not mark the shops as categories.
 KINDS: dict[str, Any] = {
     "pandas": categories,
     "pandas-text": lambda table: table.astype({"shop": str, "city": "category"}),
@@ -147,7 +147,7 @@ def load(x: pd.DataFrame, y: Any) -> Any:
     return ps.load("model")
 
 
-DOORS: dict[str, Any] = {
+ENTRY_POINTS: dict[str, Any] = {
     "pair": call,
     "column": lambda x, y: call(x.assign(y=y), label="y"),
     "mlp": lambda x, y: call(x, y, "mlp"),
@@ -158,12 +158,12 @@ DOORS: dict[str, Any] = {
 }
 
 
-@pytest.mark.parametrize("door", DOORS)
+@pytest.mark.parametrize("door", ENTRY_POINTS)
 @pytest.mark.parametrize("kind", LABELS)
-def test_labels_come_back_as_they_were_given(kind: str, door: str) -> None:
+def test_predicted_labels_keep_their_original_type(kind: str, door: str) -> None:
     labels = LABELS[kind]
     y = pd.Series([labels[each % len(labels)] for each in CLASS], dtype="category" if kind == "category" else None)
-    model = DOORS[door](POINTS, y)
+    model = ENTRY_POINTS[door](POINTS, y)
     found = model.predict(POINTS)
     assert (found == y).mean() > 0.99
     assert {type(label) for label in found.tolist()} == {type(labels[0])}
@@ -173,7 +173,7 @@ def test_labels_come_back_as_they_were_given(kind: str, door: str) -> None:
 
 
 @pytest.mark.parametrize("model", ["linear_regression", "mlp"])
-def test_float_labels_are_values_even_if_they_are_whole(model: str) -> None:
+def test_float_labels_mean_regression_even_if_they_are_whole_numbers(model: str) -> None:
     result = ps.train(model, POINTS, CLASS + 1.0, workers=0, epochs=300)
     assert len(result.model.classes) == 0
     assert result.predict(POINTS) == pytest.approx(CLASS + 1.0, abs=0.4)
@@ -192,7 +192,7 @@ MODELS: dict[str, list[str]] = {
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_a_model_is_the_same_through_every_door(model: str) -> None:
+def test_every_entry_point_trains_the_same_model(model: str) -> None:
     *features, label = MODELS[model]
     table = TABLE.assign(place=SHOPS.astype(str))[MODELS[model]]
     file("parquet", table)
@@ -221,5 +221,5 @@ def test_a_model_is_the_same_through_every_door(model: str) -> None:
     if model in ("linear_regression", "logistic_regression"):
         estimator: Any = ps.Regressor if model == "linear_regression" else ps.Classifier
         fitted = estimator(workers=0, settings={"shards": 4}).fit(table[features], table[label])
-        # A regressor scales its labels, which leaves another last digit.
+        # A regressor scales its labels, which changes the last digit.
         assert fitted.coef_.ravel() == pytest.approx(expected.model.linear()[0].ravel(), rel=1e-6)

@@ -29,7 +29,7 @@ KEY = {"PARAMSERVER_KEY": "x"}
         ({"JOB_COMPLETION_INDEX": "7"}, Launch(7, 0, "")),
     ],
 )
-def test_the_nearest_launcher_says_which_rank_this_is(environment: dict[str, str], launch: Launch) -> None:
+def test_the_innermost_launcher_determines_the_rank(environment: dict[str, str], launch: Launch) -> None:
     assert find_launch(environment) == launch
 
 
@@ -41,7 +41,7 @@ def test_the_nearest_launcher_says_which_rank_this_is(environment: dict[str, str
         ({"RANK": "first"}, "the variable RANK is 'first'"),
     ],
 )
-def test_without_a_launcher_the_way_on_is_told(environment: dict[str, str], why: str) -> None:
+def test_a_missing_launcher_is_an_error_with_a_remedy(environment: dict[str, str], why: str) -> None:
     with pytest.raises(RequestError, match=why):
         find_launch(environment)
 
@@ -54,7 +54,7 @@ def test_without_a_launcher_the_way_on_is_told(environment: dict[str, str], why:
         ({"server": {"partitions": 2}}, 2, False, "add --server-per-machine"),
     ],
 )
-def test_every_rank_refuses_servers_that_the_run_cannot_have(
+def test_every_rank_refuses_an_impossible_number_of_servers(
     tmp_path: Path, sections: dict[str, object], world_size: int, server_per_machine: bool, why: str
 ) -> None:
     job = Job.from_dict({"task": {"use": "mlp"}, "data": {"source": "builtin:linear"}} | sections)

@@ -52,7 +52,7 @@ def test_epsilon_agrees_with_published_values(arguments: Any, tight: bool, expec
     assert epsilon_of(*arguments, tight) == pytest.approx(expected, rel=0.01)
 
 
-def test_without_sampling_epsilon_is_that_of_the_closed_form() -> None:
+def test_without_sampling_epsilon_matches_the_closed_form() -> None:
     """Balle and Wang, "Improving the Gaussian Mechanism for Differential Privacy", 2018, theorem 8."""
     epsilon = ps.train("logistic_regression", (X, Y), batch_size=1000, steps=9, privacy=PRIVATE).privacy.epsilon
     mu, cdf = math.sqrt(9) / 2, stats.norm.cdf
@@ -134,7 +134,7 @@ def test_a_membership_attack_is_no_better_than_epsilon_allows() -> None:
         ("mlp", [2, 5, 9], [2, 5, 9]),
     ],
 )
-def test_saved_models_of_neighbours_differ_only_in_their_parameters(
+def test_models_of_neighbouring_data_sets_differ_only_in_their_parameters(
     model: str, labels: Any, classes: Any, tmp_path: Path
 ) -> None:
     saved = []
@@ -238,7 +238,7 @@ def test_the_advice_on_empty_cells_names_no_setting_that_privacy_refuses(key: st
 
 
 @pytest.mark.parametrize("copied", [0, 5, 1000, 5000])
-def test_many_copies_of_rows_get_a_warning(copied: int) -> None:
+def test_many_duplicate_rows_get_a_warning(copied: int) -> None:
     frame = pd.DataFrame(np.random.default_rng(0).normal(size=(5000, 2)), columns=["a", "y"])
     both = pd.concat([frame, frame[:copied]])
     result = ps.train("linear_regression", both, "y", privacy={"noise": 2.0}, steps=1, workers=0)

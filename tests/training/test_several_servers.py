@@ -1,4 +1,4 @@
-"""Several servers on this machine: the result of one, also after everything was killed."""
+"""Several local servers give the same result as one, even after all processes were killed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ JOB = {
 }
 
 
-def test_a_run_over_two_servers_has_the_bits_of_one_and_gives_its_result_again(tmp_path: Path) -> None:
+def test_two_servers_match_one_server_bit_for_bit_and_a_finished_run_returns_its_result_again(tmp_path: Path) -> None:
     job = Job.from_dict(JOB)
     alone = train(job, workers=1, run=tmp_path / "one")
     clusters: list[LocalCluster] = []
@@ -33,13 +33,13 @@ def test_a_run_over_two_servers_has_the_bits_of_one_and_gives_its_result_again(t
     assert again.theta_sha256 == alone.theta_sha256
 
 
-def test_numbers_that_do_not_fit_are_named(tmp_path: Path) -> None:
+def test_zero_servers_are_refused(tmp_path: Path) -> None:
     job = Job.from_dict(JOB)
     with pytest.raises(RequestError, match="servers is 0, allowed are 1 and more"):
         train(job, servers=0, run=tmp_path / "none")
 
 
-def test_a_run_continues_on_any_number_of_servers_with_the_same_bits(tmp_path: Path) -> None:
+def test_a_run_resumes_on_any_number_of_servers_with_identical_parameters(tmp_path: Path) -> None:
     def trained(steps: int, **settings: Any) -> Any:
         return train("linear_regression", "builtin:linear", batch_size=32, optimizer="adam", steps=steps, **settings)
 

@@ -1,4 +1,4 @@
-"""`train(model, data, …)`: models, data and settings as a data scientist has them."""
+"""`train(model, data, …)` with the models, data and settings that a data scientist typically has."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Y = X @ [1.0, -2.0, 0.5] + 3
 
 
 class Line:
-    """A least-squares line that lives in a module of its own."""
+    """A least-squares line that is defined in an importable module."""
 
     def __init__(self, slope: float = 0.0) -> None:
         self.slope = slope
@@ -42,7 +42,7 @@ class Seeded(Line):
         super().__init__(seed)
 
 
-def test_an_object_a_class_and_a_name_train_on_arrays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_model_can_be_an_instance_a_class_or_a_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     results = [
         ps.train(Line(slope=1.0), (X, Y), test=(X, Y), epochs=50),
@@ -58,7 +58,7 @@ def test_an_object_a_class_and_a_name_train_on_arrays(tmp_path: Path, monkeypatc
     assert not list(tmp_path.iterdir())
 
 
-def test_processes_give_the_bits_of_this_process(tmp_path: Path) -> None:
+def test_worker_processes_match_in_process_training_bit_for_bit(tmp_path: Path) -> None:
     here = ps.train(Line(), (X, Y), workers=0, epochs=5)
     there = ps.train(Line(), (X, Y), workers=2, epochs=5, run=tmp_path / "run")
     assert there.theta_sha256 == here.theta_sha256
@@ -70,8 +70,8 @@ def test_processes_give_the_bits_of_this_process(tmp_path: Path) -> None:
     assert ps.resume(tmp_path / "run").theta_sha256 == here.theta_sha256
 
 
-def test_arrays_in_column_order_give_the_bits_of_those_in_row_order() -> None:
-    """`DataFrame.to_numpy()` has the columns one after the other, and the files for worker processes have the rows."""
+def test_column_major_and_row_major_arrays_give_identical_parameters() -> None:
+    """`DataFrame.to_numpy()` is column-major, and the files for worker processes are row-major."""
 
     class Lines:
         def init(self, _rng: Any, batch: ps.Batch) -> dict[str, Any]:
@@ -112,7 +112,7 @@ def test_validation_data_choose_the_parameters() -> None:
     assert (there.theta_sha256, there.best and there.best.loss) == (here.theta_sha256, here.best.loss)
 
 
-def test_the_bits_stay_the_same_where_blas_would_use_several_threads() -> None:
+def test_the_result_is_identical_where_blas_would_use_several_threads() -> None:
     x = np.random.default_rng(0).normal(size=(3000, 400))
     given: dict[str, Any] = {"options": {"hidden": [300]}, "steps": 2, "batch_size": 0, "learning_rate": 0.01}
     here, there = (ps.train("mlp", (x, x[:, 0] > 0), workers=count, run=False, **given) for count in (0, 1))
@@ -120,7 +120,7 @@ def test_the_bits_stay_the_same_where_blas_would_use_several_threads() -> None:
     assert there.predict(x[:5]).tolist() == here.predict(x[:5]).tolist()
 
 
-def test_a_data_frame_with_text_and_gaps_trains_alike_here_and_in_processes() -> None:
+def test_a_data_frame_with_text_and_missing_values_trains_alike_in_process_and_with_workers() -> None:
     pandas = pytest.importorskip("pandas")
     table = pandas.DataFrame({"age": X[:, 0], "city": ["Graz", "Linz", "Wien"] * 100, "bought": ["no", "yes"] * 150})
     table.loc[5, "age"] = None
@@ -134,7 +134,7 @@ def test_a_data_frame_with_text_and_gaps_trains_alike_here_and_in_processes() ->
         ps.train("logistic_regression", table, label="bought")
 
 
-def test_an_error_in_the_model_is_told_once_with_its_line(capfd: pytest.CaptureFixture[str]) -> None:
+def test_an_error_in_the_model_is_reported_once_with_its_line(capfd: pytest.CaptureFixture[str]) -> None:
     # Without a module, the class is sent with its code.
     code = "class Faulty:\n def init(self, rng, batch):\n  return rng.unknown\n def loss(self, params, batch): ..."
     names: dict[str, Any] = {"__name__": "__main__"}
@@ -167,7 +167,7 @@ print(round(float(result.theta["m"][0]), 3), sorted(result.gradient_counts))
 
 
 @pytest.mark.parametrize("how", ["script", "session"])
-def test_a_class_of_a_script_without_a_guard_or_of_a_session_reaches_the_workers(tmp_path: Path, how: str) -> None:
+def test_a_class_from_an_unguarded_script_or_an_interactive_session_reaches_the_workers(tmp_path: Path, how: str) -> None:
     folder = tmp_path / "code"
     folder.mkdir()
     (folder / "beside.py").write_text("def shift(y): return y + 1\n")
@@ -228,8 +228,8 @@ def test_wrong_arguments_are_explained(arguments: Any, settings: Any, message: s
         ps.train(*arguments, **settings)
 
 
-def test_the_names_of_other_libraries_are_free() -> None:
-    """A key of a job or an option of a built-in model never gets the answer for another library."""
+def test_no_job_key_collides_with_an_argument_name_of_another_library() -> None:
+    """A job key or a model option never triggers the hint that is meant for users of another library."""
     keys = {key for field in ps.Job.model_fields.values() for key in getattr(field.annotation, "model_fields", ())}
     assert not FAMILIAR_NAMES.keys() & keys
 
@@ -253,7 +253,7 @@ def test_columns_are_named_by_text_or_number() -> None:
     assert (result.data.features, result.data.rows) == (2, 300)
 
 
-def test_long_work_goes_to_processes_unless_the_model_cannot(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_long_job_uses_worker_processes_unless_the_model_prevents_it(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(InProcessClient, "forecast", lambda *_: 1.0)
     monkeypatch.setattr("paramserver.training.train_call.usable_cores", lambda: 2)
     given: dict[str, Any] = {"epochs": 2, "run": tmp_path / "run"}
@@ -267,7 +267,7 @@ def test_long_work_goes_to_processes_unless_the_model_cannot(monkeypatch: pytest
     assert [point.step for point in here.history] == [point.step for point in there.history] == [1, 2, 3, 4]
 
 
-def test_a_running_server_trains_a_model_of_a_file() -> None:
+def test_a_running_server_trains_a_model_from_a_file() -> None:
     folder = Path(__file__).parent
     with ps.LocalCluster(1, base=folder) as cluster:
         there = ps.train(Line(1.0), "builtin:linear", server=cluster.address, base=folder, run=False, epochs=3)
@@ -278,7 +278,7 @@ def test_few_rows_make_few_shards() -> None:
     assert ps.train("linear_regression", ([[0.0], [1.0]], [1.0, 3.0]), epochs=3).steps == 3
 
 
-def test_a_model_that_cannot_be_copied_names_the_way_on(tmp_path: Path) -> None:
+def test_a_model_that_cannot_be_copied_is_an_error_with_a_remedy(tmp_path: Path) -> None:
     model = Line()
     with open(tmp_path / "log", "w") as model.log:  # type: ignore[attr-defined]
         with pytest.raises(ps.ModelError, match=r"cannot be sent to worker processes.*workers=0"):
@@ -287,7 +287,7 @@ def test_a_model_that_cannot_be_copied_names_the_way_on(tmp_path: Path) -> None:
         ps.train(model, (X, Y), workers=0, epochs=1)
 
 
-def test_a_resumed_run_refuses_a_model_that_was_exchanged(tmp_path: Path) -> None:
+def test_a_resumed_run_refuses_a_replaced_model(tmp_path: Path) -> None:
     ps.train(Line(), (X, Y), workers=1, epochs=1, run=tmp_path / "run")
     [file] = (tmp_path / "run").glob("*.pickle")
     file.write_bytes(b"something else")

@@ -36,7 +36,7 @@ class Walk:
 
 @pytest.fixture
 def walk(tmp_path: Path) -> dict[str, Any]:
-    """Return a job of two steps an epoch, in which w is the number of steps."""
+    """Return a job with two steps per epoch, in which w equals the number of steps."""
     (tmp_path / "walk.py").write_text(MODEL)
     np.savez(tmp_path / "train.npz", x=np.zeros((8, 1)), y=np.full(8, 100.0))
     np.savez(tmp_path / "validation.npz", x=np.zeros((3, 1)), y=np.full(3, 6.25))
@@ -84,7 +84,7 @@ def test_the_last_parameters_can_be_the_best(tmp_path: Path, walk: dict[str, Any
     assert (result.best.epoch, result.theta["w"]) == (2.5, [5.0])
 
 
-def test_scores_are_those_of_the_parameters_on_this_data(tmp_path: Path) -> None:
+def test_validation_scores_match_the_parameters_on_the_validation_data(tmp_path: Path) -> None:
     tables: dict[str, Any] = {
         "task": {"use": "softmax_regression"},
         "data": {"source": "builtin:digits/train", "validation": "builtin:digits/test", "standardize": True},
@@ -180,7 +180,7 @@ def test_tables_are_validated_and_kept_too(tmp_path: Path) -> None:
 @pytest.mark.parametrize("mode", ["async", "ssp"])
 def test_other_modes_validate_too(tmp_path: Path, walk: dict[str, Any], mode: str) -> None:
     result = train(tmp_path, walk | {"train": {"epochs": 4, "mode": mode}, "stop": {}}, workers=2)
-    # The last θ may be another one than after epoch 4.
+    # The final θ may differ from θ after epoch 4.
     assert [each.epoch for each in result.validations][:4] == [1.0, 2.0, 3.0, 4.0]
     assert result.best is not None
     assert result.best.loss == min(each.loss for each in result.validations)
@@ -205,7 +205,7 @@ def test_commands_use_the_best_parameters_of_a_running_server(
             assert client.pull()[0]["w"] == [10.0]
 
 
-def test_a_loop_of_your_own_leaves_the_scores_to_the_model(tmp_path: Path, walk: dict[str, Any]) -> None:
+def test_a_custom_loop_leaves_validation_to_the_model(tmp_path: Path, walk: dict[str, Any]) -> None:
     found: list[ps.Result] = []
     with LocalCluster(0, tmp_path, tmp_path) as cluster:
         how = {"server": cluster.address, "base": tmp_path, "run": tmp_path / "run"}
@@ -218,7 +218,7 @@ def test_a_loop_of_your_own_leaves_the_scores_to_the_model(tmp_path: Path, walk:
                 step.push({"w": -np.ones(1, np.float32)}, loss=1.0, samples=step.batch.n)
                 group.append(step)
                 if len(group) == 2:
-                    # Both shards of a round: the validation before them is none of the steps to wait for.
+                    # Wait for both shards of a round. The validation before them does not count as a step.
                     rounds.append([each.wait(30) for each in group])
                     group.clear()
         client.join()
@@ -243,7 +243,7 @@ def test_arrays_can_be_validation_data(tmp_path: Path, workers: int) -> None:
     assert "after epoch 4" in result._repr_html_()
 
 
-def test_penalties_are_no_part_of_the_validation_loss() -> None:
+def test_penalties_are_not_part_of_the_validation_loss() -> None:
     rng = np.random.default_rng(0)
     x = rng.normal(size=(200, 3))
     data = x, (x[:, 0] > 0).astype(int)

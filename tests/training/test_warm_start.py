@@ -1,4 +1,4 @@
-"""Training continues from yesterday's model, and what is new today is learnt."""
+"""A warm start continues from an earlier model and learns new rows, classes and categories."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ MODELS = {
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_two_short_trainings_are_one_long_one(model: str, tmp_path: Path) -> None:
+def test_two_short_runs_equal_one_long_run(model: str, tmp_path: Path) -> None:
     """Gradient descent on all rows remembers nothing but the parameters."""
     data, columns = MODELS[model]
     settings: dict[str, Any] = columns | {"batch_size": 0, "workers": 0}
@@ -37,7 +37,7 @@ def test_two_short_trainings_are_one_long_one(model: str, tmp_path: Path) -> Non
         assert ps.train(model, data, epochs=2, start=start, **settings).theta_sha256 == whole.theta_sha256
 
 
-def test_rows_of_yesterday_stay_and_new_ones_begin_as_always() -> None:
+def test_earlier_table_rows_are_kept_and_new_rows_are_initialised_as_usual() -> None:
     def clicks(first: int) -> tuple[csr_array, Any]:
         return csr_array((X.data, X.indices + first, X.indptr), shape=(600, first + 30)), Y
 
@@ -46,7 +46,7 @@ def test_rows_of_yesterday_stay_and_new_ones_begin_as_always() -> None:
     assert before.job.train.uses_local_steps
     now = ps.train("factorization_machine", clicks(20), start=before, learning_rate=1e-9, **settings)
     assert now.theta["v.keys"].tolist() == [*range(50)]
-    # Also what the model remembers for each row, in the last column.
+    # This includes the optimizer state of each row, in the last column.
     for rows in ("w.rows", "v.rows"):
         assert now.theta[rows][:20].tobytes() == before.theta[rows][:20].tobytes()
         np.testing.assert_allclose(now.theta[rows][20:30, :-1], before.theta[rows][20:30, :-1], atol=1e-6)
@@ -55,7 +55,7 @@ def test_rows_of_yesterday_stay_and_new_ones_begin_as_always() -> None:
     assert (now.theta["v.rows"][:30, 4] >= before.theta["v.rows"][:, 4]).all()
 
 
-def test_the_bits_are_the_same_with_worker_processes_and_several_servers() -> None:
+def test_the_result_is_identical_with_worker_processes_and_several_servers() -> None:
     before = ps.train("factorization_machine", (X, Y), workers=0)
     one, other = (
         ps.train("factorization_machine", (X[:300], Y[:300]), start=before, run=False, **processes)
@@ -65,7 +65,7 @@ def test_the_bits_are_the_same_with_worker_processes_and_several_servers() -> No
     assert one.theta_sha256 != before.theta_sha256
 
 
-def test_what_the_model_has_learnt_between_exchanges_is_left_out_where_it_is_not_needed() -> None:
+def test_the_local_optimizer_state_of_rows_is_dropped_if_it_is_not_needed() -> None:
     before = ps.train("factorization_machine", (X, Y), batch_size=10, workers=0)
     now = ps.train("factorization_machine", (X, Y), start=before, optimizer="adagrad", learning_rate=1e-9, workers=0)
     assert now.theta["v.rows"].shape == (30, 8)
@@ -99,10 +99,10 @@ def make_mails(rows: int = 200) -> pd.DataFrame:
 
 
 MAILS = make_mails()
-#: One class and one category are not there yet. Both are in the middle of the others.
+#: One class and one category are still missing. Both sort between the others.
 FIRST_MAILS = MAILS[(MAILS["kind"] != "bill") & (MAILS["from"] != "Graz")]
 #: The loss has a single minimum, which these steps reach.
-TO_THE_END: dict[str, Any] = {
+UNTIL_CONVERGED: dict[str, Any] = {
     "options": {"l2": 0.1},
     "dtype": "float64",
     "standardize": False,
@@ -114,20 +114,20 @@ TO_THE_END: dict[str, Any] = {
 }
 
 
-def test_new_classes_and_categories_are_learnt_as_well_as_from_the_start() -> None:
-    first = ps.train("softmax_regression", FIRST_MAILS, label="kind", **TO_THE_END)
-    both = ps.train("softmax_regression", MAILS, label="kind", start=first, **TO_THE_END)
-    fresh = ps.train("softmax_regression", MAILS, label="kind", **TO_THE_END)
+def test_new_classes_and_categories_are_learnt_as_well_as_from_scratch() -> None:
+    first = ps.train("softmax_regression", FIRST_MAILS, label="kind", **UNTIL_CONVERGED)
+    both = ps.train("softmax_regression", MAILS, label="kind", start=first, **UNTIL_CONVERGED)
+    fresh = ps.train("softmax_regression", MAILS, label="kind", **UNTIL_CONVERGED)
     assert both.model is not None
     assert both.model.classes.tolist() == ["advert", "bill", "invitation"]
     for name in ("w", "b"):
         np.testing.assert_allclose(both.theta[name], fresh.theta[name], atol=1e-6)
-    # Classes and categories that are rare today are not forgotten.
+    # Classes and categories that are rare in the new data are not forgotten.
     again = ps.train("softmax_regression", FIRST_MAILS, label="kind", start=both, steps=1, workers=0, standardize=False)
     assert again.theta["w"].shape == (5, 3)
 
 
-def test_earlier_parameters_go_with_the_names_of_features_and_classes(tmp_path: Path) -> None:
+def test_earlier_parameters_are_matched_by_feature_and_class_names(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"label": "kind", "options": {"hidden": [4]}, "workers": 0}
     first = ps.train("mlp", FIRST_MAILS, epochs=3, **settings)
     first.save(tmp_path / "first")
@@ -153,7 +153,7 @@ def test_earlier_parameters_go_with_the_names_of_features_and_classes(tmp_path: 
     np.testing.assert_allclose(scaling.std[:2], before.std[:2])
 
 
-def test_sparse_data_can_have_more_columns_than_yesterday() -> None:
+def test_sparse_data_can_have_more_columns_than_the_earlier_data() -> None:
     settings: dict[str, Any] = {"workers": 0, "shards": 2, "standardize": True}
     first = ps.train("logistic_regression", (X[:, :20], Y), **settings)
     now = ps.train("logistic_regression", (X, Y), start=first, steps=1, learning_rate=1e-9, **settings)
@@ -167,7 +167,7 @@ def test_sparse_data_can_have_more_columns_than_yesterday() -> None:
     np.testing.assert_allclose(scaling.std, own.std)
 
 
-def test_the_texts_of_both_days_are_listed_beside_their_keys() -> None:
+def test_old_and_new_categories_are_listed_with_their_keys() -> None:
     settings: dict[str, Any] = {"label": "kind", "hash": ["from"], "workers": 0}
     known = MAILS[MAILS["kind"] != "bill"]
     first = ps.train("sparse_logistic_regression", known[known["from"] == "Oslo"], **settings)
@@ -224,14 +224,14 @@ def test_a_logistic_regression_of_two_classes_learns_a_third() -> None:
     np.testing.assert_allclose(invitation / advert, np.divide(*first.predict_proba(old).T[::-1]), rtol=1e-5)
 
 
-def test_a_model_of_your_own_can_say_how_it_grows() -> None:
+def test_a_custom_model_can_define_how_it_grows() -> None:
     first = ps.train(Growing, FIRST_MAILS, label="kind", steps=2, workers=0)
     now = ps.train(Growing, MAILS, label="kind", start=first, steps=1, learning_rate=1e-9, workers=0)
     np.testing.assert_allclose(now.theta["w"][np.ix_([0, 1, 2, 4], [0, 2])], first.theta["w"], atol=1e-6)
     assert now.theta["w"].shape == (5, 3)
 
 
-def test_values_that_are_new_today_are_no_classes() -> None:
+def test_new_regression_labels_are_not_classes() -> None:
     x = X.toarray()
     first = ps.train("linear_regression", (x, Y * 3), workers=0)
     how: dict[str, Any] = {"epochs": 300, "optimizer": "sgd", "workers": 0}
@@ -249,13 +249,13 @@ def test_known_categories_keep_their_features_among_thousands_of_new_ones() -> N
     settings: dict[str, Any] = {"label": "buys", "standardize": False, "workers": 0, "max_categories": 1000}
     first = ps.train("softmax_regression", visits(0, 50), **settings)
     now = ps.train("softmax_regression", visits(50, 1500), start=first, steps=1, learning_rate=1e-9, **settings)
-    # The last feature is that of all rare texts.
+    # The last feature stands for all rare categories.
     assert now.theta["w"].shape == (1001, 2)
     np.testing.assert_allclose(now.theta["w"][:50], first.theta["w"], atol=1e-6)
     assert (now.predict(visits(0, 50)[["city"]]) == visits(0, 50)["buys"]).all()
 
 
-def test_an_earlier_model_says_whether_features_are_standardised(tmp_path: Path) -> None:
+def test_the_earlier_model_decides_whether_features_are_standardised(tmp_path: Path) -> None:
     x = X.toarray()
     for how in ({}, {"standardize": False}):
         first = ps.train("linear_regression", (x, Y * 3), workers=0, run=tmp_path / f"run{len(how)}", **how)

@@ -11,7 +11,7 @@ from paramserver.wire.errors import DataError
 
 @pytest.fixture
 def bucket(tmp_path, monkeypatch):
-    """Let `s3://bucket/…` be a folder of this machine."""
+    """Map `s3://bucket/…` to a local folder."""
     folder = tmp_path / "remote" / "bucket"
     (folder / "parts").mkdir(parents=True)
     (folder / "train.csv").write_text("a,y\n1,2\n")
@@ -54,6 +54,6 @@ def test_a_missing_file_is_named():
         open_source("s3://bucket/gone.csv", access=Access.unrestricted())
 
 
-def test_other_urls_are_to_be_downloaded_first():
+def test_unsupported_urls_must_be_downloaded_first():
     with pytest.raises(DataError, match=r"the URL cannot be read.*Download the data first"):
         open_source("https://data.example/train.csv", access=Access.unrestricted())

@@ -1,4 +1,4 @@
-"""A job from somebody else names nothing of a machine but what lies below the worker's base or was allowed."""
+"""An untrusted job can only access files below the worker's base folder and paths that were explicitly allowed."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ def test_data_below_the_base_may_be_read(base: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["/etc/passwd", "../secret.csv", "deep/../../secret.csv", "~/.ssh/id", "link/x.csv"])
-def test_other_data_may_not_unless_their_folder_is_allowed(base: Path, name: str) -> None:
+def test_data_outside_the_base_needs_an_allowed_folder(base: Path, name: str) -> None:
     (base / "link").symlink_to(base.parent)
     assert Access.unrestricted(base).data_path(name)
-    # What a link leads to is nobody's business but the owner's.
+    # The error must not reveal the target of a link.
     way = r"DIR\. .* only the worker's log names" if "link" in name else "/"
     with pytest.raises(DataError, match=rf"may not read .* outside .*/work\. .*--allow-path {way}"):
         Access(base).data_path(name)
@@ -50,7 +50,7 @@ def test_other_data_may_not_unless_their_folder_is_allowed(base: Path, name: str
     assert Access(base, folders=(Path("/"),)).data_path(name)
 
 
-def test_a_pipe_is_refused_before_anybody_waits_for_it(base: Path) -> None:
+def test_a_named_pipe_is_refused_without_blocking(base: Path) -> None:
     os.mkfifo(base / "pipe.csv")
     with pytest.raises(DataError, match=r"pipe\.csv is neither a file nor a folder"):
         Access(base).data_path("pipe.csv")
@@ -62,7 +62,7 @@ def test_a_pipe_is_refused_before_anybody_waits_for_it(base: Path) -> None:
 
 
 @pytest.mark.parametrize("file", ["job.json", "data.json", "theta.safetensors"])
-def test_a_saved_model_may_not_link_to_other_files_or_make_a_worker_wait(base: Path, file: str) -> None:
+def test_a_saved_model_may_not_link_to_other_files_or_block_a_worker(base: Path, file: str) -> None:
     saved = base / "saved"
     train("linear_regression", "builtin:linear", steps=1, standardize=False, workers=0).save(saved)
     job = Job.from_dict({"task": {"use": "linear_regression", "start": "saved"}, "data": {"source": "builtin:linear"}})
@@ -77,7 +77,7 @@ def test_a_saved_model_may_not_link_to_other_files_or_make_a_worker_wait(base: P
         open_start(job, Access(base, Trust.BASE))
 
 
-def test_a_refusal_tells_nothing_about_other_accounts(base: Path) -> None:
+def test_a_refusal_reveals_nothing_about_other_accounts(base: Path) -> None:
     assert Access(base).data_path("~root/x.csv") == base / "~root/x.csv"
 
 
@@ -124,7 +124,7 @@ def test_a_module_below_the_base_is_imported(base: Path, monkeypatch: pytest.Mon
     Access(base, Trust.BASE).check_code("a_model_of_mine", ModelError)
 
 
-def test_installed_code_below_the_base_is_not_the_users_own() -> None:
+def test_installed_code_below_the_base_is_not_trusted() -> None:
     everything = Access(Path("/"), Trust.BASE)
     with pytest.raises(ModelError, match=r"may not import 'numpy'"):
         everything.check_code("numpy", ModelError)
@@ -145,7 +145,7 @@ def test_installed_code_below_the_base_is_not_the_users_own() -> None:
         ".local/bin",
     ],
 )
-def test_code_of_another_python_below_the_base_is_not_the_owners(base: Path, folder: str) -> None:
+def test_code_of_another_python_installation_below_the_base_is_not_trusted(base: Path, folder: str) -> None:
     (base / folder).mkdir(parents=True)
     (base / folder / "spawn.py").write_text("class Model: ...")
     (base / "link").symlink_to(folder)
@@ -164,7 +164,7 @@ def test_packages_below_the_base_are_not_reached_through_their_parents(
     Access(base, Trust.BASE).check_code("rootfs.own", ModelError)
 
 
-def test_files_that_kubernetes_mounts_are_the_owners(base: Path) -> None:
+def test_files_that_kubernetes_mounts_are_trusted(base: Path) -> None:
     (base / "..2026_12_21").mkdir()
     (base / "..2026_12_21/model.py").write_text("x = 1")
     (base / "..data").symlink_to("..2026_12_21")
@@ -197,12 +197,12 @@ def test_a_worker_warns_if_jobs_can_use_the_whole_home_folder(
         assert "everyone who has the key can read" in caplog.text
 
 
-def test_what_a_file_merely_imported_is_not_its_own(base: Path) -> None:
+def test_an_object_that_a_file_only_imports_is_refused(base: Path) -> None:
     for found, home in ((os.system, "posix"), (subprocess.run, "subprocess"), (eval, "builtins"), (Path, "pathlib")):
         with pytest.raises(ModelError, match=rf"is not defined there but imported from '{home}"):
             Access(base, Trust.BASE).check_object("clicks.py:x", found, ModelError)
     own = Access(Path(__file__).parent, Trust.BASE)
-    own.check_object("test_access.py:f", test_what_a_file_merely_imported_is_not_its_own, ModelError)
+    own.check_object("test_access.py:f", test_an_object_that_a_file_only_imports_is_refused, ModelError)
     own.check_object("test_access.py:Mlp", Mlp, ModelError)
     assert sys.modules[__name__].__file__
 

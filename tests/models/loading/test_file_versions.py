@@ -70,7 +70,7 @@ def test_an_edited_file_is_loaded_again(tmp_path: Path, name: str, file: str) ->
     assert load_object(name, Access.unrestricted(tmp_path), ModelError) == 11
     path = tmp_path / f"{file}.py"
     before = path.stat()
-    # The same length and the same time: only the content tells.
+    # The size and the modification time are the same. Only the content differs.
     path.write_text(path.read_text().replace("1", "2"))
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
     assert load_object(name, Access.unrestricted(tmp_path), ModelError) == {"edited": 21, "helper_of_edited": 12}[file]
@@ -84,7 +84,7 @@ def test_an_unchanged_file_runs_only_once(tmp_path: Path) -> None:
     )
 
 
-def test_what_does_not_import_an_edited_file_stays(tmp_path: Path) -> None:
+def test_a_module_that_does_not_import_an_edited_file_is_not_reloaded(tmp_path: Path) -> None:
     write(tmp_path, uses="import changing\nmade = object()", stays="made = object()", changing="")
     names = ("uses.py:made", "stays.py:made")
     before = [load_object(name, Access.unrestricted(tmp_path), ModelError) for name in names]
@@ -94,7 +94,7 @@ def test_what_does_not_import_an_edited_file_stays(tmp_path: Path) -> None:
     assert [old is new for old, new in zip(before, after, strict=True)] == [False, True]
 
 
-def test_what_the_program_imported_keeps_its_state_unless_it_was_edited(tmp_path: Path) -> None:
+def test_a_module_imported_by_the_program_keeps_its_state_unless_it_was_edited(tmp_path: Path) -> None:
     write(tmp_path, has_state="VALUE = 1")
     os.utime(tmp_path / "has_state.py", (1, 1))
     write(tmp_path, uses_state="import has_state\ndef value(): return has_state.VALUE")
@@ -119,7 +119,7 @@ def job_in(folder: Path) -> Job:
     )
 
 
-def test_a_worker_refuses_another_version_by_the_name_of_the_file(tmp_path: Path) -> None:
+def test_a_worker_refuses_another_version_and_names_the_file(tmp_path: Path) -> None:
     job = job_in(tmp_path)
     assert sorted(job.versions) == ["model.py", "model.py > part_of_model.py", "train.csv"]
     assert with_versions(job, Access.unrestricted(tmp_path)) == job
@@ -152,7 +152,7 @@ def test_files_may_import_different_modules_of_the_same_name(tmp_path: Path) -> 
     check_data(job, "data.py:load", Access.unrestricted(tmp_path))
 
 
-def test_data_that_only_the_workers_have_are_compared_among_them(tmp_path: Path) -> None:
+def test_data_that_only_workers_have_are_compared_between_workers(tmp_path: Path) -> None:
     job = make_job(data={"source": "train.csv"})
     assert with_versions(job, Access.unrestricted(tmp_path)) == job, "the client has no such file"
     (tmp_path / "train.csv").write_text("x,y\n1,2\n3,4\n")
@@ -162,7 +162,7 @@ def test_data_that_only_the_workers_have_are_compared_among_them(tmp_path: Path)
         check_source(job, Access.unrestricted(tmp_path), version)
 
 
-def test_every_site_has_data_of_its_own(tmp_path: Path) -> None:
+def test_every_site_may_have_different_data(tmp_path: Path) -> None:
     job = job_in(tmp_path)
     job = with_versions(
         job.model_copy(update={"data": job.data.model_copy(update={"sites": True})}), Access.unrestricted(tmp_path)
@@ -198,7 +198,7 @@ def test_a_large_file_is_compared_by_its_size_and_samples(tmp_path: Path) -> Non
     assert len(found) == 4
 
 
-def test_the_parts_of_one_table_are_one_file(tmp_path: Path) -> None:
+def test_the_parts_of_a_table_count_as_one_file(tmp_path: Path) -> None:
     for part in range(2):
         (tmp_path / "table").mkdir(exist_ok=True)
         (tmp_path / f"table/part-{part}.csv").write_text(f"x,y\n{part},1\n")

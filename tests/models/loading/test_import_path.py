@@ -1,4 +1,4 @@
-"""Loaded code finds its neighbours whenever it imports them, and the imports of the program do not change."""
+"""Loaded code can import its sibling modules at any time, and does not change the imports of the program."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def load(name: str, base: Path) -> Any:
 
 
 @pytest.mark.parametrize("name", ["lazy.py:statement", "lazy:statement", "lazy.py:call"])
-def test_a_method_imports_its_neighbours_later_and_the_program_cannot(tmp_path: Path, name: str) -> None:
+def test_a_method_can_import_sibling_modules_later_but_the_program_cannot(tmp_path: Path, name: str) -> None:
     write_project(tmp_path, 1)
     before = sys.path.copy()
     function = load(name, tmp_path)
@@ -57,7 +57,7 @@ def test_a_method_imports_its_neighbours_later_and_the_program_cannot(tmp_path: 
 
 
 @pytest.mark.parametrize("name", ["lazy.py:statement", "lazy:statement"])
-def test_the_next_job_gets_the_edited_neighbour_and_an_unchanged_module_runs_once(tmp_path: Path, name: str) -> None:
+def test_the_next_job_gets_an_edited_sibling_module_and_an_unchanged_module_runs_once(tmp_path: Path, name: str) -> None:
     for value in (1, 2):
         write_project(tmp_path, value)
         function = load(name, tmp_path)

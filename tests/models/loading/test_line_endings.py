@@ -56,7 +56,7 @@ def test_other_tables_with_crlf_are_refused_for_their_line_endings(tmp_path: Pat
         check_source(job.model_copy(update={"versions": {}}), windows, known=job.versions["a.csv"])
 
 
-def test_a_binary_file_with_crlf_is_other_data(tmp_path: Path) -> None:
+def test_a_binary_file_with_crlf_is_different_data(tmp_path: Path) -> None:
     job, _, windows = checkouts(tmp_path, "a.npy", {"a.npy": b"\0\n"})
     with pytest.raises(DataError, match=r"the version that is here$"):
         check_source(job, windows, known="")

@@ -5,7 +5,7 @@ from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import loss_and_gradient
 from paramserver.wire.errors import ModelError
 
-OWN = """
+CUSTOM_MODELS = """
 class Model:
     def __init__(self, rate=1.0, *, depth=2): self.rate = rate; self.depth = depth
     def init(self, rng, batch): return {}
@@ -30,16 +30,16 @@ number = 3
 
 
 @pytest.fixture
-def own(tmp_path):
-    (tmp_path / "own.py").write_text(OWN)
+def model_folder(tmp_path):
+    (tmp_path / "own.py").write_text(CUSTOM_MODELS)
     return tmp_path
 
 
-def test_a_class_a_factory_and_a_finished_object_are_all_tasks(own):
-    assert load_model("own.py:Model", {"rate": 2.0, "depth": 3}, Access.unrestricted(own)).depth == 3
-    assert load_model("own.py:factory", {"rate": 4.0}, Access.unrestricted(own)).rate == 4.0
-    assert load_model("own.py:ready", {}, Access.unrestricted(own)).rate == 5.0
-    assert load_model("own.py:Any", {"whatever": 1}, Access.unrestricted(own)).options == {"whatever": 1}
+def test_a_class_a_factory_and_an_instance_all_load_as_tasks(model_folder):
+    assert load_model("own.py:Model", {"rate": 2.0, "depth": 3}, Access.unrestricted(model_folder)).depth == 3
+    assert load_model("own.py:factory", {"rate": 4.0}, Access.unrestricted(model_folder)).rate == 4.0
+    assert load_model("own.py:ready", {}, Access.unrestricted(model_folder)).rate == 5.0
+    assert load_model("own.py:Any", {"whatever": 1}, Access.unrestricted(model_folder)).options == {"whatever": 1}
 
 
 @pytest.mark.parametrize(
@@ -64,12 +64,12 @@ def test_a_class_a_factory_and_a_finished_object_are_all_tasks(own):
         ("missing.py:Model", {}, "no such file"),
     ],
 )
-def test_a_task_that_cannot_be_used_is_explained(own, use, options, message):
+def test_a_task_that_cannot_be_used_is_explained(model_folder, use, options, message):
     with pytest.raises(ModelError, match=message):
-        load_model(use, options, Access.unrestricted(own))
+        load_model(use, options, Access.unrestricted(model_folder))
 
 
-def test_a_model_without_a_loss_is_only_for_loops_of_your_own(own):
-    model = load_model("own.py:Start", {}, Access.unrestricted(own))
+def test_a_model_without_a_loss_needs_a_custom_loop(model_folder):
+    model = load_model("own.py:Start", {}, Access.unrestricted(model_folder))
     with pytest.raises(ModelError, match=r"Start has no method 'loss'.* your own loop with ps\.Worker"):
         loss_and_gradient(model, {}, None)

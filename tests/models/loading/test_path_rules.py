@@ -18,7 +18,7 @@ from paramserver.wire.errors import DataError, ModelError
 
 BASE = PureWindowsPath(r"C:\Users\ann\work")
 
-FOREIGN = [
+UNTRUSTED = [
     "a/.hidden/net.py",
     ".VENV/net.py",
     "env/Lib/Site-Packages/net.py",
@@ -40,27 +40,27 @@ ALIASES = [
     "net.py:stream",
     "con.py",
 ]
-ELSEWHERE = [r"D:\Users\ann\work\net.py", r"\net.py", r"C:\Users\ann\work2\net.py", r"\\host\share\net.py"]
+OUTSIDE_BASE = [r"D:\Users\ann\work\net.py", r"\net.py", r"C:\Users\ann\work2\net.py", r"\\host\share\net.py"]
 
 
 @pytest.mark.parametrize("name", ["net.py", r"a\b/net.py", r"c:\USERS\Ann\WORK\net.py", "..data/net.py", "lib/a~b.py"])
-def test_own_code_may_be_written_in_any_way_of_windows(name: str) -> None:
+def test_trusted_code_is_accepted_in_every_windows_path_spelling(name: str) -> None:
     assert is_own_code(BASE / name, BASE)
 
 
-@pytest.mark.parametrize("name", [*FOREIGN, *ALIASES, *ELSEWHERE])
-def test_no_spelling_makes_other_code_ones_own_on_windows(name: str) -> None:
+@pytest.mark.parametrize("name", [*UNTRUSTED, *ALIASES, *OUTSIDE_BASE])
+def test_no_path_spelling_makes_untrusted_code_trusted_on_windows(name: str) -> None:
     assert not is_own_code(BASE / name, BASE)
 
 
-@pytest.mark.parametrize("name", FOREIGN)
-def test_no_spelling_makes_other_code_ones_own_on_macos(name: str) -> None:
+@pytest.mark.parametrize("name", UNTRUSTED)
+def test_no_path_spelling_makes_untrusted_code_trusted_on_macos(name: str) -> None:
     base = PurePosixPath("/Users/ann/work")
     assert not is_own_code(base / name, base)
 
 
 @pytest.mark.parametrize("name", ALIASES)
-def test_what_is_special_on_windows_is_a_plain_name_elsewhere(name: str) -> None:
+def test_special_windows_names_are_ordinary_on_other_systems(name: str) -> None:
     base = PurePosixPath("/home/ann/work")
     assert is_own_code(base / name, base)
 
@@ -82,7 +82,7 @@ def test_what_is_special_on_windows_is_a_plain_name_elsewhere(name: str) -> None
         ("x.csv.", "dot or space"),
     ],
 )
-def test_some_paths_of_windows_are_not_even_looked_up(name: str, reason: str) -> None:
+def test_some_windows_paths_are_refused_without_a_lookup(name: str, reason: str) -> None:
     assert reason in hazard(joined(BASE, name), [BASE, PureWindowsPath(r"\\nas\data\sets")])
 
 
@@ -99,7 +99,7 @@ def test_a_module_with_one_letter_is_not_a_drive() -> None:
 
 
 @pytest.mark.parametrize("folder", ["a/.hidden", "Site-Packages", "Node_Modules", "python/Lib"])
-def test_a_worker_does_not_run_a_file_in_a_foreign_folder(tmp_path: Path, folder: str) -> None:
+def test_a_worker_does_not_run_a_file_in_an_untrusted_folder(tmp_path: Path, folder: str) -> None:
     for each in (folder, "own/Lib"):
         (tmp_path / each).mkdir(parents=True)
         (tmp_path / each / "net.py").write_bytes(b"class Net: ...")
@@ -127,7 +127,7 @@ def test_a_worker_on_windows_applies_the_rules(tmp_path: Path) -> None:
     assert ANY_FILE.data_path("Q:/x.csv") == Path("Q:/x.csv")
 
 
-def test_an_installed_file_is_known_in_any_case() -> None:
+def test_an_installed_file_is_recognised_regardless_of_case() -> None:
     assert is_installed(Path(os.__file__.swapcase()))
 
 
@@ -147,7 +147,7 @@ def test_the_parts_of_a_table_have_the_same_order_on_every_system() -> None:
         assert [each.as_posix() for each in in_order(map(kind, reversed(names)))] == names
 
 
-def test_sparks_markers_in_subfolders_are_no_data(tmp_path: Path) -> None:
+def test_spark_marker_files_in_subfolders_are_not_data(tmp_path: Path) -> None:
     (tmp_path / "day=mon").mkdir()
     for name in ("0.csv", "_SUCCESS"):
         (tmp_path / "day=mon" / name).touch()

@@ -15,18 +15,18 @@ def _clean_imports(tmp_path):
     before = set(sys.modules)
     yield
     for name in set(sys.modules) - before:
-        # Libraries stay: numpy cannot be loaded twice.
+        # Libraries stay loaded, because numpy cannot be loaded twice.
         if str(getattr(sys.modules[name], "__file__", "")).startswith(str(tmp_path)):
             del sys.modules[name]
 
 
-def test_a_file_is_found_relative_to_base_and_may_import_its_neighbour(tmp_path):
+def test_a_file_is_found_relative_to_base_and_may_import_a_sibling_module(tmp_path):
     (tmp_path / "neighbour_of_mine.py").write_text("VALUE = 41\n")
     (tmp_path / "mine.py").write_text("import neighbour_of_mine\nAnswer = neighbour_of_mine.VALUE + 1\n")
     assert load_object("mine.py:Answer", Access.unrestricted(tmp_path), ModelError) == 42
 
 
-def test_two_files_of_one_name_are_two_modules(tmp_path):
+def test_two_files_with_the_same_name_are_separate_modules(tmp_path):
     for folder in ("a", "b"):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "model.py").write_text(f"NAME = {folder!r}\n")
@@ -59,7 +59,7 @@ def test_the_users_files_never_hide_an_installed_module(tmp_path):
         ("good.py:", "not a name of the form module:Name or file.py:Name"),
     ],
 )
-def test_what_cannot_be_loaded_is_explained(tmp_path, name, message):
+def test_a_load_failure_is_explained(tmp_path, name, message):
     (tmp_path / "broken.py").write_text("1 / 0\n")
     (tmp_path / "syntax.py").write_text("def\n")
     (tmp_path / "needs.py").write_text("import not_installed\n")
@@ -115,21 +115,21 @@ def nothing_starts(monkeypatch):
 # The refusal ends the thread that the file has started.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 @pytest.mark.usefixtures("nothing_starts")
-def test_a_file_that_starts_a_training_is_loaded_for_its_model_and_starts_none(tmp_path, name, call):
+def test_loading_a_model_from_a_training_script_does_not_start_training(tmp_path, name, call):
     (tmp_path / "one.py").write_text(MODEL + START + call + "\n")
     with only_the_main_thread_starts():
         assert load_object(name, Access.unrestricted(tmp_path), ModelError).__name__ == "Model"
 
 
 @pytest.mark.usefixtures("nothing_starts")
-def test_a_model_that_is_defined_behind_the_training_needs_the_guard(tmp_path):
+def test_a_model_defined_after_the_train_call_needs_the_main_guard(tmp_path):
     (tmp_path / "one.py").write_text(START + "train(job)\n" + MODEL)
     message = r"calls train\(\) before it defines 'Model': .* `if __name__ == \"__main__\":`"
     with pytest.raises(ModelError, match=message):
         load_object("one.py:Model", Access.unrestricted(tmp_path), ModelError)
 
 
-def test_the_running_script_is_not_run_once_more(tmp_path, monkeypatch):
+def test_the_running_script_is_not_run_again(tmp_path, monkeypatch):
     (tmp_path / "script.py").write_text("raise RuntimeError('run again')\n")
     program = types.SimpleNamespace(__file__=str(tmp_path / "script.py"), Model="mine")
     monkeypatch.setitem(sys.modules, "__main__", program)
@@ -144,12 +144,12 @@ def test_a_file_that_an_installed_module_hides_is_named(tmp_path):
 
 
 @pytest.mark.parametrize(("error", "way"), [(ModelError, r"'model\.py:Name'"), (DataError, r"numpy\.savez")])
-def test_what_only_a_session_has_is_to_be_saved_in_a_file(tmp_path, error, way):
+def test_an_object_of_an_interactive_session_must_be_saved_in_a_file(tmp_path, error, way):
     with pytest.raises(error, match=way):
         load_object("__main__:Line", Access.unrestricted(tmp_path), error)
 
 
-def test_an_object_of_a_program_has_a_name_and_a_file_which_a_restricted_worker_refuses(tmp_path):
+def test_an_object_of_a_program_is_saved_in_a_named_file_that_a_restricted_worker_refuses(tmp_path):
     assert load_object("session:Line", Access.unrestricted(objects={"session:Line": [1]}), ModelError) == [1]
     with pytest.raises(ModelError, match="exists only in this Python session"):
         load_object("session:Line", Access.unrestricted(), ModelError)
@@ -159,7 +159,7 @@ def test_an_object_of_a_program_has_a_name_and_a_file_which_a_restricted_worker_
         load_object(f"{file.name}:Line", Access(tmp_path, Trust.BASE), ModelError)
 
 
-def test_a_file_with_an_object_runs_only_the_content_that_its_name_promises(tmp_path):
+def test_an_object_file_must_match_the_hash_in_its_name(tmp_path):
     file = session_objects.write(tmp_path, "model", 1)
     other = session_objects.write(tmp_path, "model", 2)
     assert file.name != other.name

@@ -42,7 +42,7 @@ def make_batch(labels, dtype=np.float64, sparse=False, n=9):
 
 @pytest.mark.parametrize("sparse", [False, True], ids=["dense", "csr"])
 @pytest.mark.parametrize(("use", "options", "labels"), CASES)
-def test_gradient_is_the_slope_of_the_loss(use, options, labels, sparse):
+def test_the_gradient_matches_finite_differences(use, options, labels, sparse):
     task, batch = load_model(use, options), make_batch(labels, sparse=sparse)
     rng = np.random.default_rng(1)
     params = initial_parameters(task, rng, batch)
@@ -73,7 +73,7 @@ def test_float32_in_gives_float32_out(use, options, labels, sparse):
 
 
 @pytest.mark.parametrize(("use", "options", "labels"), CASES)
-def test_parameters_and_batch_are_left_as_they_were(use, options, labels):
+def test_parameters_and_batch_are_not_modified(use, options, labels):
     task, batch = load_model(use, options), make_batch(labels)
     params = initial_parameters(task, np.random.default_rng(1), batch)
     for array in (batch.x, batch.y, *params.values()):
@@ -83,7 +83,7 @@ def test_parameters_and_batch_are_left_as_they_were(use, options, labels):
 
 
 @pytest.mark.parametrize(("use", "options", "labels"), CASES)
-def test_the_mean_over_parts_weighed_by_samples_is_the_mean_over_all(use, options, labels):
+def test_the_mean_of_partial_batches_weighted_by_size_equals_the_mean_of_the_whole_batch(use, options, labels):
     task, batch = load_model(use, options), make_batch(labels)
     params = initial_parameters(task, np.random.default_rng(1), batch)
     whole_loss, whole = loss_and_gradient(task, params, batch)
@@ -97,7 +97,7 @@ def test_the_mean_over_parts_weighed_by_samples_is_the_mean_over_all(use, option
 
 @pytest.mark.parametrize("sparse", [False, True], ids=["dense", "csr"])
 @pytest.mark.parametrize(("use", "options", "labels"), [case for case in CASES if case[0] == "mlp"])
-def test_a_gradient_in_given_arrays_has_the_same_bits(use, options, labels, sparse):
+def test_a_gradient_written_to_given_arrays_is_bit_identical(use, options, labels, sparse):
     task, batch = load_model(use, options), make_batch(labels, np.float32, sparse)
     params = initial_parameters(task, np.random.default_rng(1), batch)
     assert takes_out(task)
@@ -128,7 +128,7 @@ def test_a_row_of_weight_two_counts_as_two_rows(use, options, labels, sparse):
         np.testing.assert_allclose(one, other, rtol=1e-9, atol=1e-12)
 
 
-def test_a_model_that_ignores_the_weights_of_the_rows_is_refused():
+def test_a_model_that_ignores_row_weights_is_refused():
     class Mean:
         def init(self, rng, batch):  # noqa: ARG002
             return {"m": np.zeros(1, batch.y.dtype)}

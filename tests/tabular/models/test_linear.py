@@ -18,13 +18,13 @@ def descend(task, batch, rate, steps):
     return params
 
 
-def test_linear_regression_descends_to_the_closed_form():
+def test_linear_regression_converges_to_the_closed_form():
     x, y = open_source("builtin:linear").read(0, 1000)
     params = descend(load_model("linear_regression", {}), Batch(x, y), 0.5, 1000)
     np.testing.assert_allclose([params["w"][0], params["b"][0]], np.polyfit(x[:, 0], y, 1), rtol=1e-9)
 
 
-def test_the_penalty_is_that_of_ridge_regression():
+def test_the_l2_penalty_matches_ridge_regression():
     rng = np.random.default_rng(0)
     x, y = rng.standard_normal((40, 3)), rng.standard_normal(40)
     params = descend(load_model("linear_regression", {"l2": 0.5}), Batch(x, y), 0.1, 500)
@@ -39,7 +39,7 @@ def test_logistic_regression_agrees_with_scikit_learn_for_both_kinds_of_labels(l
     x = rng.standard_normal((60, 3))
     y = np.where(x[:, 0] + rng.standard_normal(60) > 0, 1.0, low)
     batch = Batch(x, y, classes=2)
-    # Ours is the mean of the losses + l2 · ‖w‖², its objective is Σ losses + ½‖w‖² by default.
+    # Our objective is the mean loss + l2 · ‖w‖². The default of scikit-learn is Σ losses + ½‖w‖².
     task = load_model("logistic_regression", {"l2": 1 / (2 * 60)})
     params = descend(task, batch, 1.0, 1000)
     expected = LogisticRegression(tol=1e-10).fit(x, y)
@@ -47,7 +47,7 @@ def test_logistic_regression_agrees_with_scikit_learn_for_both_kinds_of_labels(l
     assert metrics(task, params, batch)["accuracy"] == expected.score(x, y)
 
 
-def test_scores_of_any_size_neither_overflow_nor_lose_the_loss():
+def test_extreme_scores_neither_overflow_nor_lose_the_loss():
     batch = Batch(np.array([[1e4], [1e4]], np.float32), np.array([1, 0], np.float32), classes=2)
     params = {"w": np.ones(1, np.float32), "b": np.zeros(1, np.float32)}
     loss, grad = loss_and_gradient(load_model("logistic_regression", {}), params, batch)

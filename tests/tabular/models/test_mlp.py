@@ -12,7 +12,7 @@ def test_tensors_have_the_documented_names_and_shapes():
     assert {name: value.shape for name, value in params.items()} == shapes
 
 
-def test_weights_begin_with_the_variances_of_he_and_glorot():
+def test_weights_are_initialised_with_he_and_glorot_variances():
     batch = Batch(np.zeros((1, 400)), np.zeros(1), classes=0)
     for activation, variance in (("relu", 2 / 400), ("tanh", 2 / 700)):
         task = load_model("mlp", {"hidden": [300], "activation": activation})
@@ -34,13 +34,13 @@ def test_values_far_from_zero_are_learnt_at_the_default_rate():
     assert metrics(task, params, batch)["r2"] > 0.5
 
 
-def test_the_same_generator_gives_the_same_bits():
+def test_the_same_generator_gives_identical_weights():
     batch = Batch(np.zeros((1, 3), np.float32), np.zeros(1, np.float32), classes=2)
     first, second = (initial_parameters(load_model("mlp", {}), np.random.default_rng(9), batch) for _ in range(2))
     assert all(first[name].tobytes() == second[name].tobytes() for name in first)
 
 
-def test_metrics_follow_the_output():
+def test_metrics_depend_on_the_output_type():
     batch = Batch(np.eye(3), np.arange(3.0), classes=3)
     rng = np.random.default_rng(0)
     for output, keys in (("auto", {"accuracy", "balanced_accuracy", "log_loss"}), ("value", {"rmse", "r2"})):

@@ -1,4 +1,4 @@
-"""Learning example by example: against the same formulas in numpy, with gradients from `loss_and_grad`."""
+"""Online learning, compared with the same formulas in numpy that use the gradients of `loss_and_grad`."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_every_example_is_a_step_of_adagrad(use: str, options: dict[str, Any], c
         losses.append(loss)
         for name, table in tables.items():
             width = table.dim - table.memory
-            # The bias of a user or an item has a sum of its own.
+            # The bias of a user or an item has a separate Adagrad accumulator.
             parts = [(0, 1, -2), (1, width, -1)] if table.memory == 2 else [(0, width, -1)]
             for place, each in zip(places[name], gradient[name].reshape(-1, width), strict=True):
                 values = expected[name][place]

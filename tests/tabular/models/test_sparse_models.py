@@ -26,7 +26,7 @@ from paramserver.wire.tensors.embeddings import initial_rows, tensor_names
 from paramserver.worker.compute import GradientComputation
 from tests.in_process import Training, at_once
 
-#: Public data that may lie beside the project; own data stand in for them in the other tests.
+#: Public data sets that may be present next to the project. The other tests use generated data.
 FOLDERS = [folder / "shared" / "data" for folder in Path(__file__).parents[3].parents[:2]]
 MUSHROOMS = next((folder for folder in FOLDERS if (folder / "agaricus.txt.train").exists()), None)
 
@@ -61,7 +61,7 @@ def make_params(task: Any, batch: Batch) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(("use", "options", "classes"), CASES)
-def test_gradient_is_the_slope_of_the_loss(use: str, options: dict[str, Any], classes: int) -> None:
+def test_the_gradient_matches_finite_differences(use: str, options: dict[str, Any], classes: int) -> None:
     task, batch = load_model(use, options), make_batch(use, classes)
     params = make_params(task, batch)
     _, grad = loss_and_gradient(task, params, batch)
@@ -80,7 +80,7 @@ def test_gradient_is_the_slope_of_the_loss(use: str, options: dict[str, Any], cl
 
 
 @pytest.mark.parametrize(("use", "options", "classes"), CASES)
-def test_float32_stays_float32_and_nothing_given_is_changed(use: str, options: dict[str, Any], classes: int) -> None:
+def test_float32_stays_float32_and_inputs_are_not_modified(use: str, options: dict[str, Any], classes: int) -> None:
     task, batch = load_model(use, options), make_batch(use, classes, np.float32)
     params = make_params(task, batch)
     for array in (batch.x.data, batch.y, *params.values()):
@@ -92,7 +92,7 @@ def test_float32_stays_float32_and_nothing_given_is_changed(use: str, options: d
 def test_a_factorization_machine_adds_weights_and_products_of_all_pairs() -> None:
     task, batch = load_model("factorization_machine", {"rank": 3}), make_batch("", 0)
     params = make_params(task, batch)
-    # Rows of one key are equal in training; here every place has its own, which the formula allows too.
+    # In training, equal keys have equal rows. Here every entry has a different row, which the formula also allows.
     for i, found in enumerate(task.predict(params, batch)):  # type: ignore[attr-defined]
         own = slice(batch.x.indptr[i], batch.x.indptr[i + 1])
         x, w, v = batch.x.data[own], params["w"][own, 0], params["v"][own]
@@ -100,13 +100,13 @@ def test_a_factorization_machine_adds_weights_and_products_of_all_pairs() -> Non
         assert found == pytest.approx(params["b"][0] + w @ x + pairs)
 
 
-def test_rows_without_entries_have_the_sum_zero() -> None:
+def test_empty_rows_sum_to_zero() -> None:
     values = np.array([1.0, 2.0, 4.0])
     assert sum_rows(values, np.array([0, 0, 2, 2, 3, 3])).tolist() == [0, 3, 0, 4, 0]
     assert sum_rows(values[:0], np.array([0, 0])).tolist() == [0]
 
 
-def test_dense_data_and_wrong_labels_are_named() -> None:
+def test_dense_data_and_invalid_labels_are_refused() -> None:
     task = load_model("sparse_logistic_regression", {})
     with pytest.raises(ModelError, match="features are dense"):
         keys_of(task, declared_tables(task), Batch(np.ones((2, 2)), np.ones(2), 2))
@@ -117,12 +117,12 @@ def test_dense_data_and_wrong_labels_are_named() -> None:
         keys_of(task, declared_tables(task), make_batch("", 0))
 
 
-#: From θ, keys and values of an example, and its label, to what the gradient is in each place of θ.
+#: Maps θ, the keys and values of an example, and its label to the gradient for each entry of θ.
 Slope = Callable[[dict[str, Any], tuple[Any, Any], float], dict[Any, Any]]
 
 
 def one_process(job: Job, slope: Slope) -> dict[str, Any]:
-    """Descend the mean gradient of every round, with a row for each key; `slope` is that of one example."""
+    """Run gradient descent with one row per key. `slope` returns the gradient of one example."""
     computation = GradientComputation(job, access=Access.unrestricted())
     all_stats = [computation.shard_stats(shard)[0] for shard in range(job.data.shards)]
     computation.data.prepare(pb.DatasetStats(classes=max(shard_stats.classes for shard_stats in all_stats)), None)
@@ -183,7 +183,7 @@ def ratings_slope(theta: dict[str, Any], example: tuple[Any, Any], y: float) -> 
         ("matrix_factorization", "tests.conformance.models:ratings", ratings_slope),
     ],
 )
-def test_a_training_is_that_of_one_process(use: str, source: str, slope: Slope) -> None:
+def test_training_matches_a_single_process_reference(use: str, source: str, slope: Slope) -> None:
     job = Job.from_dict(
         {
             "task": {"use": use, "options": {"rank": 2, "scale": 0.3}},
@@ -215,7 +215,7 @@ def train(use: str, options: dict[str, Any], data: dict[str, Any], **sections: A
 
 
 @pytest.mark.skipif(MUSHROOMS is None, reason="the mushroom data (agaricus.txt.*) are not beside the project")
-def test_ftrl_tells_mushrooms_apart_by_less_than_half_of_the_features() -> None:
+def test_ftrl_classifies_mushrooms_with_less_than_half_of_the_features() -> None:
     assert MUSHROOMS is not None
     found, theta = train(
         "sparse_logistic_regression",
@@ -232,7 +232,7 @@ def test_ftrl_tells_mushrooms_apart_by_less_than_half_of_the_features() -> None:
     assert (theta["w.rows"] == 0).mean() >= 0.5
 
 
-def test_a_factorization_machine_learns_what_only_pairs_tell(tmp_path: Path) -> None:
+def test_a_factorization_machine_learns_feature_interactions(tmp_path: Path) -> None:
     """The class depends on whether two signs agree, which needs the interaction of two features."""
     rng = np.random.default_rng(2)
     for name, rows in (("train", 600), ("test", 300)):
@@ -247,7 +247,7 @@ def test_a_factorization_machine_learns_what_only_pairs_tell(tmp_path: Path) -> 
     assert found["test_accuracy"] < 0.7
 
 
-def test_matrix_factorization_learns_what_users_make_of_films(tmp_path: Path) -> None:
+def test_matrix_factorization_learns_film_ratings(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     users, films, noise = rng.normal(0, 0.7, (30, 3)), rng.normal(0, 0.7, (20, 3)), 0.1
     for name, rows in (("train", 2000), ("test", 300)):

@@ -1,4 +1,4 @@
-"""The losses of values: their gradients, and what they refuse."""
+"""Regression losses: their gradients and their invalid options."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ BATCH = Batch(RNG.normal(size=(40, 3)), RNG.gamma(2, size=40), row_weights=RowWe
 @pytest.mark.parametrize(
     "options", [{"loss": "huber"}, {"loss": "absolute"}, {"loss": "quantile", "quantile": 0.8}, {"loss": "poisson"}]
 )
-def test_the_gradient_is_the_slope_of_the_loss(use: str, options: dict[str, Any]) -> None:
+def test_the_gradient_matches_finite_differences(use: str, options: dict[str, Any]) -> None:
     model = load_model(use, options)
     start = initial_parameters(model, RNG, BATCH)
 
     def params(flat: Any) -> dict[str, Any]:
         parts = np.split(flat, np.cumsum([value.size for value in start.values()])[:-1])
         found = {name: part.reshape(start[name].shape) for name, part in zip(start, parts, strict=True)}
-        # The smallest limit of the errors is a constant.
+        # The lower bound of the error limit is a constant.
         return found | ({"scale": np.array([found["scale"][0], 0.01])} if "scale" in found else {})
 
     def slopes(flat: Any) -> Any:
@@ -51,7 +51,7 @@ def test_the_gradient_is_the_slope_of_the_loss(use: str, options: dict[str, Any]
         ("mlp", {"loss": "huber", "output": "classes"}, "is for values"),
     ],
 )
-def test_an_option_without_a_meaning_is_refused(use: str, options: dict[str, Any], message: str) -> None:
+def test_a_meaningless_option_is_refused(use: str, options: dict[str, Any], message: str) -> None:
     with pytest.raises(ModelError, match=message):
         load_model(use, options)
 

@@ -41,7 +41,7 @@ COLUMNS = {"a": np.arange(23.0), "y": np.arange(23) % 3, "b": np.arange(23) > 10
 
 
 @pytest.mark.parametrize("name", ["data.parquet", "data.feather"])
-def test_any_range_is_read_and_a_group_of_rows_only_once_for_shards_in_order(
+def test_any_range_can_be_read_and_sequential_shards_read_each_row_group_once(
     write: Write, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     source = open_source(write(COLUMNS, 5, name), "y")
@@ -73,7 +73,7 @@ def test_the_index_of_a_pandas_table_is_neither_feature_nor_label(write: Write, 
 
 
 @pytest.mark.parametrize("name", ["data.parquet", "data.feather"])
-def test_types_decide_what_a_column_is(write: Write, name: str) -> None:
+def test_the_arrow_type_decides_the_kind_of_a_column(write: Write, name: str) -> None:
     table = pd.DataFrame(
         {
             "decimal": [Decimal("1.5"), Decimal("2.5")],
@@ -89,13 +89,13 @@ def test_types_decide_what_a_column_is(write: Write, name: str) -> None:
     assert source.label_type == "integer"
 
 
-def test_whole_labels_stay_classes_if_one_is_missing(write: Write) -> None:
+def test_integer_labels_stay_classes_if_one_is_missing(write: Write) -> None:
     source = open_source(write({"a": [1, 2, 3], "y": [0, None, 2]}), allow_missing=True)
     assert cells(source) == ([[1, 2, 3]], [0, None, 2])
     assert source.label_type == "integer"
 
 
-def test_the_names_of_folders_are_columns_unless_the_files_have_them(tmp_path: Path) -> None:
+def test_partition_folders_become_columns_unless_the_files_have_them(tmp_path: Path) -> None:
     for day in (1, 2):
         (tmp_path / f"parts/day={day}/shift=night").mkdir(parents=True)
         table = pa.table({"y": [day], "shift": ["day"]})
@@ -114,7 +114,7 @@ def test_the_names_of_folders_are_columns_unless_the_files_have_them(tmp_path: P
         (pa.table([[1], [2], [3]], names=["a", "a", "y"]), "", "2 columns have the name 'a'"),
     ],
 )
-def test_an_error_names_the_place_and_the_way_on(write: Write, columns: Any, label: str, message: str) -> None:
+def test_an_error_names_the_location_and_the_remedy(write: Write, columns: Any, label: str, message: str) -> None:
     with pytest.raises(DataError, match=message) as error:
         open_source(write(columns), label)
     assert "data.parquet" in str(error.value)

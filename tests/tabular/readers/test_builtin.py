@@ -9,7 +9,7 @@ from paramserver.tabular.readers.formats import open_source
 from paramserver.wire.errors import DataError
 
 
-def test_linear_is_the_line_that_it_claims_to_be():
+def test_the_linear_data_set_has_the_documented_slope_and_intercept():
     x, y = open_source("builtin:linear").read(0, 1000)
     assert x.shape == (1000, 1)
     assert x.dtype == y.dtype == np.float64
@@ -20,7 +20,7 @@ def test_linear_is_the_line_that_it_claims_to_be():
     assert abs(slope - 2) < 4 * 0.1 / (x.std() * 1000**0.5)
     assert abs(intercept - 1) < 4 * 0.2 / 1000**0.5
     assert np.std(y - 2 * x[:, 0] - 1) == pytest.approx(0.1, rel=0.1)
-    # The same bits for every numpy: the golden first point.
+    # The first point is a golden value that must not depend on the numpy version.
     assert (x[0, 0], y[0]) == (0.5881308010772742, 2.2292421032873797)
 
 
@@ -28,7 +28,7 @@ def test_linear_is_the_line_that_it_claims_to_be():
     ("name", "load", "scale"),
     [("digits", load_digits, 16), ("breast_cancer", load_breast_cancer, 1), ("diabetes", load_diabetes, 1)],
 )
-def test_sets_of_scikit_learn_are_theirs(name, load, scale):
+def test_data_sets_from_scikit_learn_match_the_originals(name, load, scale):
     expected, labels = load(return_X_y=True)
     source = open_source(f"builtin:{name}")
     x, y = source.read(0, source.rows)
@@ -62,7 +62,7 @@ def test_unknown_names_are_explained(source, message):
         open_source(source)
 
 
-def test_reading_a_set_does_not_import_scikit_learn():
+def test_reading_a_data_set_does_not_import_scikit_learn():
     code = (
         "import sys; from paramserver.tabular.readers.formats import open_source as o; o('builtin:digits').read(0, 9)"
     )

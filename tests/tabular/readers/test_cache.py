@@ -65,7 +65,7 @@ def test_a_changed_file_or_other_columns_are_parsed_again(tmp_path, parsed):
     assert len(entries(tmp_path)) == ENTRIES_OF_FILE, "the oldest entry is removed"
 
 
-def test_many_small_parts_are_a_large_table(tmp_path, parsed, monkeypatch):
+def test_many_small_parts_are_cached_like_a_large_table(tmp_path, parsed, monkeypatch):
     for part in range(3):
         (tmp_path / f"part-{part}.csv").write_text(TEXT)
     monkeypatch.setattr(npy_folder, "LARGE_BYTES", 2 * len(TEXT))
@@ -75,7 +75,7 @@ def test_many_small_parts_are_a_large_table(tmp_path, parsed, monkeypatch):
 
 
 @pytest.mark.usefixtures("parsed")
-def test_entries_that_nobody_uses_are_removed(tmp_path):
+def test_unused_cache_entries_are_removed(tmp_path):
     (tmp_path / "other.csv").write_text(TEXT)
     open_source("other.csv", access=Access.unrestricted(tmp_path))
     [old] = entries(tmp_path)
@@ -103,7 +103,7 @@ def test_an_error_leaves_nothing_behind_and_names_the_line(tmp_path):
     assert entries(tmp_path) == []
 
 
-def test_after_an_error_one_process_at_a_time_makes_the_entry_again(tmp_path, monkeypatch):
+def test_after_an_error_only_one_process_at_a_time_rebuilds_the_entry(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     busy, begun, together = threading.Lock(), threading.Event(), []
 
@@ -138,7 +138,7 @@ def test_after_an_error_one_process_at_a_time_makes_the_entry_again(tmp_path, mo
 
 
 @pytest.mark.usefixtures("parsed")
-def test_without_space_on_the_disk_the_table_is_held_in_memory(tmp_path, monkeypatch):
+def test_a_full_disk_keeps_the_table_in_memory(tmp_path, monkeypatch):
     def full(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 

@@ -16,12 +16,12 @@ from paramserver.wire.errors import DataError
     ("content", "is_sparse"),
     [(b"a,b\n1,2\n", False), (b"1,2\n3,4\n", False), (b"1 3:1 4:2\n", True), (b"# a comment\n\n-1 3:1\n", True)],
 )
-def test_text_of_any_name_is_told_apart_by_its_content(tmp_path, content, is_sparse):
+def test_a_text_format_is_detected_by_content_regardless_of_the_file_name(tmp_path, content, is_sparse):
     (tmp_path / "train").write_bytes(content)
     assert hasattr(open_source("train", access=Access.unrestricted(tmp_path)).read(0, 1)[0], "indptr") == is_sparse
 
 
-def test_binary_files_of_any_name_are_told_apart_by_their_content(tmp_path):
+def test_a_binary_format_is_detected_by_content_regardless_of_the_file_name(tmp_path):
     np.save(tmp_path / "table.npy", np.ones((3, 2)))
     np.savez(tmp_path / "arrays.npz", x=np.ones((4, 2)), y=np.ones(4))
     images = b"\0\0\x08\x03" + np.array([5, 1, 1], ">u4").tobytes() + bytes(5)
@@ -35,7 +35,7 @@ def test_binary_files_of_any_name_are_told_apart_by_their_content(tmp_path):
 
 
 @pytest.mark.parametrize("wrong", [0, 0.5])
-def test_sources_without_types_have_classes_if_all_labels_are_whole_numbers(tmp_path, wrong):
+def test_untyped_sources_have_classes_if_all_labels_are_integers(tmp_path, wrong):
     (tmp_path / "data.svm").write_text(f"1 1:2\n{wrong} 1:3\n")
     (tmp_path / "data.csv").write_text(f"2,1\n3,{wrong}\n")
     types = [open_source(name, access=Access.unrestricted(tmp_path)).label_type for name in ("data.svm", "data.csv")]
@@ -68,7 +68,7 @@ def test_a_path_may_begin_with_the_home_directory(tmp_path, monkeypatch):
         ("train.xlsx", b"PK\x03\x04", "save it as csv, or read it with pandas"),
     ],
 )
-def test_files_that_are_not_read_are_refused_with_the_command_that_helps(tmp_path, name, content, message):
+def test_unsupported_files_are_refused_with_a_command_that_helps(tmp_path, name, content, message):
     (tmp_path / name).write_bytes(content)
     with pytest.raises(DataError, match=message):
         open_source(name, access=Access.unrestricted(tmp_path))
@@ -82,7 +82,7 @@ def test_compressed_tables_are_read_like_others(tmp_path, name):
 
 
 @pytest.mark.parametrize("keys", [{"ignore": ["1"]}, {"features": ["1"]}, {"weight": "1"}, {"hash": ["1"]}])
-def test_files_without_columns_refuse_a_choice_of_them(tmp_path, keys):
+def test_files_without_columns_refuse_column_selection(tmp_path, keys):
     (tmp_path / "train.svm").write_text("1 1:2\n")
     with pytest.raises(DataError, match="name columns, but svmlight files have none"):
         open_source("train.svm", access=Access.unrestricted(tmp_path), **keys)

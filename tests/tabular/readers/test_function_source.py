@@ -11,7 +11,7 @@ from paramserver.tabular.readers.formats import open_source
 from paramserver.wire.errors import DataError
 from tests.cells import cells
 
-OWN = """
+CUSTOM_SOURCES = """
 import numpy as np
 from scipy.sparse import coo_matrix
 X, Y = np.arange(20.0).reshape(10, 2), np.arange(10)
@@ -34,14 +34,14 @@ number = 3
 
 
 @pytest.fixture
-def own(tmp_path):
-    (tmp_path / "own.py").write_text(OWN)
+def source_folder(tmp_path):
+    (tmp_path / "own.py").write_text(CUSTOM_SOURCES)
     return tmp_path
 
 
 @pytest.mark.parametrize("name", ["whole", "lists", "ranges", "sparse"])
-def test_whatever_a_function_returns_is_read_by_rows(own, name):
-    source = open_source(f"own.py:{name}", access=Access.unrestricted(own))
+def test_every_return_type_of_a_function_is_read_by_rows(source_folder, name):
+    source = open_source(f"own.py:{name}", access=Access.unrestricted(source_folder))
     assert (source.rows, source.features) == (10, 2)
     x, y = source.read(3, 5)
     assert isinstance(x, csr_array) == (name == "sparse")
@@ -49,8 +49,8 @@ def test_whatever_a_function_returns_is_read_by_rows(own, name):
     assert y.tolist() == [3, 4]
 
 
-def test_a_function_of_ranges_is_asked_for_these_rows_only(own):
-    source = open_source("own.py:ranges", access=Access.unrestricted(own))
+def test_a_range_function_is_asked_only_for_the_requested_rows(source_folder):
+    source = open_source("own.py:ranges", access=Access.unrestricted(source_folder))
     calls = source._function.__globals__["CALLS"]
     calls.clear()
     source.read(4, 6)
@@ -71,9 +71,9 @@ def test_a_function_of_ranges_is_asked_for_these_rows_only(own):
         ("nothing:load", "no module 'nothing'"),
     ],
 )
-def test_what_is_wrong_is_explained(own, name, message):
+def test_an_invalid_source_function_is_explained(source_folder, name, message):
     with pytest.raises(DataError, match=message):
-        open_source(name, access=Access.unrestricted(own))
+        open_source(name, access=Access.unrestricted(source_folder))
 
 
 def test_a_function_may_return_a_table(monkeypatch):

@@ -36,7 +36,7 @@ def test_images_are_flattened_and_scaled_and_the_labels_found_by_name(pair):
     np.testing.assert_array_equal(y, LABELS[3:8])
 
 
-def test_a_file_that_is_cut_off_is_refused(pair):
+def test_a_truncated_file_is_refused(pair):
     if pair.suffix == ".gz":
         pair.write_bytes(gzip.compress(idx(IMAGES)[:-12]))
     else:
@@ -84,7 +84,7 @@ def test_malformed_files_are_refused(tmp_path, images, labels, message):
         open_source("images-idx3", access=Access.unrestricted(tmp_path))
 
 
-def test_fashion_mnist_as_debian_ships_it():
+def test_the_debian_package_of_fashion_mnist_is_read():
     folder = Path("/usr/share/datasets/fashion-mnist")
     if not folder.is_dir():
         pytest.skip("needs the Debian package dataset-fashion-mnist")

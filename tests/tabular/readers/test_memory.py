@@ -1,4 +1,4 @@
-"""Data in memory. `test_every_door` trains on the same data from everywhere."""
+"""Data in memory. tests/training/test_data_containers.py trains on the same data in every container."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ TABLES = {
 
 
 @pytest.mark.parametrize("kind", TABLES)
-def test_a_table_is_the_same_wherever_it_comes_from(tmp_path: Path, kind: str) -> None:
+def test_every_container_gives_the_same_table(tmp_path: Path, kind: str) -> None:
     table = TABLES[kind](tmp_path)
     source = table(allow_missing=True, label="sold")
     assert (source.columns, source.label) == (("size", "town", "new", "built", "rooms"), "sold")
@@ -91,7 +91,7 @@ X, Y = np.arange(12.0).reshape(6, 2), np.array([0, 1, 1, 0, 1, 0])
     "y",
     [Y, Y.tolist(), pd.Series(Y, name="y"), pl.Series("y", Y), pa.array(Y), pd.DataFrame({"y": Y}), pd.Categorical(Y)],
 )
-def test_features_and_labels_may_be_apart(x: Any, y: Any) -> None:
+def test_features_and_labels_may_be_passed_separately(x: Any, y: Any) -> None:
     source = open_table("data", (x, y))
     found, labels = source.read(2, 5)
     assert (found if isinstance(found, np.ndarray) else found.toarray()).tolist() == X[2:5].tolist()
@@ -122,7 +122,7 @@ def test_written_arrays_are_mapped_and_keep_their_type(tmp_path: Path) -> None:
     assert (sparse.read(1, 3)[0].toarray().tolist(), sparse.features) == (X[1:3].tolist(), 2)
 
 
-def test_new_rows_have_the_columns_of_the_training_data_in_any_order() -> None:
+def test_new_rows_may_have_the_training_columns_in_any_order() -> None:
     train = open_table("train", FRAME, label="rooms", allow_missing=True)
     train.read(0, 4)
     new = pd.DataFrame({"id": [1], **{title: COLUMNS[title][:1] for title in reversed(COLUMNS)}})
@@ -186,7 +186,7 @@ def test_text_that_a_linear_model_cannot_use_is_named() -> None:
 
 
 @pytest.mark.parametrize("dtype", sorted(map(str, PLAIN_TYPES)))
-def test_a_numpy_column_becomes_the_array_that_pyarrow_makes_of_it(dtype: str) -> None:
+def test_a_numpy_column_is_converted_as_pyarrow_converts_it(dtype: str) -> None:
     values = (np.arange(21) % 5).astype(dtype)
     if values.dtype.kind == "f":
         values[[3, 12]] = np.nan

@@ -39,7 +39,7 @@ def test_the_labels_may_be_another_file_and_images_are_flattened(tmp_path):
 
 
 @pytest.mark.parametrize("label", ["", "0"])
-def test_a_table_stays_in_its_file(tmp_path, label):
+def test_a_table_is_memory_mapped(tmp_path, label):
     np.save(tmp_path / "table.npy", X)
     assert mapped(open_source("table.npy", label, Access.unrestricted(tmp_path)).read(0, 20)[0])
 
@@ -76,7 +76,7 @@ def test_the_label_names_the_array_of_labels_in_an_archive(tmp_path):
         ({"features": X, "y": Y}, "no array 'x'. Arrays: features, y"),
     ],
 )
-def test_arrays_that_are_no_examples_are_refused(tmp_path, arrays, message):
+def test_arrays_that_are_not_examples_are_refused(tmp_path, arrays, message):
     np.savez(tmp_path / "data.npz", **arrays)
     with pytest.raises(DataError, match=message):
         open_source("data.npz", access=Access.unrestricted(tmp_path))
@@ -95,7 +95,7 @@ def test_arrays_that_are_no_examples_are_refused(tmp_path, arrays, message):
         (lambda path: np.save(path, X[:, :1]), "a.npy", "", "no feature besides the label"),
     ],
 )
-def test_files_that_are_wrong_are_named(tmp_path, write, name, label, message):
+def test_invalid_files_are_named_in_the_error(tmp_path, write, name, label, message):
     write(tmp_path / name)
     with pytest.raises(DataError, match=message):
         open_source(name, label, Access.unrestricted(tmp_path))
@@ -109,7 +109,7 @@ def test_a_truncated_file_is_refused(tmp_path):
         open_source("a.npy", access=Access.unrestricted(tmp_path))
 
 
-def test_a_member_that_lies_about_its_shape_is_refused(tmp_path):
+def test_an_archive_member_with_a_false_shape_is_refused(tmp_path):
     np.save(tmp_path / "x.npy", X)
     lying = (tmp_path / "x.npy").read_bytes().replace(b"(20, 3)", b"(99, 9)")
     np.save(tmp_path / "y.npy", Y)

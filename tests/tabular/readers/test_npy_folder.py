@@ -1,4 +1,4 @@
-"""A folder with a written table can come from anybody: its numbers must not become places outside of arrays."""
+"""A table folder may be untrusted, so the indices in it must never point outside an array."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def first(value: int) -> Change:
         ("starts", lambda array: array.astype(float)),
     ],
 )
-def test_a_place_outside_of_an_array_is_refused(table: Path, array: str, change: Change) -> None:
+def test_an_index_out_of_bounds_is_refused(table: Path, array: str, change: Change) -> None:
     path = table / f"{array}.npy"
     np.save(path, change(np.load(path)))
     with pytest.raises(DataError, match=r"is damaged: .*do not fit together"):

@@ -36,7 +36,7 @@ def test_a_folder_of_other_files_is_refused(parts):
         open_source("parts", access=Access.unrestricted(parts.parent))
 
 
-def test_parts_that_do_not_fit_are_refused(parts):
+def test_incompatible_parts_are_refused(parts):
     (parts / "part-3.csv").write_text("a,c,y\n1,2,3\n")
     with pytest.raises(
         DataError, match=r"part-3\.csv: the columns differ from those of .*part-0\.csv, for example 'b'"
@@ -49,14 +49,14 @@ def test_parts_that_do_not_fit_are_refused(parts):
         open_source("parts/*", access=Access.unrestricted(parts.parent))
 
 
-def test_no_part_is_left_out_without_a_word(parts):
+def test_no_part_is_skipped_silently(parts):
     (parts / "part-3.csv").symlink_to(parts / "gone.csv")
     for source in ("parts", "parts/*.csv"):
         with pytest.raises(DataError, match=r"part-3\.csv: a broken link"):
             open_source(source, access=Access.unrestricted(parts.parent))
 
 
-def test_the_names_of_folders_are_columns_of_csv_files_too(tmp_path):
+def test_partition_folders_become_columns_of_csv_files_too(tmp_path):
     for day, town in ((1, "Graz"), (2, "Oslo")):
         (tmp_path / f"parts/day={day}/town={town}").mkdir(parents=True)
         (tmp_path / f"parts/day={day}/town={town}/part-0.csv").write_text(f"a,y\n{day}.5,{day}\n")

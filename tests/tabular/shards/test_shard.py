@@ -65,7 +65,7 @@ def dense(x):
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("standardize", [False, True])
-def test_the_batches_of_all_shards_show_every_row_once_an_epoch_prepared(source, dtype, standardize):
+def test_the_batches_of_all_shards_yield_every_row_preprocessed_once_per_epoch(source, dtype, standardize):
     work = job(source, dtype, standardize=standardize)
     shards = [open_shard(work, i) for i in range(4)]
     all_stats, all_moments = zip(*(shard.stats() for shard in shards), strict=True)
@@ -93,7 +93,7 @@ def test_the_batches_of_all_shards_show_every_row_once_an_epoch_prepared(source,
     )
 
 
-def test_a_batch_is_the_same_bits_in_every_process_and_order(source):
+def test_a_batch_is_bit_identical_in_every_process_and_order(source):
     first, second = open_shard(job(source), 2), open_shard(job(source), 2)
     for shard in (first, second):
         shard.prepare(PLAIN)
@@ -117,7 +117,7 @@ def test_a_worker_reads_nothing_of_other_shards(tmp_path):
     np.save(tmp_path / "data.npy", np.ones((8, 2)))
     work = job("data.npy", shards=2, standardize=True)
     shard = open_shard(work, 0, tmp_path)
-    # Overwritten after opening: a mapped file shows that, and only in the rows that belong to the shard.
+    # The file is overwritten after opening. A memory map shows the change, but only in the rows of this shard.
     table = np.load(tmp_path / "data.npy", mmap_mode="r+")
     table[dealt_rows(work.data, work.train.seed, 1, 8)] = np.nan
     table.flush()
@@ -151,7 +151,7 @@ def test_more_shards_than_rows_are_refused(tmp_path):
         open_shard(job("data.csv"), 0, tmp_path)
 
 
-def test_the_test_set_is_prepared_as_training_was(tmp_path):
+def test_the_test_set_is_preprocessed_like_the_training_set(tmp_path):
     np.savez(tmp_path / "test.npz", x=X[:5], y=Y[:5])
     standardizer = Standardizer(np.full(4, 2.0), np.full(4, 4.0))
     batch = scored(
@@ -173,7 +173,7 @@ def test_the_test_set_is_prepared_as_training_was(tmp_path):
         ("data.svm", "1 0:1 20000:2\n0 1:3\n", "1 1:5 2:6\n", [1, 2]),
     ],
 )
-def test_the_columns_of_the_test_set_are_those_of_training(tmp_path, name, train, test, expected):
+def test_the_test_set_uses_the_training_columns(tmp_path, name, train, test, expected):
     (tmp_path / name).write_text(train)
     (tmp_path / f"test-{name}").write_text(test)
     described = job(name, test=f"test-{name}", shards=1)
@@ -186,7 +186,7 @@ def test_the_columns_of_the_test_set_are_those_of_training(tmp_path, name, train
     assert batch.y.tolist() == [1]
 
 
-def test_a_sparse_test_set_takes_the_features_of_training(tmp_path):
+def test_a_sparse_test_set_uses_the_training_features(tmp_path):
     (tmp_path / "test.svm").write_text("1 1:1 3:3\n0 2:2\n")
     for features in (2, 3, 6):
         batch = scored(job("train.svm", test="test.svm"), pb.DatasetStats(features=features, classes=2), tmp_path)
@@ -203,14 +203,14 @@ def test_a_sparse_test_set_takes_the_features_of_training(tmp_path):
         ("test.npy", "train_y.npy", 4, 3, "labels the training rows"),
     ],
 )
-def test_a_test_set_that_does_not_fit_is_refused(tmp_path, test, label, features, classes, message):
+def test_an_incompatible_test_set_is_refused(tmp_path, test, label, features, classes, message):
     np.savez(tmp_path / "test.npz", x=X, y=Y)
     np.save(tmp_path / "test.npy", X)
     with pytest.raises(DataError, match=message):
         scored(job("train.npz", test=test, label=label), pb.DatasetStats(features=features, classes=classes), tmp_path)
 
 
-def test_a_label_file_of_training_is_not_taken_for_the_test_set(tmp_path):
+def test_the_training_label_file_is_not_used_for_the_test_set(tmp_path):
     np.savez(tmp_path / "test.npz", x=X, y=Y)
     assert (
         scored(job("x.npy", test="test.npz", label="y.npy"), pb.DatasetStats(features=4, classes=3), tmp_path).n == 31
@@ -226,7 +226,7 @@ def test_a_shard_that_is_read_again_for_its_statistics_gives_the_same_batches(tm
     moments = combine(all_moments)
     computation.data.prepare(THREE, moments)
     before = computation.batch(1, 2)
-    # The job begins anew, as it does where nothing of it was kept, and the server says the same once more.
+    # The job restarts from scratch, as it does without a snapshot, and the server sends the same statistics again.
     assert [computation.shard_stats(shard)[0].classes for shard in range(4)] == [
         shard_stats.classes for shard_stats in all_stats
     ]
@@ -235,7 +235,7 @@ def test_a_shard_that_is_read_again_for_its_statistics_gives_the_same_batches(tm
     assert (after.x.tobytes(), after.y.tobytes()) == (before.x.tobytes(), before.y.tobytes())
 
 
-def test_whole_number_labels_stay_exact_for_modules_of_frameworks(tmp_path):
+def test_integer_labels_stay_exact_for_framework_modules(tmp_path):
     y = np.array([2**24 + 1, -5, 2**53 + 1, 3000] * 2)
     np.savez(tmp_path / "data.npz", x=X[:8], y=y)
     shard = open_shard(job("data.npz", shards=1, batch_size=0), 0, tmp_path)
@@ -258,13 +258,13 @@ def test_a_value_beyond_float32_is_refused(kind, wrong):
         shard.prepare(Encoding(PLAIN_DATA, pb.DatasetStats(rows=4, features=2, sparse=kind is csr_array)))
 
 
-def test_more_features_than_can_be_standardised_are_refused(tmp_path):
+def test_too_many_features_to_standardise_are_refused(tmp_path):
     (tmp_path / "wide.svm").write_text("1 1:0.5 2000000:1\n0 2:1\n")
     with pytest.raises(DataError, match=r"2,000,000 features.*set standardize=False"):
         open_shard(job("wide.svm", shards=1, standardize=True), 0, tmp_path).stats()
 
 
-def test_a_model_finds_several_labels_a_row_as_they_came(tmp_path):
+def test_multiple_labels_per_row_reach_the_model_unchanged(tmp_path):
     both = np.column_stack([Y, Y / 2])
     np.savez(tmp_path / "two.npz", x=X, y=both)
     shard = open_shard(job("two.npz", "float64", shards=1, batch_size=0), 0, tmp_path)

@@ -22,7 +22,7 @@ def sparse():
 
 @pytest.mark.parametrize("x", [dense(), sparse()], ids=["dense", "csr"])
 @pytest.mark.parametrize("block_values", [1, 20, 1 << 20])
-def test_moments_of_unequal_shards_combine_to_numpy_on_the_whole(x, block_values, monkeypatch):
+def test_combined_moments_of_unequal_shards_match_numpy_on_all_rows(x, block_values, monkeypatch):
     monkeypatch.setattr("paramserver.tabular.selection.BLOCK_VALUES", block_values)
     total = combine([moments(x[0:10]), moments(x[10:11]), moments(x[11:57])])
     whole = x if isinstance(x, np.ndarray) else x.toarray()
@@ -33,7 +33,7 @@ def test_moments_of_unequal_shards_combine_to_numpy_on_the_whole(x, block_values
 @pytest.mark.parametrize("kind", [np.array, np.asfortranarray, csr_array])
 @pytest.mark.parametrize("block_values", [1, 20, 1 << 20])
 @pytest.mark.parametrize("has_gaps", [False, True])
-def test_weights_and_gaps_count_as_in_scikit_learn(kind, block_values, has_gaps, monkeypatch):
+def test_weights_and_missing_values_count_as_in_scikit_learn(kind, block_values, has_gaps, monkeypatch):
     monkeypatch.setattr("paramserver.tabular.selection.BLOCK_VALUES", block_values)
     random, x = np.random.default_rng(0), sparse().toarray()
     weights = random.integers(0, 3, 57).astype(float)
@@ -47,7 +47,7 @@ def test_weights_and_gaps_count_as_in_scikit_learn(kind, block_values, has_gaps,
 
 
 @pytest.mark.parametrize("weights", [None, np.arange(57.0)])
-def test_the_bits_do_not_depend_on_the_order_in_memory(weights):
+def test_the_result_does_not_depend_on_the_memory_layout(weights):
     x = dense()
     for rows in (x, np.where(x < 0, np.nan, x)):
         of_columns = np.asfortranarray(rows)
@@ -70,7 +70,7 @@ def test_integers_are_computed_in_float64():
 
 
 @pytest.mark.parametrize("kind", [np.asarray, csr_array], ids=["dense", "csr"])
-def test_a_constant_feature_has_no_deviation_at_all_and_keeps_its_scale(kind):
+def test_a_constant_feature_has_zero_deviation_and_keeps_its_scale(kind):
     x = kind(np.column_stack([np.full(1000, 0.1), np.full(1000, 1e9 + 0.3), np.arange(1000.0)]))
     total = combine([moments(x[0:300]), moments(x[300:1000])])
     assert (total.m2[:2] == 0).all()
@@ -93,7 +93,7 @@ def test_standardised_dense_data_has_mean_0_and_deviation_1():
     np.testing.assert_allclose(z.std(axis=0), 1, rtol=1e-12)
 
 
-def test_sparse_data_is_scaled_and_its_zeros_stay():
+def test_sparse_data_is_scaled_and_keeps_its_zeros():
     x = sparse()
     z = Standardizer.from_moments(moments(x)).apply(x)
     assert z.nnz == x.nnz

@@ -1,4 +1,4 @@
-"""What new data and earlier data have together."""
+"""A warm start merges the statistics of the new data with those of the earlier data."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def joined(now: pb.ShardStats, earlier: Encoding) -> pb.ShardStats:
     return now
 
 
-def test_classes_are_those_of_both() -> None:
+def test_the_classes_are_the_union_of_old_and_new() -> None:
     earlier = make_encoding(classes=2, labels=[2, 5])
     found = joined(make_shard_stats(classes=2, labels=[3, 5]), earlier)
     assert (found.classes, [*found.labels]) == (3, [2, 3, 5])
@@ -47,7 +47,7 @@ def test_classes_are_those_of_both() -> None:
     # Labels 0, 1, 2 need no list.
     found = joined(make_shard_stats(classes=1, labels=[2]), make_encoding(classes=2))
     assert (found.classes, [*found.labels]) == (3, [])
-    # Values are no classes, neither today nor yesterday.
+    # Regression labels are not classes, in the new data or in the earlier data.
     for now, before in ((0, 2), (2, 0)):
         assert joined(make_shard_stats(classes=now), make_encoding(classes=before)).classes == 0
 
@@ -68,7 +68,7 @@ def test_a_feature_is_found_by_its_column_and_category_even_without_names() -> N
     assert new_categories(now, earlier.stats) == ["'a' in column 0", "'c' in column 0"]
 
 
-def test_earlier_features_keep_their_scale_and_new_ones_have_their_own() -> None:
+def test_earlier_features_keep_their_scale_and_new_features_get_a_new_one() -> None:
     scaling = Standardizer(np.array([3.0, 4.0]), np.array([1.0, 2.0]))
     own = Moments(np.array([4.0, 4.0, 2.0]), np.array([9.0, 9.0, 5.0]), np.array([1.0, 1.0, 18.0]))
     assert joined(make_shard_stats(features=3, sparse=True), make_encoding(sparse=True)).features == 3

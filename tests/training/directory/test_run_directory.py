@@ -19,7 +19,7 @@ HISTORY = [Point(step, step, 0.1 * step, 3.0 / step, 100 * step) for step in ran
 
 @pytest.fixture
 def new(job: Job) -> Iterator[Callable[[Path], RunDirectory]]:
-    """Return a function that begins a run in a directory."""
+    """Return a function that starts a run in a directory."""
     with ExitStack() as stack:
 
         def begin(path: Path) -> RunDirectory:
@@ -30,7 +30,7 @@ def new(job: Job) -> Iterator[Callable[[Path], RunDirectory]]:
         yield begin
 
 
-def test_a_finished_run_is_all_there(tmp_path: Path, job: Job, new: Any) -> None:
+def test_a_finished_run_has_all_its_files(tmp_path: Path, job: Job, new: Any) -> None:
     run = new(tmp_path / "a" / "b")
     run.append(HISTORY[:1])
     run.append(HISTORY[1:])
@@ -61,7 +61,7 @@ def test_a_directory_in_use_is_refused_and_left_untouched(tmp_path: Path, new: A
     assert [entry.name for entry in tmp_path.iterdir()] == ["mine.txt"]
 
 
-def test_discarding_removes_what_was_made_and_nothing_else(tmp_path: Path, job: Job) -> None:
+def test_discarding_removes_only_what_the_run_created(tmp_path: Path, job: Job) -> None:
     (tmp_path / "empty").mkdir()
     (tmp_path / "runs").mkdir()
     (tmp_path / "runs" / "earlier").mkdir()
@@ -106,14 +106,14 @@ def test_runs_that_start_at_the_same_moment_get_a_directory_each(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("time.strftime", lambda _: "20260101-000000")
-    # Each sees the directories as they were before the others made theirs.
+    # Each run sees the directories as they were before the others created theirs.
     monkeypatch.setattr(Path, "exists", lambda _: False)
     with new_run(job) as first, new_run(job) as second:
         assert first != second
     assert list(tmp_path.rglob("*")) == []
 
 
-def test_the_name_of_a_users_task_makes_a_tame_directory_name(
+def test_the_name_of_a_custom_task_becomes_a_safe_directory_name(
     tmp_path: Path, job: Job, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -124,7 +124,7 @@ def test_the_name_of_a_users_task_makes_a_tame_directory_name(
 
 @contextmanager
 def full(size: int) -> Iterator[None]:
-    """Let no file of this process grow beyond a size, which is what a full disk looks like."""
+    """Limit the file size of this process to simulate a full disk."""
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, hard))
     try:
@@ -133,7 +133,7 @@ def full(size: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
-def test_a_history_for_which_there_is_no_room_follows_later(
+def test_history_that_does_not_fit_on_the_disk_is_written_later(
     tmp_path: Path, new: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     run = new(tmp_path / "run")
@@ -151,7 +151,7 @@ def test_a_history_for_which_there_is_no_room_follows_later(
 
 
 @pytest.mark.parametrize("size", [100, 10_000, 100_000])
-def test_parameters_for_which_there_is_no_room_are_an_error_and_leave_no_half_file(
+def test_parameters_that_do_not_fit_on_the_disk_are_an_error_and_leave_no_partial_file(
     tmp_path: Path, new: Any, size: int
 ) -> None:
     run = new(tmp_path / "run")
@@ -160,7 +160,7 @@ def test_parameters_for_which_there_is_no_room_are_an_error_and_leave_no_half_fi
     assert {entry.name for entry in run.path.iterdir()} == {"job.json", "origin.json", "lock", "logs"}
 
 
-def test_a_directory_that_existed_is_closed_to_others_once_it_has_a_run(tmp_path: Path, new: Any) -> None:
+def test_an_existing_directory_becomes_private_once_it_holds_a_run(tmp_path: Path, new: Any) -> None:
     for name in ("empty", "full"):
         (tmp_path / name).mkdir()
         (tmp_path / name).chmod(0o755)

@@ -17,7 +17,7 @@ JOB = make_job(data={"validation": "builtin:linear"}, train={"epochs": 3})
 
 
 def scalars(folder: Path) -> dict[str, list[tuple[int, float]]]:
-    """Read the files of TensorBoard: records with their length and a checksum before them, and one after."""
+    """Read TensorBoard event files. Each record has a length and a checksum before it, and a checksum after it."""
     from tensorboardX.proto.event_pb2 import Event
 
     found: dict[str, list[tuple[int, float]]] = {}
@@ -83,7 +83,7 @@ def test_mlflow_gets_the_keys_of_the_job_too(tmp_path: Path, monkeypatch: pytest
     assert calls[-1] == ("FINISHED",)
 
 
-def test_mlflow_gets_no_names_of_files_which_it_could_refuse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mlflow_gets_no_file_names_because_it_could_refuse_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "mlflow", SimpleNamespace(MlflowClient=Recorder, entities=SimpleNamespace()))
     (tmp_path / "rows > 3.csv").write_text("x,y\n1,2\n3,4\n")
     logger = ps.MLflowLogger("lines", "first")

@@ -1,4 +1,4 @@
-"""A notebook: a class in a cell trains in worker processes, progress appears, and a result shows itself."""
+"""In a notebook, a class from a cell trains in worker processes, and progress and the result are displayed."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ data = np.ones((40, 1)), np.arange(40.0)
 """
 
 
-def test_a_cell_trains_a_class_of_the_notebook_shows_progress_and_the_result(tmp_path: Path) -> None:
+def test_a_cell_trains_a_notebook_class_and_shows_progress_and_the_result(tmp_path: Path) -> None:
     nbformat = pytest.importorskip("nbformat")
     nbclient = pytest.importorskip("nbclient")
     pytest.importorskip("ipykernel")
@@ -52,7 +52,7 @@ def test_a_cell_trains_a_class_of_the_notebook_shows_progress_and_the_result(tmp
     assert re.search(r"worker-0 \(12 gradients, busy \d+% of the time\)", shown[2][-1])
 
 
-def test_a_result_is_a_curve_and_a_table_and_its_text_is_short(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_result_is_displayed_as_a_curve_and_a_table_and_has_a_short_repr(monkeypatch: pytest.MonkeyPatch) -> None:
     result = ps.train(make_job(data={"test": "builtin:linear"}, train={"steps": 2000}), workers=0)
     html = result._repr_html_()
     assert html.startswith("<div><img")

@@ -1,4 +1,4 @@
-"""A training that has learnt nothing says so, and others do not."""
+"""A run warns if it has learnt nothing, and only then."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Matrix factorization as people use it: a table of users, items and ratings, without settings."""
+"""Matrix factorization with default settings on a table of users, items and ratings."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from sklearn.preprocessing import OneHotEncoder
 
 import paramserver as ps
 
-SIDES = ["user", "film"]
+ID_COLUMNS = ["user", "film"]
 
 
 @pytest.fixture(scope="module")
 def ratings() -> pd.DataFrame:
-    """What users make of films, on a scale from 0 to 100. Half of it is their taste, which averages do not know."""
+    """Return film ratings from 0 to 100. Half of a rating is personal taste, which averages cannot predict."""
     rng = np.random.default_rng(0)
     users, films = rng.normal(size=(400, 3)), rng.normal(size=(150, 3))
     user, film = rng.integers(0, 400, 16_000), rng.integers(0, 150, 16_000)
@@ -30,17 +30,17 @@ def rmse(values: Any, table: pd.DataFrame) -> float:
     return float(np.sqrt(np.mean((values - table["stars"]) ** 2)))
 
 
-def test_ratings_are_better_than_averages_without_settings(ratings: pd.DataFrame) -> None:
+def test_predicted_ratings_beat_averages_with_default_settings(ratings: pd.DataFrame) -> None:
     train, test = ratings[:13_000], ratings[13_000:]
-    encoder = OneHotEncoder(handle_unknown="ignore").fit(train[SIDES])
-    averages = Ridge().fit(encoder.transform(train[SIDES]), train["stars"]).predict(encoder.transform(test[SIDES]))
+    encoder = OneHotEncoder(handle_unknown="ignore").fit(train[ID_COLUMNS])
+    averages = Ridge().fit(encoder.transform(train[ID_COLUMNS]), train["stars"]).predict(encoder.transform(test[ID_COLUMNS]))
     result = ps.train("matrix_factorization", train, label="stars", workers=0)
-    assert rmse(result.predict(test[SIDES]), test) < 0.9 * rmse(averages, test)
+    assert rmse(result.predict(test[ID_COLUMNS]), test) < 0.9 * rmse(averages, test)
 
 
 @pytest.mark.parametrize("kind", ["numbers", "text", "csv"])
-def test_the_best_items_come_as_they_were_given(ratings: pd.DataFrame, kind: str, tmp_path: Path) -> None:
-    data: Any = ratings.astype(dict.fromkeys(SIDES, str)) if kind == "text" else ratings
+def test_recommended_items_keep_their_original_ids(ratings: pd.DataFrame, kind: str, tmp_path: Path) -> None:
+    data: Any = ratings.astype(dict.fromkeys(ID_COLUMNS, str)) if kind == "text" else ratings
     if kind == "csv":
         ratings.to_csv(tmp_path / "ratings.csv", index=False)
         data = str(tmp_path / "ratings.csv")
@@ -49,7 +49,7 @@ def test_the_best_items_come_as_they_were_given(ratings: pd.DataFrame, kind: str
     best = result.recommend(user, 3)
     every = pd.DataFrame({"user": user, "film": np.arange(1, 151)})
     order = np.argsort(-result.predict(every))
-    # The films have about as many ratings, so hardly any changes its place.
+    # The films have about equally many ratings, so the ranking hardly changes.
     expected = every["film"].to_numpy()[order][:6].tolist()
     assert {*best.tolist()} <= {*map(str, expected)} if kind == "text" else {*best.tolist()} <= {*expected}
     assert result.recommend(user, 2, exclude=best[:1]).tolist() == best[1:].tolist()
@@ -57,7 +57,7 @@ def test_the_best_items_come_as_they_were_given(ratings: pd.DataFrame, kind: str
         result.recommend(5)
 
 
-def test_another_column_is_named(ratings: pd.DataFrame) -> None:
+def test_an_extra_column_and_a_model_that_cannot_recommend_are_refused(ratings: pd.DataFrame) -> None:
     with pytest.raises(ps.ModelError, match=r"needs two columns besides the label.* found 3: .*ignore"):
         ps.train("matrix_factorization", ratings.assign(day=1), label="stars", workers=0)
     result = ps.train("logistic_regression", [[0.0], [1.0], [2.0], [3.0]], [0, 0, 1, 1], workers=0)

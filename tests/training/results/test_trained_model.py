@@ -1,4 +1,4 @@
-"""A trained model predicts raw rows, also after it was saved, and another training can begin from it."""
+"""A trained model predicts raw rows, also after it was saved, and can be used for a warm start."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_a_saved_model_and_a_run_directory_predict_the_same(
         ps.load(tmp_path / "nothing")
 
 
-def test_the_files_of_a_saved_model_are_those_of_its_run(table: pd.DataFrame, tmp_path: Path) -> None:
+def test_a_saved_model_has_the_same_files_as_its_run(table: pd.DataFrame, tmp_path: Path) -> None:
     for number, standardize in enumerate((True, False)):
         how: dict[str, Any] = SETTINGS | {"standardize": standardize, "steps": 2, "run": tmp_path / f"run{number}"}
         ps.train("softmax_regression", table, label="answer", **how).save(tmp_path / f"saved{number}")
@@ -117,9 +117,9 @@ def test_the_files_of_a_saved_model_are_those_of_its_run(table: pd.DataFrame, tm
             assert values.tobytes() == other[name].tobytes()
 
 
-def test_training_begins_from_a_saved_model(result: ps.Result, table: pd.DataFrame) -> None:
+def test_training_starts_from_a_saved_model(result: ps.Result, table: pd.DataFrame) -> None:
     result.save("saved")
-    # Other means, and no row from Bari: the new data must be read like the old ones.
+    # The means differ and no row is from Bari, but the new data must be encoded like the old data.
     part = table[(table["city"] != "Bari") & (table["income"] > 2500)]
     part.to_csv("more.csv", index=False)
     for start in ("saved", "run", "run/theta.npz"):
@@ -132,7 +132,7 @@ def test_training_begins_from_a_saved_model(result: ps.Result, table: pd.DataFra
         ps.train("mlp", "more.csv", start="saved", steps=1, **SETTINGS)
 
 
-OWN = """
+CUSTOM_MODEL = """
 import sys
 import numpy as np
 import paramserver as ps
@@ -155,16 +155,16 @@ if __name__ == "__main__":
 """
 
 
-def test_a_model_of_ones_own_is_loaded_only_with_the_key_that_saved_it(
+def test_a_custom_model_is_loaded_only_with_the_key_that_saved_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A new machine has no key. The first saved model makes one.
     monkeypatch.delenv(KEY_VARIABLE)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    (tmp_path / "own.py").write_text(OWN)
+    (tmp_path / "own.py").write_text(CUSTOM_MODEL)
     (tmp_path / "helper.py").write_text("def half(value):\n    return value / 2\n")
     subprocess.run([sys.executable, "own.py"], cwd=tmp_path, check=True)
-    # The saved model needs neither the script nor its modules, and nor does the run.
+    # Neither the saved model nor the run needs the script or its modules.
     (tmp_path / "own.py").rename(tmp_path / "helper.py")
     monkeypatch.chdir(tmp_path)
     for folder in ("line", "run"):
@@ -217,7 +217,7 @@ def test_no_field_of_a_signed_model_can_be_changed(tmp_path: Path) -> None:
     ps.load(folder)
     job, origin = ((folder / name).read_text() for name in ("job.json", "origin.json"))
     fields = json.loads(origin)
-    # A line break at the end of one field and at the start of the next are not the same.
+    # Moving a line break from the end of one field to the start of the next must change the signature.
     changes = [(job + "\n", fields), *((job, fields | {name: "x"}) for name in ("job_id", "base"))]
     for changed, others in (*changes, (job, fields | {"workers": 1}), (job.replace(".pickle:", ".pickle :"), fields)):
         (folder / "job.json").write_text(changed)
@@ -246,8 +246,8 @@ def test_the_job_that_was_checked_is_the_one_that_runs(tmp_path: Path, monkeypat
     assert not (tmp_path / "ran").exists()
 
 
-def test_a_run_without_processes_is_loaded_with_its_own_model(tmp_path: Path) -> None:
-    (tmp_path / "own.py").write_text(OWN)
+def test_an_in_process_run_is_loaded_with_its_custom_model(tmp_path: Path) -> None:
+    (tmp_path / "own.py").write_text(CUSTOM_MODEL)
     (tmp_path / "helper.py").write_text("def half(value):\n    return value / 2\n")
     np.savez(tmp_path / "rows.npz", x=np.eye(2), y=np.array([1.0, 2.0]))
     result = ps.train("own.py:Line", "rows.npz", workers=0, steps=20, shards=1, base=tmp_path, run=tmp_path / "run")
@@ -255,13 +255,13 @@ def test_a_run_without_processes_is_loaded_with_its_own_model(tmp_path: Path) ->
     assert ps.resume(tmp_path / "run").theta_sha256 == result.theta_sha256
 
 
-def test_rows_with_gaps_are_left_out_of_the_scores_as_in_training(table: pd.DataFrame) -> None:
+def test_rows_with_missing_values_are_dropped_from_scores_as_in_training(table: pd.DataFrame) -> None:
     result = ps.train("softmax_regression", table, label="answer", **SETTINGS | {"missing": "drop"})
     assert result.model is not None
     assert result.model.evaluate(table) == result.model.evaluate(table.dropna())
 
 
-def test_a_model_that_cannot_be_written_leaves_the_earlier_one(
+def test_a_failed_save_keeps_the_earlier_model(
     result: ps.Result, table: pd.DataFrame, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     result.save("saved")
@@ -281,14 +281,14 @@ def test_a_model_that_cannot_be_written_leaves_the_earlier_one(
 
 @pytest.mark.parametrize("has_pandas", [True, False])
 @pytest.mark.parametrize("classes", [2, 3])
-def test_coefficients_are_those_of_the_columns_as_they_were_given(
+def test_coefficients_refer_to_the_original_columns(
     table: pd.DataFrame, classes: int, has_pandas: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     table = table.dropna()
     if classes == 3:
         table.loc[table["income"] < 2500, "answer"] = "maybe"
     result = ps.train("logistic_regression", table, label="answer", run=False)
-    # One feature for each text, as it is written in pandas.
+    # One feature for each category, named as in pandas.
     x = pd.get_dummies(table[["city", "income"]], prefix_sep="=", dtype=float).assign(intercept=1.0)
     shares = np.log(result.predict_proba(table))
     if not has_pandas:
@@ -305,7 +305,7 @@ def test_coefficients_are_those_of_the_columns_as_they_were_given(
     np.testing.assert_allclose(scores - scores[:, :1], shares - shares[:, :1], atol=1e-6)
 
 
-def test_coefficients_without_names_count_the_columns() -> None:
+def test_unnamed_coefficients_are_numbered_by_column() -> None:
     x = np.array([["a", 1.0], ["b", 2.0], ["a", 3.0], ["b", 5.0]], object)
     result = ps.train("linear_regression", (x, np.arange(4.0)), run=False)
     assert [*result.coefficients.index] == ["x0=a", "x0=b", "x1", "intercept"]
@@ -321,7 +321,7 @@ def test_coefficients_without_names_count_the_columns() -> None:
         ("s3://bucket/part-?.csv", "s3://bucket/part-?.csv"),
     ],
 )
-def test_a_saved_model_has_no_password_of_a_url(tmp_path: Path, url: str, saved: str) -> None:
+def test_a_saved_model_does_not_contain_the_password_of_a_url(tmp_path: Path, url: str, saved: str) -> None:
     model = ps.train("linear_regression", "builtin:linear", steps=1, workers=0).model
     assert model is not None
     model.job = model.job.model_copy(update={"data": model.job.data.model_copy(update={"source": url, "test": url})})

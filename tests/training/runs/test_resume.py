@@ -1,4 +1,4 @@
-"""Runs on this machine that outlive the death of their processes, and of whoever started them."""
+"""Local runs survive the death of their processes and of the program that started them."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ def job(tmp_path: Path) -> Job:
 
 
 class Interrupted(Exception):
-    """What ends the first attempt."""
+    """Ends the first attempt."""
 
 
 def after(step: int, act: Callable[[], None]) -> Callable[[Update], None]:
-    """Return a progress function that acts once, when the step is made."""
+    """Return a progress function that acts once, when the step is reached."""
     acts = [act]
 
     def look(update: Update) -> None:
@@ -60,7 +60,7 @@ def fail() -> None:
     raise Interrupted
 
 
-def test_a_run_that_was_broken_off_goes_on_to_the_same_bits_and_the_whole_history(tmp_path: Path, job: Job) -> None:
+def test_an_interrupted_run_resumes_with_identical_parameters_and_the_whole_history(tmp_path: Path, job: Job) -> None:
     calm = train(job, workers=1, base=tmp_path, run=tmp_path / "calm")
     with pytest.raises(Interrupted):
         train(job, workers=2, base=tmp_path, run=tmp_path / "run", progress=after(40, fail))
@@ -72,13 +72,13 @@ def test_a_run_that_was_broken_off_goes_on_to_the_same_bits_and_the_whole_histor
     assert [point.loss for point in result.history] == [point.loss for point in calm.history]
     lines = (tmp_path / "run" / "history.jsonl").read_text().splitlines()
     assert [json.loads(line)["step"] for line in lines] == steps == list(range(1, STEPS + 1))
-    # Finished, it gives its result once more.
+    # A finished run returns its result again.
     again = resume(tmp_path / "run", workers=1)
     assert again.theta_sha256 == calm.theta_sha256
     assert again.history == result.history
 
 
-def test_a_server_that_dies_is_started_again_and_a_job_that_keeps_nothing_fails(tmp_path: Path, job: Job) -> None:
+def test_a_dead_server_is_restarted_and_a_job_without_snapshots_fails(tmp_path: Path, job: Job) -> None:
     clusters: list[LocalCluster] = []
 
     def kill_server() -> None:
@@ -104,7 +104,7 @@ def test_a_server_that_dies_is_started_again_and_a_job_that_keeps_nothing_fails(
         )
 
 
-def test_chaos_passes_and_tells_what_it_did(tmp_path: Path, job: Job) -> None:
+def test_chaos_passes_and_reports_its_faults(tmp_path: Path, job: Job) -> None:
     told: list[str] = []
     gate = Gate(tmp_path)
 
@@ -133,15 +133,15 @@ def test_chaos_passes_and_tells_what_it_did(tmp_path: Path, job: Job) -> None:
     assert verdict.lost == sum("lose a message" in line for line in told)
     assert verdict.repeated == sum("twice" in line for line in told)
     assert verdict.lost + verdict.repeated > 0
-    # What the proxy was asked for it did, but for what was still due when the job was done.
+    # The proxy injected every requested fault, except one that was still pending when the job ended.
     did = (tmp_path / "run" / "disturbed" / "logs" / "proxy.log").read_text().splitlines()
     assert len([line for line in did if line.startswith(("lose", "repeat"))]) >= verdict.lost + verdict.repeated - 1
 
 
-def test_the_seed_chooses_when_and_whom() -> None:
+def test_the_seed_chooses_the_time_and_the_target_of_faults() -> None:
     def story(seed: int) -> list[str]:
         told: list[str] = []
-        # No process has these ids, so nobody is harmed.
+        # No process has these ids, so nothing is killed.
         pids = {"server": 2**22 + 1, "worker-0": 2**22 + 2, "worker-1": 2**22 + 3}
         chaos = Chaos(seed, 6, 100, told.append)
         for step in range(100):
@@ -153,7 +153,7 @@ def test_the_seed_chooses_when_and_whom() -> None:
     assert story(1) == story(1) != story(2)
 
 
-def test_chaos_asks_for_a_job_that_can_survive(tmp_path: Path, job: Job) -> None:
+def test_chaos_requires_a_job_that_can_recover(tmp_path: Path, job: Job) -> None:
     forgetful = job.model_copy(update={"server": job.server.model_copy(update={"durability": "none"})})
     with pytest.raises(RequestError, match="durability"):
         run_chaos(forgetful, 1, 0, tmp_path / "run")
@@ -162,7 +162,7 @@ def test_chaos_asks_for_a_job_that_can_survive(tmp_path: Path, job: Job) -> None
 
 
 @pytest.mark.parametrize("missing", ["run", "job.json", "origin.json"])
-def test_what_is_no_run_of_this_machine_cannot_go_on(tmp_path: Path, job: Job, missing: str) -> None:
+def test_a_directory_without_a_local_run_cannot_be_resumed(tmp_path: Path, job: Job, missing: str) -> None:
     if missing != "run":
         (tmp_path / "run").mkdir()
     if missing == "origin.json":

@@ -1,4 +1,4 @@
-"""A call with the directory of an earlier run: it continues, returns the result, or names what differs."""
+"""A call with the directory of an earlier run resumes it, returns its result, or names the settings that differ."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def test_an_object_that_training_has_changed_continues_its_run(tmp_path: Path) -
         ({"model": "mlp"}, "the model differs"),
     ],
 )
-def test_another_job_is_refused_by_its_keys_and_the_run_stays(tmp_path: Path, change: Any, named: str) -> None:
+def test_a_different_job_is_refused_with_the_differing_keys_and_the_run_is_kept(tmp_path: Path, change: Any, named: str) -> None:
     given = {"model": Counting(), "data": (X, Y), "epochs": 3, "learning_rate": 0.01, "workers": 0, "run": tmp_path}
     ps.train(**given)
     before = files_of(tmp_path)
@@ -129,7 +129,7 @@ def test_another_job_is_refused_by_its_keys_and_the_run_stays(tmp_path: Path, ch
     assert files_of(tmp_path) == before
 
 
-def test_a_shorter_length_in_another_unit_is_refused_and_the_result_stays(tmp_path: Path) -> None:
+def test_a_shorter_length_in_another_unit_is_refused_and_the_result_is_kept(tmp_path: Path) -> None:
     first = ps.train("mlp", (X, Y), steps=50, run=tmp_path)
     with pytest.raises(ps.RequestError, match=r"epochs = 2 is shorter than train.steps = 50"):
         ps.train("mlp", (X, Y), epochs=2, run=tmp_path)
@@ -144,7 +144,7 @@ def test_a_changed_data_file_is_named(tmp_path: Path) -> None:
         ps.train("mlp", "rows.npz", epochs=1, base=tmp_path, run=tmp_path / "run")
 
 
-def test_a_mistake_that_trained_nothing_is_corrected_in_the_same_directory(tmp_path: Path) -> None:
+def test_a_run_that_failed_before_training_can_be_corrected_in_the_same_directory(tmp_path: Path) -> None:
     with pytest.raises(ps.JobFailed):
         ps.train(Counting(float("nan")), (X, Y), epochs=1, workers=0, run=tmp_path)
     assert ps.train(Counting(), (X, Y), epochs=1, workers=0, run=tmp_path).status == "done"
@@ -320,7 +320,7 @@ def test_a_digest_is_the_same_in_every_process_until_the_model_computes_somethin
         "return default.K",
     ],
 )
-def test_a_digest_covers_constants_of_the_users_modules(
+def test_a_digest_covers_constants_in_user_modules(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str
 ) -> None:
     (tmp_path / "settings_of_model.py").write_text("K, EPOCHS = 1, 5")
@@ -337,5 +337,5 @@ def test_a_digest_covers_constants_of_the_users_modules(
     assert object_digest(names["loss"]) != before
 
 
-def test_the_digest_of_an_array_depends_on_its_values_and_not_on_their_place_in_memory() -> None:
+def test_the_digest_of_an_array_depends_on_its_values_and_not_on_its_memory_layout() -> None:
     assert object_digest(X) == object_digest(np.asfortranarray(X)) != object_digest(X[::-1])

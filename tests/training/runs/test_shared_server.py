@@ -1,4 +1,4 @@
-"""Several clients take turns on one server: each gets the end and the parameters of its own job."""
+"""Several clients take turns on one server. Each gets the outcome and the parameters of its own job."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ class Mean:
 
 
 @pytest.mark.filterwarnings("default")
-def test_every_job_of_a_worker_has_the_warnings_of_its_model(address: str, tmp_path: Path) -> None:
+def test_model_warnings_are_reported_for_every_job_of_a_worker(address: str, tmp_path: Path) -> None:
     (tmp_path / "mean.py").write_text(WARNS)
     np.savez(tmp_path / "data.npz", x=np.eye(5), y=np.zeros(5))
     for _ in range(2):
@@ -132,13 +132,13 @@ def test_a_client_whose_job_was_replaced_gets_its_result_and_controls_no_other_j
         for call in (first.stop, first.checkpoint):
             with pytest.raises(JobFailed, match=r"job linear_regression is over \(done: "):
                 call()
-        # Whoever names no job asks about the present one.
+        # A client that names no job gets the current one.
         assert stranger.status().job_id == theirs
         assert stranger.status().state not in ENDED
         stranger.stop()
 
 
-def test_a_watcher_of_rounds_sees_points_before_a_snapshot_holds_them(address: str) -> None:
+def test_a_client_sees_the_history_of_rounds_before_it_is_in_a_snapshot(address: str) -> None:
     with Client(address) as client:
         client.submit(job(0.1, steps=10**9, durability="log", snapshot_every_s=3600))
         for update in client.watch():

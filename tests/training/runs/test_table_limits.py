@@ -1,4 +1,4 @@
-"""Limits on embedding tables, as a user of `train` meets them."""
+"""Size and age limits of embedding tables, set through `train`."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_the_ages_of_rows_continue_from_a_saved_model(how: dict[str, Any], tmp_p
 def test_a_full_table_of_an_earlier_model_loses_its_stale_rows_first(has_validation: bool) -> None:
     settings: dict[str, Any] = {"optimizer": "sgd", "batch_size": 0, "shards": 1, "workers": 0, "table_max_rows": 80}
     model, stale, recent = "sparse_logistic_regression", one_hot(range(40)), one_hot(range(40, 80))
-    # The stale rows have the larger weights, so only their ages tell against them.
+    # The stale rows have the larger weights, so only their age can get them evicted.
     first = ps.train(model, stale, steps=5, learning_rate=10.0, **settings)
     validation = recent if has_validation else None
     second = ps.train(model, recent, steps=5, learning_rate=0.1, start=first, validation=validation, **settings)

@@ -1,4 +1,4 @@
-"""Training from the first to the last process, as a user would: the API and the command line."""
+"""End-to-end training with real processes, through the API and the command line."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def gradient_descent(steps: int, rate: float) -> tuple[float, float]:
     return w, b
 
 
-def test_train_gives_what_gradient_descent_in_one_process_gives(
+def test_train_matches_gradient_descent_in_one_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     updates: list[Update] = []
@@ -144,7 +144,7 @@ def test_two_workers_learn_digits(tmp_path: Path, mode: str) -> None:
     assert result.steps == 80 * 6  # 1438 rows in batches of 256
 
 
-def test_a_worker_that_is_killed_changes_no_bit(tmp_path: Path) -> None:
+def test_killing_a_worker_does_not_change_the_result(tmp_path: Path) -> None:
     (tmp_path / "mortal.py").write_text(
         "import os, signal, time\n"
         "from pathlib import Path\n"
@@ -171,7 +171,7 @@ def test_a_worker_that_is_killed_changes_no_bit(tmp_path: Path) -> None:
     assert [point.loss for point in disturbed.history] == [point.loss for point in calm.history]
 
 
-def test_a_users_task_and_data_are_found_from_the_job_files_folder(
+def test_a_custom_task_and_its_data_are_found_relative_to_the_job_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = tmp_path / "project"
@@ -257,7 +257,7 @@ def test_the_demonstration_reaches_the_closed_form(capsys: pytest.CaptureFixture
     assert found["theta"] == pytest.approx(found["closed_form"], abs=1e-9)
 
 
-def test_the_show_kills_a_worker_and_still_reaches_the_closed_form(
+def test_the_live_demonstration_kills_a_worker_and_still_reaches_the_closed_form(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     short = {"STEP_S": 0.05, "SLOW_STEP_S": 0.2, "SCENE_S": 1.2, "_SHORT_STEP_S": 0.003, "_KILL_AFTER_S": 0.3}
@@ -274,7 +274,7 @@ def test_the_show_kills_a_worker_and_still_reaches_the_closed_form(
     assert max(differences) < 1e-9
 
 
-# Several async workers progress as evenly as the machine lets them, which nothing bounds; in ssp the bound is 3 steps.
+# Nothing bounds how unevenly async workers progress. In ssp, the bound is 3 steps.
 @pytest.mark.parametrize(("mode", "workers"), [("async", 1), ("ssp", 2)])
 def test_the_demonstration_comes_close_in_other_modes(
     mode: str, workers: int, capsys: pytest.CaptureFixture[str]
@@ -286,7 +286,7 @@ def test_the_demonstration_comes_close_in_other_modes(
     assert max(differences.values()) < 1e-2
 
 
-def test_wrong_requests_exit_with_2_and_leave_nothing(
+def test_invalid_requests_exit_with_2_and_leave_no_files(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -317,7 +317,7 @@ def test_wrong_requests_exit_with_2_and_leave_nothing(
     assert [path.name for path in tmp_path.iterdir()] == ["job.toml"]
 
 
-def test_a_server_that_is_not_there_exits_with_3(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unreachable_server_exits_with_3(capsys: pytest.CaptureFixture[str]) -> None:
     for command in (["status"], ["watch"], ["evaluate"], ["export", "--out", "x.npz"], ["stop"]):
         assert run_cli(*command, "--server", "127.0.0.1:1", "--timeout", "0.1") == 3
         captured = capsys.readouterr()
@@ -365,7 +365,7 @@ def test_a_failed_job_exits_with_1_and_keeps_its_record(
     ("kind", "error"),
     [("model", ModelError), ("data", DataError), ("not_finite", JobFailed), ("New", JobFailed)],
 )
-def test_the_kind_of_a_failure_decides_on_the_error_and_its_words_do_not(
+def test_the_error_type_depends_on_the_failure_kind_and_not_on_the_message(
     control: tuple[Any, str], tmp_path: Path, kind: str, error: type[Exception]
 ) -> None:
     service, address = control
@@ -405,7 +405,7 @@ def test_a_client_that_gives_up_stops_the_job_that_it_has_submitted(control: tup
     assert json.loads((tmp_path / "run" / "result.json").read_text())["status"] == "interrupted"
 
 
-def test_a_client_that_was_terminated_goes_on_with_its_job(tmp_path: Path) -> None:
+def test_a_terminated_client_resumes_its_job(tmp_path: Path) -> None:
     run = tmp_path / "run"
 
     def terminate(update: Update) -> None:
@@ -437,7 +437,7 @@ def test_a_client_that_was_terminated_goes_on_with_its_job(tmp_path: Path) -> No
         resume(run)
 
 
-def test_a_server_that_vanishes_for_good_leaves_the_history(
+def test_the_history_is_kept_if_the_server_never_returns(
     control: tuple[Any, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service, address = control
@@ -470,7 +470,7 @@ def test_a_job_that_fails_before_its_first_step_keeps_its_logs(tmp_path: Path, m
     assert json.loads((tmp_path / "run" / "result.json").read_text())["status"] == "failed"
 
 
-def test_a_run_that_diverges_exits_with_1_names_the_rate_and_keeps_what_there_is(
+def test_a_diverging_run_exits_with_1_names_the_learning_rate_and_keeps_its_files(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     data = {"source": "builtin:linear", "standardize": False}

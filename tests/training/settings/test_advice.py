@@ -1,4 +1,4 @@
-"""Advice in messages can be followed as it is, in Python and in a job file."""
+"""Advice in messages can be followed literally, in Python and in a job file."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ Y = X @ [1.0, 2.0]
     ],
 )
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
-def test_advice_is_an_argument_of_train(settings: Any, message: str) -> None:
+def test_advice_is_spelled_as_an_argument_of_train(settings: Any, message: str) -> None:
     with pytest.raises(ps.ParamserverError, match=message):
         ps.train("linear_regression", (X, Y), workers=0, **settings)
 
 
-def test_the_advice_on_an_empty_cell_works_in_both(tmp_path: Path) -> None:
+def test_the_advice_on_an_empty_cell_works_in_python_and_in_a_job_file(tmp_path: Path) -> None:
     table = pd.DataFrame({"a": [1.0, None, 3.0, 4.0], "y": [1.0, 2.0, 3.0, 4.0]})
     with pytest.raises(ps.DataError, match='Set missing="mean" to fill'):
         ps.train("linear_regression", table, label="y", workers=0)
@@ -43,7 +43,7 @@ def test_the_advice_on_an_empty_cell_works_in_both(tmp_path: Path) -> None:
 
 
 def test_a_boolean_is_shown_in_both_spellings(caplog: pytest.LogCaptureFixture) -> None:
-    # The same note is logged only once in a process, so the column has a title of its own.
+    # A process logs each note only once, so the column needs a unique name.
     table = {"told in python": X[:, 0] * 1e5, "y": Y}
     ps.train("mlp", table, "y", standardize=False, steps=1, workers=0)
     assert "set standardize=True (in a job file: data.standardize = true)" in caplog.text

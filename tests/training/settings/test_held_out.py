@@ -20,7 +20,7 @@ COLUMNS = {"a": NUMBERS, "b": NUMBERS % 2}
 
 
 def first(data: Any) -> list[float]:
-    """The first column of features or of a table."""
+    """Return the first column of features or of a table."""
     x = data[0] if isinstance(data, tuple) else data
     if hasattr(x, "toarray"):
         return list(x.toarray()[:, 0])
@@ -44,7 +44,7 @@ def first(data: Any) -> list[float]:
     ],
     ids=lambda data: type(data).__name__,
 )
-def test_each_row_is_in_one_part_whatever_the_type_of_the_data(data: Any) -> None:
+def test_each_row_is_in_exactly_one_split_for_every_data_type(data: Any) -> None:
     left, others = hold_out(data, {"test": 0.2, "validation": 0.1}, seed=3)
     parts = [first(part) for part in (left, others["test"], others["validation"])]
     assert [*map(len, parts)] == [70, 20, 10]
@@ -61,7 +61,7 @@ def test_labels_and_weights_stay_with_their_rows() -> None:
         np.testing.assert_array_equal(weights, x[:, 0] * 3)
 
 
-def test_a_call_gives_the_same_split_here_and_with_workers() -> None:
+def test_the_split_is_the_same_in_process_and_with_workers() -> None:
     x = np.random.default_rng(0).normal(size=(200, 3))
     given: dict[str, Any] = {"test": 0.2, "validation": 0.25, "epochs": 3, "seed": 5}
     here, there = (ps.train("mlp", (x, x @ [1.0, 2.0, 3.0]), workers=count, **given) for count in (0, 1))
@@ -83,12 +83,12 @@ def test_a_call_gives_the_same_split_here_and_with_workers() -> None:
         ("builtin:linear", {"test": 0.2}, r"test=0.2 holds out rows of data in memory, .*pandas.read_csv"),
     ],
 )
-def test_what_cannot_be_divided_is_explained(data: Any, given: Any, message: str) -> None:
+def test_data_that_cannot_be_split_is_explained(data: Any, given: Any, message: str) -> None:
     with pytest.raises(ps.DataError, match=message):
         ps.train("linear_regression", data, **given)
 
 
-def test_with_classes_every_part_has_its_share_and_training_keeps_each_class() -> None:
+def test_the_split_is_stratified_and_training_keeps_every_class() -> None:
     classes = np.repeat([0, 1, 2], [79, 20, 1])
     for seed in range(20):
         left, parts = hold_out(classes, {"test": 0.1, "validation": 0.2}, seed, classes)

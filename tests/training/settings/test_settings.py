@@ -1,4 +1,4 @@
-"""The typed settings of `train` are those that a job and the built-in models have."""
+"""The typed settings of `train` match the keys of a job and the options of the built-in models."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from paramserver.wire.job.methods import Aggregation, Compressor, Consistency
 
 HINTS = get_type_hints(Settings)
 #: Arguments of `train` itself, besides `options`. The optimizer is given by its name.
-OWN = {"use", "options", "source", "test", "validation", "name"}
-#: A caller can give more than a job file, where these are texts and lists.
-WIDER = {
+TRAIN_ARGUMENTS = {"use", "options", "source", "test", "validation", "name"}
+#: These accept more types in a call than in a job file, where they are strings and lists.
+WIDER_TYPES = {
     "start": str | Path | ps.Result | ps.TrainedModel,
     "label": str | int,
     "weight": str | int,
@@ -28,7 +28,7 @@ WIDER = {
     "shard_weights": Sequence[float],
     "groups": Sequence[Mapping[str, Any]],
 }
-#: Besides the built-in methods, these take a class of the caller, an object of it, or its name.
+#: Besides the built-in methods, these accept a custom class, an instance of it, or its name.
 METHODS: dict[str, Any] = {"aggregate": Aggregation, "mode": Consistency, "push": Compressor}
 SECTIONS = {
     name: field.annotation for name, field in ps.Job.model_fields.items() if name not in ("versions", "privacy")
@@ -44,16 +44,16 @@ OPTIONS = {
 def test_there_is_a_setting_for_each_key_and_option_and_no_other() -> None:
     # `data` and `server` are arguments of `train`.
     others = (SECTIONS.keys() - {"data", "server"}) | {"privacy", "metrics", "device", "amp"}
-    assert HINTS.keys() == (KEYS.keys() - OWN) | OPTIONS.keys() | others
+    assert HINTS.keys() == (KEYS.keys() - TRAIN_ARGUMENTS) | OPTIONS.keys() | others
     assert not HINTS.keys() & inspect.signature(ps.train).parameters.keys()
 
 
-@pytest.mark.parametrize("key", sorted(KEYS.keys() - OWN))
+@pytest.mark.parametrize("key", sorted(KEYS.keys() - TRAIN_ARGUMENTS))
 def test_a_setting_has_the_type_of_its_key(key: str) -> None:
     expected = Sequence[str | int] if KEYS[key] == list[str] else KEYS[key]
     if key in METHODS:
         expected = expected | str | METHODS[key] | type[METHODS[key]]
-    assert HINTS[key] == WIDER.get(key, expected)
+    assert HINTS[key] == WIDER_TYPES.get(key, expected)
 
 
 def test_help_lists_every_setting_and_readable_defaults() -> None:

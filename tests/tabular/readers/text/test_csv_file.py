@@ -1,4 +1,4 @@
-"""Csv files as people write them. What a whole training makes of them is tested in `test_tables_of_users`."""
+"""CSV files as people write them. `test_real_world_tables` tests training on such files."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def write(tmp_path: Path) -> Write:
     last_end=st.booleans(),
     data=st.data(),
 )
-def test_any_numbers_written_are_read_back_by_any_range(
+def test_any_numbers_are_read_back_for_any_range(
     tmp_path_factory: pytest.TempPathFactory,
     table: Any,
     header: bool,
@@ -75,14 +75,14 @@ def test_any_numbers_written_are_read_back_by_any_range(
         ("0,1,2\n0.3,1.5,2.1\n-0.1,0.2,0.7\n", ("0", "1"), True),
         ("1,2,x\n3,4,5\n", ("1", "2"), True),
         ("town,y\nGraz,no\nUlm,yes\nGraz,y\n", ("town",), False),
-        # Rows, although they count up, hold years or only text.
+        # These first lines are data, although they count up, hold years or hold only text.
         ("0,1\n1,3\n2,5\n3,7\n", (), False),
         ("2019,2020\n2001,2002\n1999,2010\n", (), False),
         ("u1,f1,3\nu2,f1,4\n", (), False),
         ("x,o,won\no,x,lost\nx,x,won\nx,o,lost\n", (), False),
     ],
 )
-def test_the_first_line_is_titles_or_a_row_and_doubt_is_told(
+def test_a_header_is_detected_and_an_ambiguous_first_line_is_reported(
     write: Write, text: str, columns: tuple[str, ...], is_doubtful: bool
 ) -> None:
     source = open_source(write(text))
@@ -112,7 +112,7 @@ def test_row_numbers_that_pandas_wrote_are_neither_feature_nor_label(
 
 
 @pytest.mark.parametrize(("title", "is_told"), [("no", True), ("order_id", True), ("Row", True), ("humid", False)])
-def test_columns_that_seem_to_name_the_rows_are_kept_and_told(write: Write, title: str, is_told: bool) -> None:
+def test_columns_that_look_like_row_ids_are_kept_and_reported(write: Write, title: str, is_told: bool) -> None:
     source = open_source(write(f"{title},a,y\n7,1,2\n5,3,4\n"))
     assert source.columns == (title, "a")
     assert [f"ignore = ['{title}']" in note for note in source.notes] == [True] * is_told
@@ -137,7 +137,7 @@ def test_columns_that_seem_to_name_the_rows_are_kept_and_told(write: Write, titl
         ("a,b,y\n1,u,no\nNA,,\n4,NA,yes\n", [[1, None, 4], ["u", None, "NA"]], ["no", None, "yes"]),
     ],
 )
-def test_cells_are_read_as_people_write_them(write: Write, text: str, columns: list[Any], labels: list[Any]) -> None:
+def test_common_spellings_of_cells_are_parsed(write: Write, text: str, columns: list[Any], labels: list[Any]) -> None:
     assert cells(open_source(write(text), allow_missing=True)) == (columns, labels)
 
 
@@ -214,7 +214,7 @@ ROWS = "1,2\n" * 30
         ("a,b,y\nu,1,1\n", {"hash": ["y"]}, "column 'y' is in `hash`, but is no feature"),
     ],
 )
-def test_an_error_names_the_place_and_the_way_on(
+def test_an_error_names_the_location_and_the_remedy(
     write: Write, text: str | bytes, keys: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(DataError, match=message) as error:
@@ -247,7 +247,7 @@ def test_a_large_file_is_read_like_a_small_one(write: Write, monkeypatch: pytest
         (b",1", ":202: feature 'a' is empty"),
     ],
 )
-def test_an_error_far_down_in_a_large_file_has_its_line(
+def test_an_error_deep_in_a_large_file_names_its_line(
     write: Write, monkeypatch: pytest.MonkeyPatch, row: bytes, message: str
 ) -> None:
     monkeypatch.setattr(csv_file, "BLOCK_BYTES", 100)
@@ -276,7 +276,7 @@ def test_other_data_are_read_like_the_training_data(write: Write, text: str) -> 
         ("a,zip,y\n1,2,3\nx,2,3\n", ":3: column 'a' holds numbers, but also 'x'"),
     ],
 )
-def test_other_data_that_do_not_fit_are_refused(write: Write, text: str, message: str) -> None:
+def test_incompatible_other_data_are_refused(write: Write, text: str, message: str) -> None:
     with pytest.raises(DataError, match=message):
         open_source(write(text), known=KNOWN)
 

@@ -9,7 +9,7 @@ from paramserver.tabular.readers.text import csv_file, streams
 @pytest.mark.parametrize("name", ["train.txt", "train.csv.gz"])
 @pytest.mark.parametrize("style", ["%.18e", "%12.3f"])
 @pytest.mark.parametrize("block", [500, 1 << 20])
-def test_what_numpy_writes_is_read_as_numpy_reads_it(tmp_path, monkeypatch, name, style, block):
+def test_a_file_written_by_numpy_is_read_as_numpy_reads_it(tmp_path, monkeypatch, name, style, block):
     monkeypatch.setattr(streams, "BLOCK_BYTES", block // 7)
     monkeypatch.setattr(csv_file, "BLOCK_BYTES", block)
     np.savetxt(tmp_path / name, np.random.default_rng(0).normal(size=(50, 3)), style, header="a comment")

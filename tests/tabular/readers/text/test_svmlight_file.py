@@ -102,7 +102,7 @@ def test_missing_scipy_is_explained(tmp_path, monkeypatch):
         open_source("data.svm", access=Access.unrestricted(tmp_path)).read(0, 1)
 
 
-def test_test_data_count_their_indices_as_the_training_data_do(tmp_path):
+def test_test_data_use_the_same_index_base_as_training_data(tmp_path):
     (tmp_path / "train.svm").write_text("1 0:5 2:7\n")
     (tmp_path / "test.svm").write_text("1 1:6\n")
     train = open_source("train.svm", access=Access.unrestricted(tmp_path))

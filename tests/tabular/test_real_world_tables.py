@@ -1,4 +1,4 @@
-"""Tables as people have them are read as they are meant, or the user is told which column is in doubt."""
+"""Real-world tables are read as intended, or a message names the ambiguous column."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def write(name: str, titles: str, rows: str) -> str:
 
 
 SIZES = frame(size=[1.5, 9.5, 2.5])
-#: The first lines of a file, its rows, the table that they mean, and settings.
+#: The first lines of a file, its rows, the expected table, and the settings.
 FILES: dict[str, tuple[str, str, pd.DataFrame, dict[str, Any]]] = {
     "leading zeros": ("zip,y\n", "01067,no\n04109,yes\n09111,no\n", frame(zip=["01067", "04109", "09111"]), {}),
     "NA is Namibia": ("land,y\n", "DE,no\nNA,yes\nUS,no\n", frame(land=["DE", "NA", "US"]), {}),
@@ -55,7 +55,7 @@ FILES: dict[str, tuple[str, str, pd.DataFrame, dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("case", FILES)
-def test_a_csv_file_is_the_table_that_it_means(case: str) -> None:
+def test_a_csv_file_is_read_as_the_intended_table(case: str) -> None:
     titles, rows, table, settings = FILES[case]
     file = write("table.csv", titles, rows)
     result = train(file, **settings)
@@ -64,14 +64,14 @@ def test_a_csv_file_is_the_table_that_it_means(case: str) -> None:
     assert result.theta_sha256 == train(table).theta_sha256
 
 
-def test_row_numbers_are_left_out_also_of_a_compressed_file() -> None:
+def test_row_numbers_are_dropped_from_a_compressed_file_too() -> None:
     SIZES.to_csv("table.csv.gz")
     result = train("table.csv.gz")
     assert result.data.columns == ("size",)
     assert result.theta_sha256 == train(SIZES).theta_sha256
 
 
-def test_a_job_file_says_what_columns_are() -> None:
+def test_a_job_file_sets_the_kinds_of_columns() -> None:
     write("table.csv", "id,shop,vat,y\n", "7,3,7%,no\n5,12,7%,yes\n9,101,19%,no\n")
     Path("job.toml").write_text("""
         task.use = "softmax_regression"
@@ -110,7 +110,7 @@ def test_parts_are_one_table_even_if_some_are_empty(source: str) -> None:
     assert train(source).theta_sha256 == train(SIZES).theta_sha256
 
 
-def test_the_names_of_folders_are_a_column() -> None:
+def test_partition_folders_become_a_column() -> None:
     table = frame(size=[1.0, 1.0, 2.0], shift=["day", "night", "day"])
     for shift, rows in table.groupby("shift"):
         Path(f"shifts/shift={shift}").mkdir(parents=True)
@@ -173,7 +173,7 @@ def test_masked_cells_are_empty_cells() -> None:
     assert train((masked, y), "linear_regression", **settings).theta_sha256 == expected.theta_sha256
 
 
-def test_digits_without_the_7_are_classes() -> None:
+def test_digit_labels_are_classes_even_if_one_digit_is_absent() -> None:
     x, y = load_digits(return_X_y=True)
     x, y = x[y != 7][:600], y[y != 7][:600]
     result = train((x, y), "mlp", label="")
@@ -181,7 +181,7 @@ def test_digits_without_the_7_are_classes() -> None:
     assert (result.predict(x) == y).mean() > 0.95
 
 
-def test_many_whole_numbers_may_be_classes_or_values() -> None:
+def test_many_distinct_integer_labels_can_be_classes_or_regression_targets() -> None:
     y = np.arange(90) % 30
     try:
         told = " ".join(train((y[:, None] * 1.0, y), "mlp", label="").data.notes)
@@ -190,7 +190,7 @@ def test_many_whole_numbers_may_be_classes_or_values() -> None:
     assert all(word in told for word in ("output", "value", "classes"))
 
 
-def test_a_column_too_many_is_no_label() -> None:
+def test_an_extra_column_is_not_mistaken_for_the_label() -> None:
     x = np.random.default_rng(0).normal(size=(50, 3))
     y = x.sum(axis=1)
     both = np.column_stack([x, y])

@@ -40,7 +40,7 @@ IMPORTS = pytest.mark.parametrize("line", ["import helper", "helper = import_mod
 
 
 def run(folder: Path, line: str, script: str) -> str:
-    """Run a script beside the projects a and b. Their helpers have the values 1 and 2, and its own has 9."""
+    """Run a script next to the projects a and b. Their helpers have the values 1 and 2, and the script's has 9."""
     for name, value in (("a", 1.0), ("b", 2.0)):
         (folder / name).mkdir()
         (folder / name / "model.py").write_text(MODEL.format(line=line))
@@ -61,7 +61,7 @@ print(a.theta["w"][0], b.theta["w"][0], *(each.predict(np.eye(4))[0] for each in
     assert run(tmp_path, line, script).split() == ["1.0", "2.0", "5.0", "2.0", "5.0"]
 
 
-def test_the_folder_of_the_model_comes_before_that_of_the_script(tmp_path: Path) -> None:
+def test_the_folder_of_the_model_takes_precedence_over_the_folder_of_the_script(tmp_path: Path) -> None:
     (tmp_path / "helper.py").write_text("VALUE = 9.0\n")
     script = """
 print(train("a", workers=1).theta["w"][0], (a := train("a")).theta["w"][0])
@@ -74,7 +74,7 @@ print(helper.VALUE)
 
 
 @IMPORTS
-def test_a_namesake_that_the_script_has_imported_is_refused(tmp_path: Path, line: str) -> None:
+def test_a_module_of_the_same_name_that_the_script_has_imported_is_refused(tmp_path: Path, line: str) -> None:
     (tmp_path / "helper.py").write_text("VALUE = 9.0\n")
     script = "import helper\ntry:\n    train('a')\nexcept Exception as error:\n    print(error)\n"
     message = run(tmp_path, line, script)

@@ -1,4 +1,4 @@
-"""What people do on their first day: it works, or the error says how to go on."""
+"""Typical first attempts either work or get an error that names the remedy."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_raw_columns_and_no_settings_are_enough(model: str, label: str) -> None:
     assert result.metrics["test_accuracy"] > 0.95
 
 
-def test_features_and_labels_can_be_given_apart() -> None:
+def test_features_and_labels_can_be_passed_separately() -> None:
     x, y = PEOPLE[["income"]], PEOPLE["rich"]
     assert (ps.train("mlp", x, y, workers=0).theta_sha256) == ps.train("mlp", (x, y), workers=0).theta_sha256
 
@@ -55,12 +55,12 @@ def test_features_and_labels_can_be_given_apart() -> None:
         ),
     ],
 )
-def test_a_mistake_is_answered_with_the_way_on(call: Any, message: str) -> None:
+def test_an_error_names_the_remedy(call: Any, message: str) -> None:
     with pytest.raises(ps.RequestError, match=message):
         call()
 
 
-def test_what_cannot_be_predicted_is_named() -> None:
+def test_invalid_input_to_predict_is_named() -> None:
     result = ps.train("softmax_regression", PEOPLE, label="rich", steps=5, workers=0)
     with pytest.raises(ps.DataError, match=r"df\.iloc\[\[0\]\]"):
         result.predict(PEOPLE.iloc[0])
@@ -72,7 +72,7 @@ def test_what_cannot_be_predicted_is_named() -> None:
 
 
 @pytest.mark.parametrize("gaps", [0, 100])
-def test_a_warning_about_large_values_does_not_depend_on_gaps(gaps: int) -> None:
+def test_a_warning_about_large_values_does_not_depend_on_missing_values(gaps: int) -> None:
     table = PEOPLE.copy()
     table.loc[:: 400 // gaps if gaps else 500, "income"] = np.nan
     result = ps.train("mlp", table, label="rich", missing="mean", standardize=False, steps=1, workers=0)
@@ -80,7 +80,7 @@ def test_a_warning_about_large_values_does_not_depend_on_gaps(gaps: int) -> None
     assert "feature 'income' has large values" in " ".join(result.data.notes)
 
 
-def test_numbers_with_separators_of_thousands_are_not_taken_for_decimals(tmp_path: Any) -> None:
+def test_thousands_separators_are_not_mistaken_for_decimal_points(tmp_path: Any) -> None:
     rows = "\n".join(f"{number},{number % 2}" for number in range(20))
     (tmp_path / "prices.csv").write_text(f'price,y\n{rows}\n"878,600",1\n')
     given: dict[str, Any] = {"label": "y", "steps": 1, "workers": 0}

@@ -14,7 +14,7 @@ from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.v1 import paramserver_pb2 as pb
 
 
-class Doubtful:
+class WarningModel:
     def __init__(self, name: str) -> None:
         self.name = name
 
@@ -34,7 +34,7 @@ class Doubtful:
 def test_each_warning_is_logged_once(workers: int, name: str, progress: Any, caplog: Any, capfd: Any) -> None:
     name += "" if progress is None else " with progress"
     how: dict[str, Any] = {"steps": 9, "optimizer": "sgd", "learning_rate": 1.0, "run": False, "progress": progress}
-    result = ps.train(Doubtful(name), (np.ones((9, 2)), np.zeros(9)), workers=workers, shards=2, **how)
+    result = ps.train(WarningModel(name), (np.ones((9, 2)), np.zeros(9)), workers=workers, shards=2, **how)
     assert result.data is not None
     assert len(result.data.notes) == 2
     assert result.data.notes[0].endswith((f"): {name}: 4 rows are few", f"): {name}: 5 rows are few"))

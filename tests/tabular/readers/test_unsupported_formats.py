@@ -36,7 +36,7 @@ CONTENTS = {
 
 @pytest.mark.parametrize("message", CONTENTS)
 @pytest.mark.parametrize("name", ["train", "train.csv", "train.txt.gz"])
-def test_a_format_without_a_reader_is_named_by_its_content(tmp_path, name, message):
+def test_an_unsupported_format_is_recognised_by_its_content(tmp_path, name, message):
     content = CONTENTS[message]
     (tmp_path / name).write_bytes(gzip.compress(content) if name.endswith(".gz") else content)
     with pytest.raises(DataError, match=f"looks like .*{message}"):

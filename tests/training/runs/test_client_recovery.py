@@ -1,4 +1,4 @@
-"""The client of a running server loses its server, its disk or its turn, and nothing else."""
+"""The client of a running server survives a server outage, a full disk and a refused call without losing the run."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from tests.training.directory.test_run_directory import full
 STEPS = 40
 
 
-def accepts(request: Any, _: grpc.ServicerContext) -> pb.SubmitResponse:
+def accept_job(request: Any, _: grpc.ServicerContext) -> pb.SubmitResponse:
     return pb.SubmitResponse(job_id=request.job_id)
 
 
-def continues(*_: Any) -> pb.ResumeResponse:
+def resume_job(*_: Any) -> pb.ResumeResponse:
     return pb.ResumeResponse(resumed=True)
 
 
-def refuses(_: Any, context: grpc.ServicerContext) -> Any:
+def refuse_job(_: Any, context: grpc.ServicerContext) -> Any:
     context.abort(grpc.StatusCode.ALREADY_EXISTS, "job other is running")
 
 
-def is_gone(_: Any, context: grpc.ServicerContext) -> Any:
+def unavailable(_: Any, context: grpc.ServicerContext) -> Any:
     context.abort(grpc.StatusCode.UNAVAILABLE, "gone")
 
 
@@ -41,8 +41,8 @@ def has_no_parameters(_: Any, context: grpc.ServicerContext) -> Any:
     context.abort(grpc.StatusCode.NOT_FOUND, "the parameters are not initialised yet")
 
 
-def answers(state: str, job_id: str = "", steps: int = 0) -> Any:
-    """Return an answer to a client that watches a job; by default, the one that it asks about."""
+def watch_reply(state: str, job_id: str = "", steps: int = 0) -> Any:
+    """Return a handler for Watch. By default, it reports on the job that the client asks about."""
 
     def watch(request: Any, _: grpc.ServicerContext) -> Iterator[pb.WatchResponse]:
         status = pb.StatusResponse(
@@ -54,11 +54,11 @@ def answers(state: str, job_id: str = "", steps: int = 0) -> Any:
     return watch
 
 
-def asked(service: Any, kind: type) -> int:
+def count_requests(service: Any, kind: type) -> int:
     return sum(isinstance(request, kind) for request in service.requests)
 
 
-def test_an_outage_that_is_too_long_says_how_to_continue_and_the_run_does(
+def test_a_long_outage_says_how_to_resume_and_the_run_resumes(
     control: tuple[Any, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service, address = control
@@ -66,28 +66,28 @@ def test_an_outage_that_is_too_long_says_how_to_continue_and_the_run_does(
     monkeypatch.setattr(Client, "absent_s", 0.5)
     run, job = tmp_path / "run", make_job()
     # The job has not made a step yet.
-    service.script.update(Submit=[accepts], Watch=[answers("statistics"), is_gone])
+    service.script.update(Submit=[accept_job], Watch=[watch_reply("statistics"), unavailable])
     with pytest.raises(Unreachable, match=r"when the server is back: then run the same command again$"):
         train(job, server=address, run=run)
     assert json.loads((run / "result.json").read_text())["status"] == "interrupted"
     monkeypatch.undo()
-    service.script.update(Resume=[continues], Watch=[answers("done", steps=STEPS)], Pull=[has_no_parameters])
+    service.script.update(Resume=[resume_job], Watch=[watch_reply("done", steps=STEPS)], Pull=[has_no_parameters])
     assert train(job, server=address, run=run).steps == STEPS
-    assert asked(service, pb.SubmitRequest) == 1
+    assert count_requests(service, pb.SubmitRequest) == 1
 
 
 def test_a_full_disk_neither_stops_the_job_nor_loses_its_result(control: tuple[Any, str], tmp_path: Path) -> None:
     service, address = control
     run, job = tmp_path / "run", make_job()
-    service.script.update(Submit=[accepts], Watch=[answers("done", steps=STEPS)], Pull=[has_no_parameters])
+    service.script.update(Submit=[accept_job], Watch=[watch_reply("done", steps=STEPS)], Pull=[has_no_parameters])
     with full(2500), pytest.raises(RequestError) as caught:
         train(job, server=address, run=run)
     assert str(caught.value).startswith("the job is done, but its results cannot be written: ")
     assert str(caught.value).endswith("; free some space, then run the same command again")
-    service.script.update(Resume=[continues])
+    service.script.update(Resume=[resume_job])
     assert train(job, server=address, run=run).status == "done"
     assert len((run / "history.jsonl").read_text().splitlines()) == STEPS
-    assert (asked(service, pb.SubmitRequest), asked(service, pb.StopRequest)) == (1, 0)
+    assert (count_requests(service, pb.SubmitRequest), count_requests(service, pb.StopRequest)) == (1, 0)
 
 
 def test_a_call_that_fails_leaves_the_files_of_the_user(tmp_path: Path) -> None:
@@ -99,7 +99,7 @@ def test_a_call_that_fails_leaves_the_files_of_the_user(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("new_interpreters")
-def test_a_disk_that_is_full_at_the_start_is_the_reason_that_is_given(
+def test_a_full_disk_at_the_start_is_reported_as_the_cause(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text("import sys; sys.exit(1)")
