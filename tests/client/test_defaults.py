@@ -1,4 +1,4 @@
-"""The same words give the same result, whichever way a training is started."""
+"""The same settings give the same result, however training is started."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from paramserver.wire.job.optimizer_section import OPTIMIZER_OPTIONS
 
 DATA = {"source": "builtin:breast_cancer/train", "test": "builtin:breast_cancer/test"}
 DENSE = ["linear_regression", "logistic_regression", "softmax_regression", "mlp"]
-HERE = Path()
+IN_PROCESS = Path()
 
 
 def job(use: str = "mlp", **sections: Any) -> ps.Job:
@@ -49,7 +49,7 @@ def test_a_call_a_job_a_file_a_command_and_a_server_train_the_same_model(
     assert {*found} == {call.theta_sha256}
 
 
-def test_the_paths_of_a_job_file_start_in_its_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paths_in_a_job_file_are_relative_to_its_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "jobs").mkdir()
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "jobs" / "train.csv").write_text("x,y\n" + "".join(f"{n},{n % 2}\n" for n in range(20)))
@@ -63,13 +63,13 @@ def test_the_paths_of_a_job_file_start_in_its_folder(tmp_path: Path, monkeypatch
         ps.train(job, workers=0, steps=1, base=".")
 
 
-def test_a_job_that_has_travelled_keeps_its_meaning() -> None:
-    # Its plain gradient descent at 0.1 on raw features is what an earlier version trained.
+def test_a_serialised_job_keeps_its_meaning() -> None:
+    # An earlier version trained this job with plain gradient descent at 0.1 on raw features.
     stored = ps.Job.from_json(json.dumps({"task": {"use": "mlp"}, "data": DATA}))
-    assert complete(stored, Access.unrestricted(HERE)).to_json() == stored.to_json()
+    assert complete(stored, Access.unrestricted(IN_PROCESS)).to_json() == stored.to_json()
     result = ps.train(stored, workers=0, steps=1)
     assert (result.job.optimizer.name, result.job.data.standardize) == ("sgd", False)
-    # So does the job of a result, unless it is told otherwise.
+    # The job of a result also keeps its meaning, unless a setting overrides it.
     first = ps.train(job(), workers=0, steps=2)
     assert ps.train(first.job, workers=0).theta_sha256 == first.theta_sha256
     other = ps.train(first.job, workers=0, optimizer="sgd").job.optimizer
@@ -78,16 +78,16 @@ def test_a_job_that_has_travelled_keeps_its_meaning() -> None:
 
 @pytest.mark.parametrize("use", [*DENSE, "sparse_logistic_regression", "module:Own"])
 def test_naming_a_default_changes_nothing(use: str) -> None:
-    chosen = complete(job(use), Access.unrestricted(HERE))
+    chosen = complete(job(use), Access.unrestricted(IN_PROCESS))
     named = {"name": chosen.optimizer.name}
     assert (
-        complete(job(use, optimizer=named, train={"mode": "sync", "reduce": "mean"}), Access.unrestricted(HERE))
+        complete(job(use, optimizer=named, train={"mode": "sync", "reduce": "mean"}), Access.unrestricted(IN_PROCESS))
         == chosen
     )
 
 
-def test_every_optimizer_has_a_rate_with_which_it_learns() -> None:
-    # L-BFGS finds the length of its steps.
+def test_every_optimizer_learns_at_its_default_rate() -> None:
+    # L-BFGS chooses its step size itself.
     assert {*RATES, "lbfgs"} == OPTIMIZER_OPTIONS.keys()
     for name in RATES:
         result = ps.train(job(optimizer={"name": name}), workers=0)
@@ -106,11 +106,12 @@ def test_batch_size_is_the_number_of_rows_of_a_step() -> None:
         assert len(ps.Classifier(batch_size=256, epochs=1).fit(x, x[:, 0] > 0).loss_curve_) == 8
 
 
-def test_a_step_has_a_row_of_every_shard() -> None:
-    assert complete(job(), Access.unrestricted(HERE)).data.batch_size == 256
+def test_a_step_has_at_least_one_row_from_every_shard() -> None:
+    assert complete(job(), Access.unrestricted(IN_PROCESS)).data.batch_size == 256
     assert (
         complete(
-            ps.Job.from_dict({"task": {"use": "mlp"}, "data": DATA | {"batch_size": 2}}), Access.unrestricted(HERE)
+            ps.Job.from_dict({"task": {"use": "mlp"}, "data": DATA | {"batch_size": 2}}),
+            Access.unrestricted(IN_PROCESS),
         ).data.shards
         == 2
     )
@@ -118,17 +119,19 @@ def test_a_step_has_a_row_of_every_shard() -> None:
         ps.train("mlp", DATA["source"], batch_size=2, shards=4)
 
 
-def test_an_option_of_another_optimizer_needs_its_name() -> None:
+def test_an_option_of_another_optimizer_requires_naming_that_optimizer() -> None:
     message = r"momentum = 0\.9 has no meaning for adam, the default optimizer of mlp: .* \(sgd, rmsprop\)"
     with pytest.raises(ps.JobError, match=message):
         ps.train(job(optimizer={"momentum": 0.9}))
     assert (
-        complete(job("linear_regression", optimizer={"momentum": 0.9}), Access.unrestricted(HERE)).optimizer.momentum
+        complete(
+            job("linear_regression", optimizer={"momentum": 0.9}), Access.unrestricted(IN_PROCESS)
+        ).optimizer.momentum
         == 0.9
     )
 
 
-def test_estimators_use_the_same_table() -> None:
+def test_estimators_use_the_same_defaults() -> None:
     x = np.random.default_rng(0).normal(size=(60, 3))
     y = (x[:, 0] > 0).astype(int)
     for hidden in [], [8]:
@@ -148,11 +151,11 @@ def test_a_logistic_regression_has_one_name_for_all_kinds_of_data() -> None:
     assert (result.predict({"word": ["w2", "w40"]}) == [False, True]).all()
 
 
-def test_adamw_has_the_weight_decay_that_makes_it_differ_from_adam() -> None:
-    assert complete(job(optimizer={"name": "adamw"}), Access.unrestricted(HERE)).optimizer.weight_decay == 0.01
+def test_adamw_has_a_default_weight_decay_unlike_adam() -> None:
+    assert complete(job(optimizer={"name": "adamw"}), Access.unrestricted(IN_PROCESS)).optimizer.weight_decay == 0.01
     assert (
         complete(
-            job(optimizer={"name": "adamw", "weight_decay": 0.0}), Access.unrestricted(HERE)
+            job(optimizer={"name": "adamw", "weight_decay": 0.0}), Access.unrestricted(IN_PROCESS)
         ).optimizer.weight_decay
         == 0
     )

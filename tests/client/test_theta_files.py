@@ -35,7 +35,7 @@ def test_the_same_parameters_give_the_same_bytes_with_ordinary_permissions(tmp_p
 
 
 @pytest.mark.parametrize("name", ["theta.pkl", "theta", "missing/theta.npz"])
-def test_what_cannot_be_written_is_a_wrong_request(tmp_path: Path, name: str) -> None:
+def test_an_unwritable_file_is_a_request_error(tmp_path: Path, name: str) -> None:
     with pytest.raises(RequestError, match=name):
         write_theta(tmp_path / name, THETA)
     assert list(tmp_path.iterdir()) == []

@@ -1,4 +1,4 @@
-"""The examples are what the documents say they are, and train by the documented command."""
+"""The examples match their documentation, and train with the documented command."""
 
 from __future__ import annotations
 
@@ -37,27 +37,27 @@ def test_a_job_file_names_a_task_that_loads(path: Path) -> None:
 
 
 @pytest.mark.parametrize("model", ["huber.py", "clicks.py"])
-def test_a_model_of_ones_own_takes_at_most_15_lines(model: str) -> None:
+def test_a_custom_model_takes_at_most_15_lines(model: str) -> None:
     lines = (EXAMPLES / model).read_text(encoding="utf-8").splitlines()
     assert sum(bool(line.strip()) for line in lines) <= 15
 
 
-def test_a_model_of_ones_own_trains_by_the_command(tmp_path: Path) -> None:
+def test_a_custom_model_trains_with_the_documented_command(tmp_path: Path) -> None:
     pytest.importorskip("sklearn", reason="builtin:diabetes comes with scikit-learn")
     found = trained("huber.toml", tmp_path)
-    # The median is the best constant; the model must know much more than that.
+    # The median is the best constant prediction. The model must do much better.
     y = open_source("builtin:diabetes/test").read(0, 88)[1]
     best_constant = np.abs(y - np.median(y)).mean()
     assert found["metrics"]["test_mean_absolute_error"] < 0.75 * best_constant
 
 
-def test_a_model_of_ones_own_on_tables_finds_the_columns_that_tell_something(tmp_path: Path) -> None:
+def test_a_custom_model_with_tables_finds_the_informative_columns(tmp_path: Path) -> None:
     pytest.importorskip("scipy", reason="hashed columns are a sparse matrix")
     found = trained("clicks.toml", tmp_path, "--run", str(tmp_path / "run"))
-    # One bit for each example is what a coin needs; the mean rate of clicks alone needs almost as much.
+    # Guessing costs one bit per example. Predicting the mean click rate costs almost as much.
     assert found["loss"] < 0.55 * np.log(2)
     theta = np.load(tmp_path / "run" / "theta.npz")
-    # Eight cities, three devices and eight hours, most of which tell nothing.
+    # Eight cities, three devices and eight hours, most of which are uninformative.
     assert theta["w.keys"].shape == (19,)
     assert 5 <= (theta["w.rows"] == 0).sum() <= 13
 
@@ -68,7 +68,7 @@ def test_the_modes_are_drawn(tmp_path: Path) -> None:
 
 
 def trained(job: str, folder: Path, *options: str) -> dict[str, Any]:
-    """Train an example from another directory, since the job's paths start in its own folder."""
+    """Train an example from another directory, since the job's paths are relative to its folder."""
     command = [sys.executable, "-m", "paramserver.client.cli", "train", str(EXAMPLES / job), "--json", *options]
     environment = {"PATH": "/usr/bin:/bin", "HOME": str(folder)}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=100)

@@ -1,4 +1,4 @@
-"""The README's separate processes fit the textbook's line, with the commands that it prints."""
+"""The README's commands for separate processes fit the textbook line."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Methods in files of their own train in simulation, with processes and on a running server."""
+"""Custom methods in separate files train in simulation, with processes and on a running server."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_an_example_is_short() -> None:
         assert len(file.read_text(encoding="utf-8").splitlines()) <= 25
 
 
-def test_an_aggregation_has_the_same_bits_everywhere() -> None:
+def test_a_custom_aggregation_is_bit_identical_everywhere() -> None:
     settings = LINE | MEDIAN | {"base": METHODS}
     simulated = ps.simulate("linear_regression", (X, Y), workers=[1, 1, 5], **settings)
     with_processes = ps.train("linear_regression", (X, Y), workers=2, **settings)
@@ -57,7 +57,7 @@ def test_the_geometric_median_withstands_a_hostile_shard() -> None:
     assert error_of(ps.simulate("linear_regression", (X, Y), **settings)) > 1
 
 
-def test_a_policy_of_the_user_is_between_waiting_for_all_and_for_nobody() -> None:
+def test_a_custom_policy_lies_between_sync_and_async() -> None:
     workers = [1, 1, 1, 1, 1, 1, 1, 20]
     settings = LINE | {"shards": 8, "steps": 10_000, "max_seconds": 400, "learning_rate": 0.01, "base": METHODS}
     runs = [
@@ -69,7 +69,7 @@ def test_a_policy_of_the_user_is_between_waiting_for_all_and_for_nobody() -> Non
     assert runs[1].theta_sha256 == runs[2].theta_sha256
 
 
-def test_a_policy_of_the_user_works_with_processes_and_several_servers() -> None:
+def test_a_custom_policy_works_with_processes_and_several_servers() -> None:
     for servers in (1, 2):
         result = ps.train("linear_regression", (X, Y), workers=2, servers=servers, base=METHODS, **LINE | BARRIER)
         assert result.status == "done"
@@ -77,13 +77,13 @@ def test_a_policy_of_the_user_works_with_processes_and_several_servers() -> None
 
 
 class Nobody:
-    """Lets nobody start."""
+    """A policy that lets no worker start."""
 
     def may_start(self, _shard: int, _clocks: Any, _rng: np.random.Generator) -> bool:
         return False
 
 
-def test_a_policy_that_lets_nobody_start_cannot_block_the_slowest() -> None:
+def test_a_policy_that_blocks_every_worker_cannot_block_the_slowest() -> None:
     result = ps.simulate("linear_regression", (X, Y), workers=[1, 2], **LINE | {"mode": Nobody, "steps": 5})
     assert result.status == "done"
 
@@ -109,13 +109,13 @@ def test_an_optimizer_works_with_processes() -> None:
 
 
 class Linear(StalenessAware):
-    """As `staleness_scaling`."""
+    """Equivalent to `staleness_scaling`."""
 
     power = 1
 
 
 class Momentum:
-    """As `sgd` with momentum."""
+    """Equivalent to `sgd` with momentum."""
 
     state = ("velocity",)
 
@@ -148,7 +148,7 @@ def test_a_killed_server_continues_with_the_state_of_the_optimizer(
     assert own.theta_sha256 == undisturbed.theta_sha256
 
 
-def test_a_compressor_has_the_same_bits_everywhere() -> None:
+def test_a_custom_compressor_is_bit_identical_everywhere() -> None:
     digits = load_digits(return_X_y=True)
     settings: dict[str, Any] = {"shards": 4, "steps": 100, "base": METHODS, "standardize": True}
     simulated = ps.simulate("softmax_regression", digits, workers=[1, 2, 3, 4], **settings, **RANDOM)
@@ -170,7 +170,7 @@ class All:
         return numbers
 
 
-def test_a_compressor_that_loses_nothing_changes_nothing() -> None:
+def test_a_lossless_compressor_does_not_change_the_result() -> None:
     own, full = (ps.train("linear_regression", (X, Y), workers=0, push=push, **LINE) for push in (All, "full"))
     assert own.theta_sha256 == full.theta_sha256
 
@@ -182,7 +182,7 @@ class First:
         return gradients[0]
 
 
-def test_a_class_of_the_program_itself_can_be_given() -> None:
+def test_a_class_defined_in_the_program_can_be_passed() -> None:
     here, there = (
         ps.train("linear_regression", (X, Y), workers=workers, aggregate=method, **LINE)
         for workers, method in ((0, First), (2, First()))
@@ -228,7 +228,7 @@ def test_a_faulty_method_is_explained(key: str, name: str, message: str, tmp_pat
 
 @contextmanager
 def serving(folder: Path, *arguments: str) -> Iterator[str]:
-    """Start a server and a worker as their owners do; yield the address."""
+    """Start a server and a worker as a user would; yield the address."""
     file = folder / "address"
     server = LocalProcess(
         "server", folder, "paramserver.client.local.server", "--listen", "127.0.0.1:0", "--address-file", str(file),

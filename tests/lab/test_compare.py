@@ -18,7 +18,7 @@ LINE: dict[str, Any] = {"optimizer": "sgd", "learning_rate": 0.05, "batch_size":
 
 
 class Line:
-    """A model of this file, which other processes get with its code."""
+    """A model defined in this file. Other processes receive it with its code."""
 
     def init(self, rng: np.random.Generator, batch: ps.Batch) -> dict[str, Any]:
         print("a model may print")

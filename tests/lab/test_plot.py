@@ -32,7 +32,7 @@ def simulate(workers: Any = (1, 1, 4), **settings: Any) -> ps.Result:
 
 
 def bars(axes: Any) -> list[tuple[int, float, float]]:
-    """Row, start and end of each bar."""
+    """Return the row, start and end of each bar."""
     found = []
     for path in (path for collection in axes.collections for path in collection.get_paths()):
         (left, low), (right, high) = path.get_extents().get_points()
@@ -125,7 +125,7 @@ def test_the_newest_steps_of_a_very_long_run_are_drawn_where_they_begin() -> Non
     assert second.get_xlim()[0] == 0
 
 
-def test_results_without_a_name_are_called_after_their_modes() -> None:
+def test_unnamed_results_are_labelled_by_their_mode() -> None:
     changed = replace(simulate(), modes={0: "sync", 3: "ssp"})
     figure = ps.plot(simulate(), changed, simulate())
     names = [axes.get_title(loc="left").partition(":")[0] for axes in figure.axes[:-1]]
@@ -139,7 +139,7 @@ def test_a_run_without_workers_has_only_losses() -> None:
 
 
 @pytest.mark.parametrize(("name", "begins"), [("a.png", b"\x89PNG"), ("a.svg", b"<?xml"), ("a.pdf", b"%PDF")])
-def test_it_writes_the_same_file_again(tmp_path: Path, name: str, begins: bytes) -> None:
+def test_plotting_twice_writes_the_same_file(tmp_path: Path, name: str, begins: bytes) -> None:
     result = simulate()
     contents = []
     for folder in ("one", "two"):

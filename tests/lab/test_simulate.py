@@ -1,4 +1,4 @@
-"""Simulated workers need the time that the caller says, and learn what real ones learn."""
+"""Simulated workers take the time that the caller specifies, and learn the same as real workers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def simulate(workers: Any, **settings: Any) -> ps.Result:
     return ps.simulate("linear_regression", (X, Y), workers=workers, **LINE | settings)
 
 
-def test_a_synchronous_simulation_has_the_bits_of_a_real_training_whoever_dies() -> None:
+def test_a_synchronous_simulation_matches_real_training_bit_for_bit_whichever_worker_dies() -> None:
     real = ps.train("linear_regression", (X, Y), workers=0, steps=20, **LINE)
     dying = ps.SimulatedWorker([0.5, 3], away=[(4, 9), (20, math.inf)])
     simulated = simulate([1, dying, ps.SimulatedWorker(2, latency=0.1, bandwidth=1000)], steps=20)
@@ -29,7 +29,7 @@ def test_a_synchronous_simulation_has_the_bits_of_a_real_training_whoever_dies()
     assert [span.end for span in simulated.timeline if span.worker == "w1" and 4 < span.end <= 9] == []
 
 
-def test_everybody_waits_for_the_slowest_only_in_sync() -> None:
+def test_workers_wait_for_the_slowest_only_in_sync_mode() -> None:
     workers, steps = {"w0": 1, "w1": 1, "w2": 1, "w3": 5}, {}
     for mode, policy in {"sync": {}, "ssp": {"staleness": 3}, "async": {}}.items():
         result = simulate([*workers.values()], mode=mode, steps=1000, max_seconds=50, **policy)
@@ -58,7 +58,7 @@ def test_the_processes_of_a_worker_compute_at_the_same_time_and_push_one_sum() -
 
 
 @pytest.mark.parametrize("slow", [5, 100, ps.SimulatedWorker(1, latency=20)])
-def test_a_slow_worker_keeps_its_shard_unless_shards_are_dealt_by_speed(slow: Any) -> None:
+def test_a_slow_worker_keeps_its_shard_unless_shards_are_balanced_by_speed(slow: Any) -> None:
     kept, moved = (simulate([1, 1, 1, slow], steps=60, **settings) for settings in ({}, {"balance": "speed"}))
     assert (kept.timeline[-1].worker, kept.timeline[-1].step) == ("w3", 59)
     assert kept.seconds >= 60 * 5
@@ -93,7 +93,7 @@ def test_a_heartbeat_adds_no_latency() -> None:
 
 
 @pytest.mark.parametrize("delay", [1, 5])
-def test_workers_that_take_turns_are_each_as_late_as_there_are_others(delay: int) -> None:
+def test_the_staleness_of_alternating_workers_is_the_number_of_other_workers(delay: int) -> None:
     for max_delay in (delay, delay - 1):
         # With 0, there is no limit.
         limits = {"max_delay": max_delay} if max_delay else {}
@@ -102,13 +102,13 @@ def test_workers_that_take_turns_are_each_as_late_as_there_are_others(delay: int
         assert is_refused == (0 < max_delay < delay)
 
 
-def test_equally_fast_workers_take_turns_in_a_backup_worker() -> None:
+def test_equally_fast_workers_take_turns_as_the_backup_worker() -> None:
     result = simulate([1, 1, 1, 1], backup_workers=2, steps=40)
     counted = {span.worker for span in result.timeline if not span.lost}
     assert counted == {"w0", "w1", "w2", "w3"}
 
 
-def test_a_link_takes_the_time_of_its_bytes() -> None:
+def test_transfer_time_is_proportional_to_bytes() -> None:
     [free], [slow] = (
         simulate([ps.SimulatedWorker(1, bandwidth=rate)], steps=1, shards=1).timeline for rate in (math.inf, 1e4)
     )
@@ -129,7 +129,7 @@ def test_a_simulation_without_living_workers_ends(balance: str) -> None:
     assert result.reason == "no simulated worker can go on"
 
 
-def test_a_function_sees_every_version_and_can_end_the_training() -> None:
+def test_a_callback_sees_every_version_and_can_end_training() -> None:
     seen: list[ps.Moment] = []
     losses: list[float] = []
 
@@ -138,7 +138,7 @@ def test_a_function_sees_every_version_and_can_end_the_training() -> None:
         losses.append(moment.scores()["loss"])
         return moment.version == 7
 
-    # The worker with shard 0, which scores the parameters of a real training, is slow.
+    # The slow worker has shard 0, so it would score the parameters in real training.
     result = simulate([9, 1, 1, 1], backup_workers=1, steps=20, until=until, validation=(X, Y))
     assert [(moment.version, moment.seconds) for moment in seen] == [(n, n) for n in range(1, 8)]
     assert result.reason == "stopped by the function until"
@@ -146,7 +146,7 @@ def test_a_function_sees_every_version_and_can_end_the_training() -> None:
     assert losses == sorted(losses, reverse=True)
 
 
-def test_an_error_of_that_function_reaches_the_caller() -> None:
+def test_an_error_in_the_callback_reaches_the_caller() -> None:
     with pytest.raises(ps.DataError, match=r"no data\.validation"):
         simulate([1], steps=5, until=lambda moment: moment.scores())
 

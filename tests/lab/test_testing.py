@@ -1,4 +1,4 @@
-"""The checks for methods of users find what is wrong, and built-in methods pass them."""
+"""The checks for custom methods find faults, and the built-in methods pass them."""
 
 from __future__ import annotations
 
@@ -107,6 +107,6 @@ class Divides:
         (list, "list has none of the methods"),
     ],
 )
-def test_what_is_wrong_is_named(method: Any, message: str) -> None:
+def test_a_faulty_method_is_reported(method: Any, message: str) -> None:
     with pytest.raises((AssertionError, ps.RequestError), match=message):
         check(method)

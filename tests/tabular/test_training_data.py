@@ -73,7 +73,9 @@ def test_theta_and_its_companion_files_predict_raw_rows_after_a_standardised_run
         ("linear_regression", [1, 2, 3], "60 rows, 2 features, values to predict, label 'y'", "test_r2"),
     ],
 )
-def test_the_data_summary_describes_the_labels_correctly(tmp_path: Path, use: str, y: Any, line: str, metric: str) -> None:
+def test_the_data_summary_describes_the_labels_correctly(
+    tmp_path: Path, use: str, y: Any, line: str, metric: str
+) -> None:
     labels = np.resize(list(y), 60)
     # The rows are sorted by label, so no shard sees all labels.
     labels.sort()

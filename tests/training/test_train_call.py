@@ -167,7 +167,9 @@ print(round(float(result.theta["m"][0]), 3), sorted(result.gradient_counts))
 
 
 @pytest.mark.parametrize("how", ["script", "session"])
-def test_a_class_from_an_unguarded_script_or_an_interactive_session_reaches_the_workers(tmp_path: Path, how: str) -> None:
+def test_a_class_from_an_unguarded_script_or_an_interactive_session_reaches_the_workers(
+    tmp_path: Path, how: str
+) -> None:
     folder = tmp_path / "code"
     folder.mkdir()
     (folder / "beside.py").write_text("def shift(y): return y + 1\n")
@@ -253,7 +255,9 @@ def test_columns_are_named_by_text_or_number() -> None:
     assert (result.data.features, result.data.rows) == (2, 300)
 
 
-def test_a_long_job_uses_worker_processes_unless_the_model_prevents_it(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_long_job_uses_worker_processes_unless_the_model_prevents_it(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setattr(InProcessClient, "forecast", lambda *_: 1.0)
     monkeypatch.setattr("paramserver.training.train_call.usable_cores", lambda: 2)
     given: dict[str, Any] = {"epochs": 2, "run": tmp_path / "run"}

@@ -41,7 +41,7 @@ def redirect(monkeypatch: pytest.MonkeyPatch, encoding: str) -> io.BytesIO:
         ("utf-8", "θ – é █ 猫"),
     ],
 )
-def test_only_what_the_encoding_lacks_is_replaced(
+def test_only_characters_that_the_encoding_lacks_are_replaced(
     monkeypatch: pytest.MonkeyPatch, encoding: str, expected: str
 ) -> None:
     written = redirect(monkeypatch, encoding)

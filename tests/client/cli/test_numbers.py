@@ -1,4 +1,4 @@
-"""Numbers that make no sense are wrong requests, and nothing is started for them."""
+"""Nonsensical numbers are invalid requests, and no process is started for them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from paramserver.client.cli.app import app
 
 
 @pytest.mark.parametrize("timeout_s", [-1.0, math.nan])
-def test_a_timeout_that_is_none_is_a_wrong_request(timeout_s: float) -> None:
+def test_an_invalid_timeout_is_refused(timeout_s: float) -> None:
     with pytest.raises(RequestError, match="timeout is"):
         Client("127.0.0.1:1", timeout_s)
 
@@ -27,7 +27,7 @@ def test_a_timeout_that_is_none_is_a_wrong_request(timeout_s: float) -> None:
     ],
     ids=" ".join,
 )
-def test_a_number_beyond_all_machines_is_refused_before_anything_starts(
+def test_an_absurdly_large_number_is_refused_before_anything_starts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: list[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)

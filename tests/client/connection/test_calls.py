@@ -1,4 +1,4 @@
-"""Calls: streams end when the other side falls silent, and attempts when the server stays away."""
+"""A stream ends when the peer falls silent, and retries end when the server stays unreachable."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from paramserver.wire.errors import Unreachable
 
 
 class Counting(Iterator[int]):
-    """A call with so many replies, and silence behind them."""
+    """A call that sends a given number of replies and then falls silent."""
 
     def __init__(self, count: int) -> None:
         self._left = count
@@ -32,7 +32,7 @@ class Counting(Iterator[int]):
         self.cancelled.set()
 
 
-def test_one_thread_watches_over_all_replies_of_a_call(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_watchdog_thread_covers_all_replies_of_a_call(monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[threading.Thread] = []
     start = threading.Thread.start
 
@@ -50,7 +50,7 @@ def test_one_thread_watches_over_all_replies_of_a_call(monkeypatch: pytest.Monke
     assert not started[0].is_alive()
 
 
-def test_who_takes_long_to_use_a_reply_does_not_end_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_consumer_does_not_time_out_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
     monkeypatch.setattr(retry, "time", SimpleNamespace(monotonic=lambda: now))
     call = Counting(2)
@@ -64,7 +64,7 @@ def test_who_takes_long_to_use_a_reply_does_not_end_the_call(monkeypatch: pytest
 
 
 class Refused(grpc.RpcError):
-    """The failure of a call to a server that is not there."""
+    """The error of a call to an unreachable server."""
 
     def code(self) -> grpc.StatusCode:
         return grpc.StatusCode.UNAVAILABLE
@@ -73,7 +73,7 @@ class Refused(grpc.RpcError):
         return "refused"
 
 
-def test_the_timeout_does_not_include_the_time_in_which_a_server_moves(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_timeout_excludes_the_time_in_which_a_server_moves(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
 
     class Clock:

@@ -48,7 +48,7 @@ def chunks(flat: np.ndarray, layout: Layout, size: int) -> Iterator[pb.PullRespo
 
 
 class Clock:
-    """Time that passes only in the pauses between attempts, so that a busy machine exceeds no timeout."""
+    """A clock that advances only between retries, so that a busy machine cannot cause a timeout."""
 
     now = 0.0
 
@@ -65,7 +65,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return found
 
 
-def test_a_submission_is_repeated_under_the_same_id(control: Control, job: Job) -> None:
+def test_a_submission_is_retried_with_the_same_id(control: Control, job: Job) -> None:
     service, address = control
     service.script["Submit"] = [
         fails(grpc.StatusCode.UNAVAILABLE, "restarting"),
@@ -85,7 +85,7 @@ def test_a_submission_is_repeated_under_the_same_id(control: Control, job: Job) 
         (grpc.StatusCode.NOT_FOUND, NotReady),
     ],
 )
-def test_an_answer_that_is_an_error_is_not_repeated(
+def test_an_error_reply_is_not_retried(
     control: Control, job: Job, code: grpc.StatusCode, kind: type[Exception]
 ) -> None:
     service, address = control
@@ -95,18 +95,18 @@ def test_an_answer_that_is_an_error_is_not_repeated(
     assert len(service.requests) == 1
 
 
-def test_a_server_that_is_not_there_is_unreachable_within_the_deadline(clock: Clock) -> None:
+def test_a_missing_server_is_reported_as_unreachable_within_the_deadline(clock: Clock) -> None:
     with Client("127.0.0.1:1", timeout_s=0.3) as client, pytest.raises(Unreachable, match=r"127\.0\.0\.1:1"):
         client.status()
     assert clock.now == pytest.approx(0.3, abs=0.002)
 
 
-def test_a_unix_socket_that_is_not_there_is_unreachable_too(tmp_path: Any) -> None:
+def test_a_missing_unix_socket_is_unreachable_too(tmp_path: Any) -> None:
     with Client(f"unix:{tmp_path}/x", timeout_s=0.2) as client, pytest.raises(Unreachable):
         client.status()
 
 
-def test_a_server_that_hears_and_says_nothing_is_unreachable(control: Control) -> None:
+def test_a_server_that_accepts_connections_but_never_replies_is_unreachable(control: Control) -> None:
     service, address = control
 
     def hang(_request: Any, _context: grpc.ServicerContext) -> Iterator[pb.WatchResponse]:
@@ -151,7 +151,7 @@ def test_a_call_that_waits_for_the_disk_of_the_server_has_no_deadline(control: C
     assert min(left) > 1e9
 
 
-def test_a_watch_outlasts_broken_streams_and_gives_each_point_once(control: Control) -> None:
+def test_a_watch_survives_broken_streams_and_yields_each_point_once(control: Control) -> None:
     service, address = control
 
     def broken(_request: Any, context: grpc.ServicerContext) -> Iterator[pb.WatchResponse]:
@@ -164,7 +164,7 @@ def test_a_watch_outlasts_broken_streams_and_gives_each_point_once(control: Cont
         service.over.wait()
 
     def ends(_request: Any, _context: grpc.ServicerContext) -> Iterator[pb.WatchResponse]:
-        # A server may repeat itself, and bring the rest of a long history after the end.
+        # A server may repeat points, and may send the rest of a long history after the job has ended.
         yield reply("train", 4, 5)
         yield reply("done", 6)
         yield reply("done", 7, 8)
@@ -181,7 +181,7 @@ def test_a_watch_outlasts_broken_streams_and_gives_each_point_once(control: Cont
 
 
 @pytest.mark.usefixtures("clock")
-def test_a_server_that_has_the_job_may_be_away_for_longer_than_one_that_never_answered(control: Control) -> None:
+def test_a_server_that_has_the_job_gets_a_longer_timeout_than_one_that_never_answered(control: Control) -> None:
     service, address = control
 
     def broken(_request: Any, context: grpc.ServicerContext) -> Iterator[pb.WatchResponse]:
@@ -189,7 +189,7 @@ def test_a_server_that_has_the_job_may_be_away_for_longer_than_one_that_never_an
         context.abort(grpc.StatusCode.UNAVAILABLE, "killed")
 
     gone = fails(grpc.StatusCode.UNAVAILABLE, "starting")
-    # With pauses of 0.025 s and more, doubled each time, so many attempts take longer than the 0.3 s of the client.
+    # The pauses start at 0.025 s and double, so these attempts take longer than the client's timeout of 0.3 s.
     service.script["Watch"] = [broken, *[gone] * 6, lambda *_: iter([reply("done", 2)])]
     with Client(address, timeout_s=0.3) as client:
         updates = list(client.watch())
@@ -212,7 +212,7 @@ def test_a_known_server_is_waited_for_and_the_wait_is_logged_once(
         "Pull": lambda *_: chunks(np.ones(2), layout, 2),
         "Timeline": lambda *_: pb.TimelineResponse(),
     }
-    # The pauses between these attempts take longer than the 0.3 s of the client.
+    # The pauses between these attempts take longer than the client's timeout of 0.3 s.
     service.script[method] = [*[fails(grpc.StatusCode.UNAVAILABLE, "gone")] * 4, answers[method]]
     service.script["Status"] = [lambda *_: pb.StatusResponse(job_json=make_job().to_json())]
     with Client(address, timeout_s=60) as client:
@@ -228,7 +228,9 @@ def test_a_known_server_is_waited_for_and_the_wait_is_logged_once(
     assert back.startswith("the server is back after ")
 
 
-def test_a_followed_job_waits_for_a_missing_name_but_status_and_stop_do_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_following_a_job_waits_for_an_unresolved_host_name_but_status_and_stop_do_not(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def unknown(*_: object, **__: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
@@ -257,7 +259,7 @@ def test_a_watch_ends_when_the_check_says_so(control: Control) -> None:
 @pytest.mark.parametrize(
     "afterwards", [fails(grpc.StatusCode.NOT_FOUND, "no job"), lambda *_: iter([reply("train", 1, job_id="j2")])]
 )
-def test_a_server_that_comes_back_without_the_job_has_failed_it(control: Control, afterwards: Any) -> None:
+def test_the_job_fails_if_the_server_restarts_without_it(control: Control, afterwards: Any) -> None:
     service, address = control
 
     def broken(_request: Any, context: grpc.ServicerContext) -> Iterator[pb.WatchResponse]:
@@ -277,7 +279,7 @@ def test_a_watch_without_a_job_is_not_ready(control: Control) -> None:
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
-def test_parameters_larger_than_any_message_limit_come_whole(control: Control, dtype: str) -> None:
+def test_parameters_larger_than_any_message_limit_arrive_complete(control: Control, dtype: str) -> None:
     service, address = control
     layout = Layout([("w", (1500, 1000)), ("b", ()), ("none", (0, 3))], dtype)
     flat = np.random.default_rng(0).standard_normal(layout.size).astype(dtype)
@@ -307,7 +309,7 @@ def test_parameters_larger_than_any_message_limit_come_whole(control: Control, d
         (lambda _: [], "end after 0 of unknown"),
     ],
 )
-def test_parameters_that_are_not_whole_are_refused(control: Control, change: Any, message: str) -> None:
+def test_incomplete_parameters_are_refused(control: Control, change: Any, message: str) -> None:
     service, address = control
     layout = Layout([("w", (10,))], "float64")
     service.script["Pull"] = [lambda *_: iter(change(list(chunks(np.arange(10.0), layout, 4))))]

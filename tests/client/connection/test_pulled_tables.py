@@ -1,4 +1,4 @@
-"""Tables of a pull are whole, or the pull is not."""
+"""A pull fails unless its tables are complete."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_chunks_become_keys_and_rows() -> None:
     assert (found["b.rows"].shape, found["b.rows"].dtype) == ((0, 2), DTYPE)
 
 
-def test_what_is_missing_or_wrong_is_named() -> None:
+def test_missing_or_invalid_chunks_are_named() -> None:
     tables = pulled()
     tables.take(*chunk([1], 2))
     with pytest.raises(ProtocolError, match="table 'a' ends after 1 of 2 rows"):

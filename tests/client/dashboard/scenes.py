@@ -1,4 +1,4 @@
-"""Answers of a server, written by hand."""
+"""Hand-written status replies of a server."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def status(*workers: Any, mode: str = "sync", **fields: Any) -> Status:
 
 
 def seen(*answers: Status, timeline: Any = None, jobs: Sequence[Any] = (), view: View | None = None) -> View:
-    """Return the view after these answers, which come a second apart."""
+    """Return the view after these replies, which arrive one second apart."""
     view = view or View("server:50051")
     for answer in answers:
         view = with_answer(view, answer, timeline or pb.TimelineResponse(), [*map(JobSummary, jobs)], view.now + 1)

@@ -1,4 +1,4 @@
-"""The page names the cause of a fault, and blames nobody for a job that runs well."""
+"""The dashboard names the cause of a fault, and reports none for a healthy job."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.client.dashboard.scenes import seen, status, worker
 NORMAL = "Training runs normally"
 FULL = "snapshot in state: No space left on device"
 
-#: They wait for somebody.
+#: Workers that wait for another worker.
 HELD_UP = [worker(name, 1, 0.1, 8.9) for name in "abc"]
 BUSY = [worker(name) for name in "abc"]
 LEFT_OUT: dict[str, Any] = {"state": pb.WORKER_STATE_SLOW, "shards": [], "pushes": 0, "rejected": 1}
@@ -84,7 +84,7 @@ def test_the_headline_names_the_cause(scene: str) -> None:
     assert [each.headline for each in diagnose(seen(answer)) if "Idle" not in each.headline] == [headline]
 
 
-def test_a_slow_worker_comes_with_its_numbers_and_a_remedy() -> None:
+def test_a_slow_worker_is_shown_with_its_numbers_and_a_remedy() -> None:
     found = diagnose(seen(SCENES["a slow worker"][0]))[0]
     assert found.evidence == (
         "d needs 99 ms to compute a gradient, the others 10 ms. The others wait for 89% of their time."
@@ -104,7 +104,7 @@ def test_several_faults_are_all_named_and_the_worst_comes_first() -> None:
     ]
 
 
-def test_a_server_that_is_away_hides_what_may_no_longer_be_true() -> None:
+def test_an_unreachable_server_hides_outdated_findings() -> None:
     (found,) = diagnose(with_error(seen(status(disk_error=FULL)), "nothing listens", 13.0))
     assert found.headline == "The server at server:50051 does not answer"
     assert found.evidence == "Nothing listens. This page shows its state of 12 s ago."
@@ -120,7 +120,7 @@ def test_a_server_that_is_away_hides_what_may_no_longer_be_true() -> None:
         [-5.0] * 20 + [20.0] * 20 + [math.inf],
     ],
 )
-def test_a_loss_that_rises_diverges(losses: list[float]) -> None:
+def test_a_rising_loss_is_reported_as_divergence(losses: list[float]) -> None:
     assert loss_rise(losses)
 
 
@@ -137,10 +137,10 @@ def test_a_loss_that_rises_diverges(losses: list[float]) -> None:
         [-float(step) for step in range(50)],
     ],
 )
-def test_a_spike_or_a_tiny_rise_is_no_divergence(losses: list[float]) -> None:
+def test_a_spike_or_a_tiny_rise_is_not_divergence(losses: list[float]) -> None:
     assert loss_rise(losses) is None
 
 
-def test_the_noise_of_a_warm_start_is_no_divergence() -> None:
+def test_the_noise_of_a_warm_start_is_not_divergence() -> None:
     noise = np.random.default_rng(0).lognormal(0, 0.25, (10, 300)).tolist()
     assert not any(loss_rise(losses[:count]) for losses in noise for count in range(300))

@@ -1,4 +1,4 @@
-"""Which requests the page answers."""
+"""Which request origins the dashboard accepts."""
 
 from __future__ import annotations
 
@@ -23,5 +23,5 @@ from paramserver.client.dashboard.origins import refusal
         ("", None, False),
     ],
 )
-def test_only_the_page_itself_may_ask(host: str, origin: str | None, is_allowed: bool) -> None:
+def test_only_same_origin_requests_are_answered(host: str, origin: str | None, is_allowed: bool) -> None:
     assert (not refusal(host, origin, {"localhost"})) == is_allowed

@@ -1,4 +1,4 @@
-"""The HTML of the page, and the numbers that it draws."""
+"""The HTML of the dashboard, and the numbers that it draws."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.client.dashboard.scenes import seen, status, worker
 HOSTILE = "\"'><script>alert(1)</script>"
 
 
-def test_no_text_of_the_server_becomes_html() -> None:
+def test_text_from_the_server_is_escaped() -> None:
     texts = dict.fromkeys(("name", "submitted_by", "reason", "key"), HOSTILE)
     scores = pb.Validation(metrics=[pb.Metric(name=HOSTILE)])
     answer = status(
@@ -44,7 +44,7 @@ def test_the_bottleneck_is_named_only_while_the_job_runs() -> None:
     assert "bottleneck" not in workers(seen(status(worker("a"), state=pb.JOB_STATE_DONE)), ())
 
 
-def test_the_shards_of_one_step_make_one_turn_and_the_present_step_is_drawn() -> None:
+def test_the_shards_of_one_step_are_merged_and_the_current_step_is_drawn() -> None:
     spans = [pb.Span(start=0, end=1), pb.Span(shard=1, start=1, end=2), pb.Span(step=1, start=2, end=3, lost=True)]
     timeline = pb.TimelineResponse(workers=["a", "b"], spans=spans, unfinished=[pb.Span(worker=1, start=1, end=4)])
     assert turns(timeline) == ({"a": [Turn(0, 0.5, False), Turn(0.5, 0.75, True)], "b": [Turn(0.25, 1, False)]}, 4)

@@ -1,4 +1,4 @@
-"""What the page learns from successive answers of the server."""
+"""What the dashboard derives from successive status replies."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ def test_a_worker_that_has_been_fast_for_hours_is_soon_seen_as_slow() -> None:
     assert seen(status(worker("a")), *answers).paces[0].computing_s == pytest.approx(1.0)
 
 
-def test_a_worker_without_work_keeps_its_last_pace() -> None:
+def test_an_idle_worker_keeps_its_last_pace() -> None:
     view = seen(status(worker("a")), *[status(worker("a", 11, pushes=101))] * 3 * WINDOW)
     assert view.paces[0].computing_s == pytest.approx(2.0)
 
 
-def test_a_worker_that_joins_again_counts_from_zero() -> None:
+def test_a_worker_that_rejoins_counts_from_zero() -> None:
     assert seen(status(worker("a")), status(worker("a", 1, pushes=2))).paces[0].computing_s == pytest.approx(0.5)
 
 

@@ -26,7 +26,7 @@ def start(folder: Path, code: str, *arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen([*command, "train.py", *arguments], cwd=folder, env=elsewhere(), text=True, **pipes)
 
 
-def test_an_error_of_a_process_that_is_not_shown_ends_all_and_is_shown_once(tmp_path: Path) -> None:
+def test_an_error_in_a_hidden_process_ends_all_processes_and_is_shown_once(tmp_path: Path) -> None:
     code = "if rank == '1':\n    raise KeyError(sys.argv[1:])\ntime.sleep(600)"
     launch = start(tmp_path, code, "--insecure", "--help")
     _, errors = launch.communicate(timeout=100)
@@ -60,7 +60,7 @@ def test_ctrl_c_ends_everything(tmp_path: Path) -> None:
     assert not [file for file in tmp_path.glob("pid-*") if Path("/proc", file.name[4:]).exists()]
 
 
-def test_a_process_that_is_always_killed_is_given_up(tmp_path: Path) -> None:
+def test_a_process_that_is_killed_every_time_is_not_restarted_forever(tmp_path: Path) -> None:
     command = ["sh", "-c", "echo $LOCAL_RANK $OMP_NUM_THREADS; kill -9 $$"]
     with (
         Launcher(command, 1, tmp_path, server="127.0.0.1:1", first_number=5, restarts=2) as launcher,
@@ -71,7 +71,7 @@ def test_a_process_that_is_always_killed_is_given_up(tmp_path: Path) -> None:
     assert log.read_text(encoding="utf-8") == "5 1\nprocess 5 was killed by signal 9\n" * 3
 
 
-def test_the_server_stays_for_whoever_needs_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_server_runs_until_the_last_rank_finishes(monkeypatch: pytest.MonkeyPatch) -> None:
     with Launcher((), 0, name="rank 0") as launcher:
         assert keep_open(launcher.address, "rank 1", 600) is not None
         # Each pause of `wait` lets one rank finish. Rank 2 reports only at its end.

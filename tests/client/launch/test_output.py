@@ -1,4 +1,4 @@
-"""Of several processes, the user sees the lines of one."""
+"""The user sees the output of only one of several processes."""
 
 from __future__ import annotations
 

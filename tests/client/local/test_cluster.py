@@ -1,4 +1,4 @@
-"""Real processes that must not outlive those who started them."""
+"""Local processes must not outlive their parent."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def start_training(folder: Path) -> tuple[subprocess.Popen[str], list[int]]:
 
 
 def train_with(folder: Path, workers: int, act: Callable[[], None]) -> None:
-    """Run processes of this one's own, and act at every update once they train."""
+    """Train with child processes of this process, and act at every update once they train."""
     (folder / "job.toml").write_text(LONG)
     with LocalCluster(workers, folder, folder, restarts=0) as cluster, Client(cluster.address) as client:
         client.submit(Job.from_toml(folder / "job.toml"))
@@ -87,7 +87,7 @@ def train_with(folder: Path, workers: int, act: Callable[[], None]) -> None:
 
 
 def environment() -> dict[str, str]:
-    """Let processes import what this one imports, installed or not."""
+    """Let child processes import the same modules as this one, installed or not."""
     return {**os.environ, "PYTHONPATH": os.pathsep.join(path for path in sys.path if path)}
 
 
@@ -97,7 +97,7 @@ def _importable(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGKILL, -9)])
-def test_however_training_is_ended_no_process_is_left(tmp_path: Path, number: int, status: int) -> None:
+def test_no_process_is_left_however_training_ends(tmp_path: Path, number: int, status: int) -> None:
     parent, children = start_training(tmp_path)
     parent.send_signal(number)
     _, errors = parent.communicate(timeout=20)
@@ -113,7 +113,7 @@ def test_however_training_is_ended_no_process_is_left(tmp_path: Path, number: in
         assert json.loads((tmp_path / "run" / "result.json").read_text())["status"] == "interrupted"
 
 
-def test_children_do_not_hear_the_terminals_interrupt(tmp_path: Path) -> None:
+def test_child_processes_do_not_receive_the_terminals_ctrl_c(tmp_path: Path) -> None:
     sessions: dict[int, int] = {}
 
     def note_and_stop() -> None:
@@ -126,7 +126,7 @@ def test_children_do_not_hear_the_terminals_interrupt(tmp_path: Path) -> None:
     assert list(sessions) == list(sessions.values())
 
 
-def test_an_exception_inside_leaves_no_process_not_even_a_stopped_one(
+def test_an_exception_leaves_no_process_behind_not_even_a_stopped_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("paramserver.client.local.cluster.GRACE_S", 0.2)
@@ -160,7 +160,7 @@ def test_a_run_without_its_server_or_without_any_worker_fails_with_the_log(
     assert "INFO" in str(caught.value)
 
 
-def test_a_server_that_does_not_start_fails_with_its_last_words(
+def test_a_server_that_fails_to_start_is_reported_with_its_last_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
@@ -170,7 +170,7 @@ def test_a_server_that_does_not_start_fails_with_its_last_words(
         LocalCluster(1, tmp_path, tmp_path).__enter__()
 
 
-def test_a_worker_that_has_died_for_good_is_not_waited_for(tmp_path: Path) -> None:
+def test_a_permanently_dead_worker_is_not_waited_for(tmp_path: Path) -> None:
     cluster = LocalCluster(2, tmp_path, tmp_path, restarts=0)
     alive, dead = (SimpleNamespace(name=str(alive), alive=alive) for alive in (True, False))
     cluster._workers = cast(Any, [alive, dead])
@@ -181,12 +181,12 @@ def test_a_worker_that_has_died_for_good_is_not_waited_for(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("workers", [0, -1])
-def test_no_workers_are_a_wrong_request(workers: int) -> None:
+def test_a_cluster_without_workers_is_refused(workers: int) -> None:
     with pytest.raises(RequestError, match=f"workers is {workers}"):
         check_counts(workers)
 
 
-def test_it_needs_no_arguments() -> None:
+def test_a_local_cluster_needs_no_arguments() -> None:
     job = make_job(train={"steps": 3})
     with LocalCluster() as cluster, Client(cluster.address) as client:
         client.submit(job)
@@ -205,7 +205,7 @@ def test_local_processes_accept_only_their_own_key(
             client.submit(make_job(train={"steps": 3}, server={"partitions": servers}))
             assert [*client.watch()][-1].status.state == "done"
             client.pull()
-        # A colleague has at most the user's key.
+        # Another client has at most the user's key.
         use_key_for(cluster.address, "")
         with Client(cluster.address) as stranger, pytest.raises(RequestError, match=r"a different key|with its key"):
             stranger.status()

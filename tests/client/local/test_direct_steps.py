@@ -1,4 +1,4 @@
-"""Steps inside the calling process, without messages: the same bits and the same errors as with messages."""
+"""Direct steps in the calling process give the same results and errors as steps that use messages."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ from tests.jobs import make_job
     ],
     ids=str,
 )
-def test_the_bits_are_those_of_messages(sections: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_direct_steps_match_steps_with_messages_bit_for_bit(
+    sections: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
     steps: list[int] = []
     work = DirectSteps.work
     monkeypatch.setattr(DirectSteps, "work", lambda *arguments: (steps.append(1), work(*arguments)))
@@ -81,7 +83,7 @@ def test_an_interruption_in_the_model_leaves_no_task_behind(capfd: pytest.Captur
                 raise KeyboardInterrupt
             return super().loss_and_grad(params, batch)
 
-    # In the first step, which is a message, and in a later one.
+    # Interrupt the first step, which uses a message, and a later one.
     for value in (-1.0, 0.2):
         with pytest.raises(KeyboardInterrupt):
             ps.train(Interrupted(value), (np.ones((20, 1)), np.ones(20)), workers=0, epochs=10)

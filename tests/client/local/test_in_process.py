@@ -34,7 +34,7 @@ def test_the_model_runs_in_the_calling_thread(tmp_path: Path, capsys: pytest.Cap
     assert printed == [f"computed in {threading.get_ident()}"] * 3 * job.data.shards
 
 
-def test_it_gives_the_bits_of_worker_processes_also_in_a_notebook(tmp_path: Path) -> None:
+def test_in_process_training_matches_worker_processes_bit_for_bit_even_in_a_notebook(tmp_path: Path) -> None:
     job = make_job(train={"steps": 5}, data={"shards": 2, "standardize": True})
     expected = ps.train(job, workers=2, run=tmp_path / "processes")
 
@@ -54,7 +54,7 @@ def test_a_model_that_fails_ends_the_job(tmp_path: Path) -> None:
     assert not (tmp_path / "run").exists()
 
 
-def test_a_time_limit_and_an_interruption_end_it(tmp_path: Path) -> None:
+def test_a_time_limit_and_an_interruption_end_training(tmp_path: Path) -> None:
     job = make_job(train={"steps": 10**8}, stop={"max_seconds": 0.3})
     assert "time limit" in ps.train(job, workers=0, run=tmp_path / "limit").reason
 

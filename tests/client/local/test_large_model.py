@@ -1,4 +1,4 @@
-"""A large model shares memory with the controller in its process, and its gradients are added where they are."""
+"""A large model shares memory with the controller in its process, and its gradients are added in place."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from paramserver.worker.exchange import buffers
 from paramserver.worker.exchange.exchange import LARGE_BYTES
 
 X = np.random.default_rng(0).normal(size=(70, 1))
-#: Of θ, whose largest tensor ends in the middle of a block.
+#: The shapes of θ. The largest tensor ends in the middle of a block.
 SHAPES = {"scalar": (), "matrix": (LARGE_BYTES // 4 // 3 + 1, 3), "empty": (0,)}
 
 
@@ -52,7 +52,7 @@ def _without_numba(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(("shards", "order", "needed"), [(4, "C", 2), (7, "F", 2)])
-def test_gradients_in_the_memory_of_the_model_need_one_buffer_less_for_the_same_bits(
+def test_gradients_in_model_memory_save_one_buffer_and_give_the_same_result(
     shards: int, order: str, needed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made, new = list[int](), buffers.Buffer
@@ -64,7 +64,7 @@ def test_gradients_in_the_memory_of_the_model_need_one_buffer_less_for_the_same_
     assert len(made) == needed
 
 
-def test_one_gradient_is_all_that_a_step_allocates_outside_shared_memory() -> None:
+def test_a_step_allocates_only_one_gradient_outside_shared_memory() -> None:
     class Traced(OwnMemory):
         def init(self, rng: Any, batch: ps.Batch) -> dict[str, Any]:
             tracemalloc.start()
@@ -85,7 +85,7 @@ def test_one_gradient_is_all_that_a_step_allocates_outside_shared_memory() -> No
     assert max(held) < scratch + LARGE_BYTES / 2
 
 
-def test_the_memory_is_free_after_the_training_without_the_garbage_collector() -> None:
+def test_memory_is_freed_after_training_without_the_garbage_collector() -> None:
     def mapped() -> int:
         return Path("/proc/self/maps").read_text().count("memfd:paramserver")
 

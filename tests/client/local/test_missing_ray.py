@@ -1,4 +1,4 @@
-"""`RayCluster` without Ray; tests/frameworks has those with it."""
+"""`RayCluster` when Ray is not installed. The tests that use Ray are in tests/frameworks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The seconds of a step with any number of workers follow from few measurements."""
+"""A few measurements are enough to forecast the step time for any number of workers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from paramserver.client.local.speed import SPEED_UP, Network, Speed, Traffic, be
         (4, 2, 2, 1 / 2),
         # One worker has two shards.
         (4, 3, 4, 2 / 4),
-        # Three workers share two cores for the time of 1.5 gradients, then the one with two shards is alone.
+        # Three workers share two cores for the time of 1.5 gradients. Then the worker with two shards runs alone.
         (4, 3, 2, 2.5 / 4),
         (4, 4, 2, 1 / 2),
         (8, 3, 8, 3 / 8),
@@ -44,11 +44,11 @@ def test_a_larger_batch_takes_more_computation_and_the_same_exchange() -> None:
     speed = Speed(alone_s=1.0, shards=4, cores=2).with_measured({1: 1.5, 2: 0.1})
     larger = speed.with_gradients(2.0)
     assert larger.step_s(1) == pytest.approx(2.5)
-    # Two workers were faster than two cores should be, so that nothing is left for the exchange.
+    # Two workers were faster than two cores should allow, so no time is left for the exchange.
     assert larger.step_s(2) == pytest.approx(0.2)
 
 
-def test_a_number_between_two_measured_ones_lies_on_the_line_and_beyond_them_it_never_falls() -> None:
+def test_forecasts_interpolate_linearly_and_never_fall_beyond_the_measured_range() -> None:
     assert between({1: 1.0, 2: 2.0, 6: 4.0}, 4) == 3.0
     assert between({1: 1.0, 2: 2.0}, 5) == 5.0
     assert between({1: 2.0, 2: 1.0}, 5) == 1.0
@@ -69,7 +69,7 @@ def test_bytes_depend_on_machines_and_not_on_shards(machines: int, shards_each: 
     assert MODEL.sequential_bytes(machines * shards_each, machines) == 2 * (machines - 1)
 
 
-def test_shards_that_are_no_subtree_need_several_sums() -> None:
+def test_shards_that_do_not_form_a_subtree_need_several_sums() -> None:
     # Three machines send 0-1 and 2; 3 and 4-5; 6-7. Any of them may be the one with the server.
     assert MODEL.sequential_bytes(8, 3) == pytest.approx(2 + 5 * 2 / 3)
 
@@ -88,7 +88,7 @@ def test_a_small_model_gains_nothing_from_more_servers() -> None:
     assert small.sequential_bytes(4, 4, servers=4) == small.sequential_bytes(4, 4)
 
 
-def test_a_step_on_a_network_is_computing_latency_and_bytes() -> None:
+def test_a_step_on_a_network_costs_computation_latency_and_transfer() -> None:
     speed = Speed(0.8, 8, 2, {1: 0.0}, traffic=MODEL, network=Network(bandwidth=10, latency_s=0.01))
     assert speed.step_s(1) == pytest.approx(0.8)
     assert speed.step_s(4) == pytest.approx(0.2 + 2 * 0.01 + 6 / 10)

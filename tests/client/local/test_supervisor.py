@@ -17,7 +17,7 @@ DEADLINE_S = 30.0
 
 @pytest.fixture
 def sleeper(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LocalProcess:
-    """A process that says hello and waits to be killed."""
+    """Return a process that prints a line and waits to be killed."""
     (tmp_path / "sleeper.py").write_text("import time\nprint('hello', flush=True)\ntime.sleep(1000)\n")
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path), *(path for path in sys.path if path)]))
     return LocalProcess("sleeper", tmp_path, "sleeper")
@@ -28,8 +28,8 @@ def kill(member: LocalProcess) -> None:
     member.process.wait(DEADLINE_S)
 
 
-def revived(supervisor: Supervisor, member: LocalProcess) -> bool:
-    """Ask until the process runs again; False if it is given up."""
+def wait_for_restart(supervisor: Supervisor, member: LocalProcess) -> bool:
+    """Poll until the process runs again. Return False if the supervisor gives up."""
     end = time.monotonic() + DEADLINE_S
     while supervisor.keep_running(member):
         if member.alive:
@@ -38,25 +38,25 @@ def revived(supervisor: Supervisor, member: LocalProcess) -> bool:
     return False
 
 
-def test_what_dies_is_started_again_a_bounded_number_of_times(
+def test_a_dead_process_is_restarted_a_bounded_number_of_times(
     tmp_path: Path, sleeper: LocalProcess, caplog: pytest.LogCaptureFixture
 ) -> None:
     supervisor = Supervisor(tmp_path / "supervisor.log", restarts=2)
     pids = {sleeper.process.pid}
     for number in (1, 2):
         kill(sleeper)
-        assert revived(supervisor, sleeper)
+        assert wait_for_restart(supervisor, sleeper)
         pids.add(sleeper.process.pid)
         assert f"sleeper was killed by signal {signal.SIGKILL:d}; it will be restarted ({number} of 2)" in (caplog.text)
     assert len(pids) == 3
     kill(sleeper)
-    assert not revived(supervisor, sleeper)
+    assert not wait_for_restart(supervisor, sleeper)
     assert not sleeper.alive
     log = (tmp_path / "supervisor.log").read_text()
     assert log.count("it will be restarted") == 2
 
 
-def test_what_lives_is_left_alone(tmp_path: Path, sleeper: LocalProcess) -> None:
+def test_a_live_process_is_not_restarted(tmp_path: Path, sleeper: LocalProcess) -> None:
     supervisor = Supervisor(tmp_path / "supervisor.log")
     pid = sleeper.process.pid
     assert supervisor.keep_running(sleeper)

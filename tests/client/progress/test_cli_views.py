@@ -1,4 +1,4 @@
-"""What people and programs see of a status."""
+"""How a status is shown to people and to programs."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_the_summary_has_every_documented_key_and_is_json(status: pb.StatusRespo
     assert found["waiting_for"][0]["worker"] == "w1"
 
 
-def test_several_servers_are_told_one_by_one(status: pb.StatusResponse) -> None:
+def test_several_servers_are_listed_separately(status: pb.StatusResponse) -> None:
     assert summary(Status(status))["partitions"] == []
     status.partitions.add(state="ready", ready=True, version=7, elements=65_536)
     status.partitions.add(partition=1, address="b:1", state="no server answers at b:1", start=65_536, elements=1000)
@@ -91,7 +91,7 @@ def test_the_view_shows_job_workers_and_whom_the_barrier_waits_for(status: pb.St
     assert early.split() == ["w0", "1,", "3", "8", "0", "16", "waits", "for", "w1", "2.4", "s"]
 
 
-def test_the_view_says_what_was_refused_of_whom(status: pb.StatusResponse) -> None:
+def test_the_view_lists_refusals_by_worker(status: pb.StatusResponse) -> None:
     status.workers[0].waits = "shard 1 at step 8 waits: round 7 misses shards 0, 2"
     status.workers[1].reasons["not_finite"] = 2
     status.left.append(
@@ -109,7 +109,7 @@ def test_the_view_says_what_was_refused_of_whom(status: pb.StatusResponse) -> No
     assert found["left"] == [{**left, "rejected": 3, "reasons": {"norm": 3}}]
 
 
-def test_every_worker_says_what_it_does(status: pb.StatusResponse) -> None:
+def test_the_view_shows_the_activity_of_every_worker(status: pb.StatusResponse) -> None:
     waits, computes = summary(Status(status))["workers"]
     assert (waits["activity"], waits["activity_s"], waits["waits_for"]) == ("waits", 2.4, ["w1"])
     assert (computes["activity"], computes["activity_s"], computes["work"]) == ("computes", 2.5, "step 7")
@@ -127,7 +127,7 @@ def test_every_worker_says_what_it_does(status: pb.StatusResponse) -> None:
     assert "waits for a worker to join" in text_of(render(Status(status)))
 
 
-def test_a_worker_that_died_is_said_to_have_died(status: pb.StatusResponse) -> None:
+def test_a_dead_worker_is_shown_as_dead(status: pb.StatusResponse) -> None:
     status.left.append(pb.WorkerStatus(name="w2", state=pb.WORKER_STATE_DIED, work="step 6", pushes=6, activity_s=65))
     status.left.append(pb.WorkerStatus(name="w3", state=pb.WORKER_STATE_LEFT))
     shown = text_of(render(Status(status)))
@@ -138,7 +138,7 @@ def test_a_worker_that_died_is_said_to_have_died(status: pb.StatusResponse) -> N
     ]
 
 
-def test_the_view_takes_brackets_in_names_as_they_are(status: pb.StatusResponse) -> None:
+def test_the_view_shows_brackets_in_names_literally(status: pb.StatusResponse) -> None:
     status.workers[0].name = "[red]w[/red]"
     status.waiting_for[0].reason, status.waiting_for[0].worker = "[bold]", ""
     assert "[red]w[/red]" in text_of(render(Status(status)))
@@ -180,7 +180,7 @@ def test_a_pipe_gets_each_worker_on_one_line(
     assert "25/0/75/0 %  slow: steps are faster without it" in capsys.readouterr().out
 
 
-def test_the_view_of_nothing_is_no_error() -> None:
+def test_an_empty_status_can_be_shown() -> None:
     assert "starting" in text_of(LiveView())
     assert "no worker is connected" in text_of(render(Status(pb.StatusResponse(state=pb.JOB_STATE_IDLE))))
 
@@ -188,11 +188,11 @@ def test_the_view_of_nothing_is_no_error() -> None:
 @pytest.mark.parametrize(
     ("numbers", "short"), [([], ""), ([4], "4"), ([0, 1, 2, 3], "0-3"), ([0, 2, 3, 7], "0, 2-3, 7")]
 )
-def test_ranges(numbers: list[int], short: str) -> None:
+def test_consecutive_numbers_are_shown_as_ranges(numbers: list[int], short: str) -> None:
     assert ranges(numbers) == short
 
 
-def test_the_pace_is_that_of_the_last_seconds() -> None:
+def test_the_pace_is_measured_over_the_last_seconds() -> None:
     rate = StepRate()
     assert rate.steps_per_s == 0
     for second in range(100):
@@ -236,17 +236,17 @@ def progress(step: int, state: str = "train") -> pb.StatusResponse:
     return pb.StatusResponse(state=to_enum(pb.JobState, state), clock=[step], total_steps=1000, seconds=step / 1000)
 
 
-def test_a_fast_run_writes_its_states_and_not_every_tenth() -> None:
+def test_a_fast_run_prints_its_state_changes_and_not_every_tenth() -> None:
     lines = lines_of([(step / 1000, progress(step)) for step in range(1000)] + [(1.0, progress(1000, "done"))])
     assert [line.split()[:3] for line in lines] == [["train", "step", "0/1000"], ["done", "step", "1000/1000"]]
 
 
-def test_a_run_of_minutes_writes_a_line_a_tenth() -> None:
+def test_a_run_of_minutes_prints_a_line_for_every_tenth() -> None:
     lines = lines_of([(step / 20, progress(step)) for step in range(1000)])
     assert [line.split()[2] for line in lines] == [f"{step}/1000" for step in range(0, 1000, 100)]
 
 
-def test_a_run_that_stands_still_says_so_and_whom_it_waits_for() -> None:
+def test_a_stalled_run_says_so_and_names_the_worker_it_waits_for() -> None:
     stuck = progress(5)
     stuck.waiting_for.add(since_s=9.0, reason="shard 0 is awaited")
     lines = lines_of([(second, stuck) for second in range(25)])

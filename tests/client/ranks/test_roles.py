@@ -53,7 +53,9 @@ def test_followers_go_to_other_machines_first(machines: str, count: int | None, 
     assert [member.rank for member in plan_followers(on(machines), "a", count)] == ranks
 
 
-def test_the_worker_of_a_silent_rank_moves_and_its_server_is_missed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_worker_of_a_silent_rank_is_moved_and_its_server_is_reported_missing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     now = [0.0]
     monkeypatch.setattr("paramserver.client.ranks.roster.time", SimpleNamespace(monotonic=lambda: now[0]))
     roster, (first, second, third) = Roster(), on("abb")

@@ -14,7 +14,7 @@ def test_the_closed_form_is_the_line_that_polyfit_finds() -> None:
     assert closed_form(x, y) == pytest.approx({"w": slope, "b": intercept}, rel=1e-12)
 
 
-def test_the_time_of_a_round_is_the_median_and_not_upset_by_a_pause() -> None:
+def test_the_round_time_is_a_median_that_ignores_a_pause() -> None:
     seconds = [0.0, 0.001, 0.002, 5.0, 5.001, 5.002]
     history = [Point(step, step, second, 1.0, 1) for step, second in enumerate(seconds, 1)]
     assert round_ms(history) == pytest.approx(1.0)

@@ -8,7 +8,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 
 
 def frame(*timeline: Span) -> Frame:
-    """A training after ten seconds: `slow` computes since second 6, `fast` waits, and `dead` died at second 3."""
+    """Return a run after 10 s: `slow` has been computing since second 6, `fast` waits, and `dead` died at second 3."""
     status = pb.StatusResponse(
         state=pb.JOB_STATE_TRAIN,
         seconds=10.0,
@@ -32,7 +32,7 @@ def frame(*timeline: Span) -> Frame:
     return Frame.of(Update(Status(status), []), timeline, {}, 20.0)
 
 
-def test_the_present_step_counts_as_computed() -> None:
+def test_the_current_step_counts_as_computing_time() -> None:
     found = frame(Span("slow", 0, 0, 0.0, 6.0), Span("fast", 1, 0, 0.0, 1.0), Span("fast", 1, 1, 6.0, 7.0))
     assert found.computed == {"fast": [(0.0, 1.0), (6.0, 7.0)], "slow": [(0.0, 6.0), (6.0, 10.0)]}
     assert found.died == {"dead": 3.0}
@@ -46,6 +46,6 @@ def test_a_step_that_ends_between_status_and_timeline_counts_once() -> None:
     assert found.computed["slow"] == [(0.0, 6.0), (6.0, 10.01)]
 
 
-def test_the_overlap_is_the_common_time() -> None:
+def test_the_overlap_is_the_time_that_spans_share_with_an_interval() -> None:
     assert overlap([(0, 2), (3, 5), (8, 9)], 1, 4) == 2
     assert overlap([(0, 2)], 2, 4) == 0

@@ -1,4 +1,4 @@
-"""The chosen set-up is the simplest of the fast ones, and the others have the reason why they lose."""
+"""The planner chooses the simplest of the fast set-ups, and gives a reason for rejecting each of the others."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def compared(alone_s: float, steps: float, cores: int = 4) -> list[SetUp]:
         (0.1, 10, 0),
     ],
 )
-def test_workers_pay_if_steps_are_long_and_many(alone_s: float, steps: int, workers: int) -> None:
+def test_workers_pay_off_if_steps_are_long_and_many(alone_s: float, steps: int, workers: int) -> None:
     assert choose(compared(alone_s, steps)).workers == workers
 
 
@@ -59,7 +59,7 @@ def test_workers_that_hardly_save_time_are_not_used_with_other_settings_either()
     assert choose([*found, *larger]) is larger[0]
 
 
-def test_the_reason_is_what_costs_most_time() -> None:
+def test_the_reason_names_the_largest_cost() -> None:
     alone, _, two, _ = compared(0.001, 10_000)
     assert why_not(two, alone) == "messages take 84 % of a step"
     alone, one, *_ = compared(0.1, 10)
@@ -70,13 +70,13 @@ def test_the_reason_is_what_costs_most_time() -> None:
     assert why_not(never, alone) == "diverges"
 
 
-def test_the_table_has_the_chosen_set_up_first_and_always_the_one_without_workers() -> None:
+def test_the_table_lists_the_chosen_set_up_first_and_always_includes_the_one_without_workers() -> None:
     found = compared(0.1, 10_000)
     assert [each.workers for each in shown(found, choose(found))] == [4, 2, 0]
     assert [each.workers for each in shown(found, choose(found), count=1)] == [4, 0]
 
 
-def test_a_loss_is_reached_when_the_mean_is_as_low() -> None:
+def test_a_target_loss_is_reached_when_the_mean_loss_is_as_low() -> None:
     losses = [5.0, 1.0, 5.0, 3.0, 2.0, 1.0]
     assert Target(1.0).reached(losses) == 2
     assert Target(2.5, steps=2).reached(losses) == 5

@@ -1,4 +1,4 @@
-"""`paramserver plan --server` trains for a moment on a running server, and never disturbs the job of somebody else."""
+"""`paramserver plan --server` runs short trials on a running server, and never disturbs another user's job."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_the_workers_of_a_server_are_measured_but_no_running_job_is_disturbed() 
         theirs = client.submit(job, name="theirs")
         with pytest.raises(ps.Busy, match=r"runs job theirs of .*: repeat this when the job has ended"):
             ps.plan(job, server=cluster.address)
-        # The job of somebody else may begin between two trials.
+        # Another user's job may start between two trials.
         with pytest.raises(ps.Busy, match=r"job theirs of .* is running"):
             trials.on_server(job, 2, 0.1, cluster.address)
         status = client.status()

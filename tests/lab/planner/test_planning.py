@@ -1,4 +1,4 @@
-"""`paramserver plan` trains for a moment, and names a set-up. No test says how fast this machine is."""
+"""`paramserver plan` runs short trials and recommends a set-up. No test depends on the speed of the machine."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_the_command_says_how_to_train_and_checks_it(job_file: Path, capsys: pyt
     assert min(found["measured_step_s"].values()) > 0
 
 
-def test_a_trial_that_is_shorter_than_a_step_still_measures_some(job_file: Path) -> None:
+def test_a_trial_shorter_than_a_step_still_measures_steps(job_file: Path) -> None:
     job = changed(ps.Job.from_toml(job_file), {"train.steps": 10**6})
     assert len(trials.with_workers(job, 1, seconds=1e-6).points) >= trials.FEW_STEPS
 
@@ -98,7 +98,7 @@ def test_workers_on_other_machines_use_no_shared_memory_and_need_shards(
     [
         ({}, "4 workers × 2 processes, 4 servers", 1.5, "srun -N4 paramserver run JOB.toml runs/first --server-per"),
         ({"wire.push": "bf16", "wire.pull": "bf16"}, "4 workers × 2 processes, 4 servers", 0.75, "--server-per"),
-        # Every gradient travels by itself, to a single server. With four machines, that would be 3 + 6 models.
+        # Every gradient is sent separately to a single server. With four machines, that would be 3 + 6 models.
         ({"train.refuse_norm": 1e6}, "2 workers × 2 processes", 1 + 2, "work --server FIRST:50051 --processes 2"),
     ],
 )

@@ -28,7 +28,7 @@ def test_a_larger_batch_has_a_larger_learning_rate(optimizer: str, rate: float) 
     assert changes == {"data.batch_size": 128, "optimizer.learning_rate": rate}
 
 
-def test_all_rows_and_several_batches_between_exchanges_stay_as_they_are() -> None:
+def test_full_batches_and_local_steps_are_left_unchanged() -> None:
     assert with_batch(job(data={"batch_size": 0}), 2) == {}
     assert with_batch(job(train={"local_steps": 4}), 2) == {}
     assert with_batch(job(data={"batch_size": 4, "batch_of": "step"}), 0.5) == {}

@@ -57,7 +57,9 @@ def test_a_method_can_import_sibling_modules_later_but_the_program_cannot(tmp_pa
 
 
 @pytest.mark.parametrize("name", ["lazy.py:statement", "lazy:statement"])
-def test_the_next_job_gets_an_edited_sibling_module_and_an_unchanged_module_runs_once(tmp_path: Path, name: str) -> None:
+def test_the_next_job_gets_an_edited_sibling_module_and_an_unchanged_module_runs_once(
+    tmp_path: Path, name: str
+) -> None:
     for value in (1, 2):
         write_project(tmp_path, value)
         function = load(name, tmp_path)

@@ -83,7 +83,9 @@ def test_mlflow_gets_the_keys_of_the_job_too(tmp_path: Path, monkeypatch: pytest
     assert calls[-1] == ("FINISHED",)
 
 
-def test_mlflow_gets_no_file_names_because_it_could_refuse_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mlflow_gets_no_file_names_because_it_could_refuse_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(sys.modules, "mlflow", SimpleNamespace(MlflowClient=Recorder, entities=SimpleNamespace()))
     (tmp_path / "rows > 3.csv").write_text("x,y\n1,2\n3,4\n")
     logger = ps.MLflowLogger("lines", "first")

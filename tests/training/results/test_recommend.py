@@ -33,7 +33,9 @@ def rmse(values: Any, table: pd.DataFrame) -> float:
 def test_predicted_ratings_beat_averages_with_default_settings(ratings: pd.DataFrame) -> None:
     train, test = ratings[:13_000], ratings[13_000:]
     encoder = OneHotEncoder(handle_unknown="ignore").fit(train[ID_COLUMNS])
-    averages = Ridge().fit(encoder.transform(train[ID_COLUMNS]), train["stars"]).predict(encoder.transform(test[ID_COLUMNS]))
+    averages = (
+        Ridge().fit(encoder.transform(train[ID_COLUMNS]), train["stars"]).predict(encoder.transform(test[ID_COLUMNS]))
+    )
     result = ps.train("matrix_factorization", train, label="stars", workers=0)
     assert rmse(result.predict(test[ID_COLUMNS]), test) < 0.9 * rmse(averages, test)
 

@@ -120,7 +120,9 @@ def test_an_object_that_training_has_changed_continues_its_run(tmp_path: Path) -
         ({"model": "mlp"}, "the model differs"),
     ],
 )
-def test_a_different_job_is_refused_with_the_differing_keys_and_the_run_is_kept(tmp_path: Path, change: Any, named: str) -> None:
+def test_a_different_job_is_refused_with_the_differing_keys_and_the_run_is_kept(
+    tmp_path: Path, change: Any, named: str
+) -> None:
     given = {"model": Counting(), "data": (X, Y), "epochs": 3, "learning_rate": 0.01, "workers": 0, "run": tmp_path}
     ps.train(**given)
     before = files_of(tmp_path)
@@ -320,9 +322,7 @@ def test_a_digest_is_the_same_in_every_process_until_the_model_computes_somethin
         "return default.K",
     ],
 )
-def test_a_digest_covers_constants_in_user_modules(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str
-) -> None:
+def test_a_digest_covers_constants_in_user_modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str) -> None:
     (tmp_path / "settings_of_model.py").write_text("K, EPOCHS = 1, 5")
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delitem(sys.modules, "settings_of_model", raising=False)

@@ -85,9 +85,7 @@ def gradient_descent(steps: int, rate: float) -> tuple[float, float]:
     return w, b
 
 
-def test_train_matches_gradient_descent_in_one_process(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_train_matches_gradient_descent_in_one_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     updates: list[Update] = []
     joined: list[int] = []
     submit = Client.submit
