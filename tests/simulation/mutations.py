@@ -335,7 +335,7 @@ MUTATIONS = (
         ROUNDS,
     ),
     Mutation(
-        "count what a switch took back",
+        "count gradients that a switch discarded",
         "server.engine.engine:Engine._change_policy",
         "self.clocks[c.shard] -= 1",
         "pass",
@@ -349,14 +349,14 @@ MUTATIONS = (
         ROUNDS,
     ),
     Mutation(
-        "forget the history over a restart",
+        "lose the history in a restart",
         "server.controller.controller:Controller.__init__",
         "History.of(start.history, start.validations)",
         "History()",
         RESTARTS,
     ),
     Mutation(
-        "let the clocks run on over a restart",
+        "do not roll back the clocks in a restart",
         "server.engine.engine:Engine.state",
         "self.clocks[i] - (i in open_round)",
         "self.clocks[i]",
@@ -395,7 +395,7 @@ MUTATIONS = (
         seed=10,
     ),
     Mutation(
-        "tell of a checkpoint before it is on the disk",
+        "acknowledge a checkpoint before it is on the disk",
         "server.controller.checkpointer:Checkpointer.save",
         "return await asyncio.shield(self._take())",
         "self._take(); from paramserver.server.storage.state_directory import Saved; "
@@ -403,14 +403,14 @@ MUTATIONS = (
         POWER_CUTS_AFTER_ACK,
     ),
     Mutation(
-        "tell of the end before it is on the disk",
+        "report the end before it is on the disk",
         "server.rpc.control_service:ControlService.Watch",
         "self._jobs.until_idle()",
         "asyncio.sleep(0)",
         POWER_CUTS_AFTER_ACK,
     ),
     Mutation(
-        "tell of a switch before it is on the disk",
+        "acknowledge a switch before it is on the disk",
         "server.rpc.control_service:ControlService.SetPolicy",
         'await self._jobs.until_saved("the mode has changed")',
         "pass",
@@ -418,7 +418,7 @@ MUTATIONS = (
         seed=18,
     ),
     Mutation(
-        "accept a job without keeping it",
+        "accept a job without saving it",
         "server.controller.job_manager:JobManager._save_submission",
         "self._directory.begin(first)",
         "pass",
@@ -442,7 +442,7 @@ MUTATIONS = (
         "no sync of the log", "server.storage.wal_writer:WalWriter._sync", "disk.sync_data(self._file)", "pass", LOGGED
     ),
     Mutation(
-        "call safe what the coordinator alone has logged",
+        "treat a version as durable when only the coordinator has logged it",
         "server.storage.wal:WriteAheadLog.durable",
         "min(self._on_disk)",
         "self._on_disk[0]",
@@ -450,7 +450,7 @@ MUTATIONS = (
         seed=11,
     ),
     Mutation(
-        "keep the log of versions that all went back behind",
+        "keep log records after a rollback",
         "server.storage.wal_reader:records",
         "frame.version == version + 1 and frame.version <= limit",
         "frame.version == version + 1",
@@ -466,7 +466,7 @@ MUTATIONS = (
         seed=47,
     ),
     Mutation(
-        "go back to what one server's log leads to",
+        "roll back to the end of one server's log",
         "server.controller.job_manager:newest_common",
         "if all(any(",
         "if any(any(",
@@ -474,7 +474,7 @@ MUTATIONS = (
         seed=6,
     ),
     Mutation(
-        "go back by snapshots alone",
+        "roll back using only snapshots",
         "server.storage.state_directory:StateDirectory._add_reach",
         "reach(version, segments(self.path, self.tag), is_newest=not found)",
         "version",
@@ -510,14 +510,14 @@ MUTATIONS = (
         UNEVEN_SPEEDS,
     ),
     Mutation(
-        "leave the optimizer's state behind",
+        "do not restore the optimizer's state",
         "server.partition.store:Store.restore",
         "self.updater.state = type(state)(**{name: optimizer_state[name].copy() for name in state._fields})",
         "pass",
         RESTARTS,
     ),
     Mutation(
-        "send θ that the worker does not hold as held",
+        "omit θ although the worker does not hold it",
         "server.partition.delivery:send_parameters",
         "session.held == store.version",
         "session.held is not None",
@@ -532,7 +532,7 @@ MUTATIONS = (
         seed=9,
     ),
     Mutation(
-        "count what not all servers have",
+        "count a gradient that some servers lack",
         "server.controller.arrivals:Arrivals.arrived",
         "== self._followers:",
         ">= 0:",
@@ -548,21 +548,21 @@ MUTATIONS = (
         seed=47,
     ),
     Mutation(
-        "keep the first of two gradients to a step",
+        "keep the first of two gradients for a step",
         "server.follower.follower_engine:FollowerEngine.push",
         "self._held[c.node] = c",
         "self._held.setdefault(c.node, c)",
         SERVERS_WITH_WORKER_FAULTS,
     ),
     Mutation(
-        "give out any version of the rest of θ",
+        "serve any version of a follower's range",
         "server.follower.follower_engine:FollowerEngine._proceed",
         "if fetch.version <= self.version",
         "if True",
         SERVERS_WITH_UNEVEN_SPEEDS,
     ),
     Mutation(
-        "drop what is held when the policy changes",
+        "drop held gradients when the policy changes",
         "server.follower.command_runner:CommandRunner._carry_out_one",
         "keeps_gradients=True",
         "keeps_gradients=False",
@@ -570,14 +570,14 @@ MUTATIONS = (
         seed=33,
     ),
     Mutation(
-        "go back to a version that not all servers have",
+        "roll back to a version that some servers lack",
         "server.controller.job_manager:newest_common",
         "if all(any(",
         "if any(any(",
         SERVERS,
     ),
     Mutation(
-        "go back to one's own newest version",
+        "restore each server to its own newest version",
         "server.follower.command_runner:CommandRunner.go_back",
         "snapshot = None if directory is None else directory.newest(version)",
         "snapshot = directory.newest(1 << 62)\n    version = snapshot.version if snapshot else version",
@@ -591,7 +591,7 @@ MUTATIONS = (
         SERVERS,
     ),
     Mutation(
-        "leave what came after the version that all go back to",
+        "keep later snapshots after a rollback",
         "server.controller.job_manager:JobManager.roll_back",
         "directory.continue_from(beginning, version)",
         "pass",
@@ -607,14 +607,14 @@ MUTATIONS = (
         seed=9,
     ),
     Mutation(
-        "tell of a snapshot that one server has",
+        "acknowledge a snapshot that only one server has",
         "server.controller.checkpointer:Checkpointer._write",
         "(await answer).saved.error",
         '""',
         SERVER_POWER_CUTS_AFTER_ACK,
     ),
     Mutation(
-        "tell of the end while the last update is under way",
+        "report the end during the last update",
         "server.controller.job_manager:JobManager.until_idle",
         "await run.until_handled()",
         # The wait and this flag each hide the end from clients, so the fault must remove both.
@@ -623,7 +623,7 @@ MUTATIONS = (
         seed=15,
     ),
     Mutation(
-        "tell of what a lost server has not written",
+        "acknowledge a version that a lost server has not written",
         "server.controller.controller:Controller.check_remotes",
         "if self.lost is not None:",
         "return\n    if self.lost is not None:",
@@ -631,7 +631,7 @@ MUTATIONS = (
         seed=27,
     ),
     Mutation(
-        "forget the policy when the job begins anew",
+        "forget the policy when the job restarts from scratch",
         "server.controller.job_manager:JobManager.roll_back",
         "train=before.job.train",
         "train=None",
@@ -639,28 +639,28 @@ MUTATIONS = (
         seed=37,
     ),
     Mutation(
-        "keep what the rounds have closed without",
+        "keep gradients that closed rounds left out",
         "server.controller.controller:Controller.take_report",
         "held.step >= self.engine.clocks[held.shard] or self._arrivals.is_here(name)",
         "True",
         BACKUPS,
     ),
     Mutation(
-        "take an answer to what was asked before",
+        "accept the answer to an earlier request",
         "worker.exchange.server:Server.pull",
         'case "work" if self._is_outdated(message.work, version):',
         'case "work" if False:',
         UNRELIABLE_SERVERS,
     ),
     Mutation(
-        "forget the validations over a restart",
+        "lose the validations in a restart",
         "server.controller.controller:Controller.__init__",
         "start.validations",
         "()",
         VALIDATED,
     ),
     Mutation(
-        "forget the best θ over a restart",
+        "lose the best θ in a restart",
         "server.storage.snapshot:Parameters.to_store",
         "store.best = None if self.best is None else self.best.copy()",
         "pass",
@@ -746,7 +746,7 @@ MUTATIONS = (
         seed=7,
     ),
     Mutation(
-        "keep the sums that a switch took back",
+        "keep sums that a switch discarded",
         "server.engine.engine:Engine._change_policy",
         "self._pushes.clear()",
         "pass",

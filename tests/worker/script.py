@@ -81,7 +81,7 @@ def followed(job: Job, *messages: pb.TrainResponse, step_s: float = math.inf) ->
         await worker_session.follow(stream)
         for _ in range(10):
             await asyncio.sleep(0)
-        assert asyncio.all_tasks() == {asyncio.current_task()}, "something goes on after the end of the stream"
+        assert asyncio.all_tasks() == {asyncio.current_task()}, "a task is still running after the end of the stream"
 
     asyncio.run(follow())
     script: Script = stream

@@ -101,7 +101,7 @@ CLICKS = {
         make_job(),
         of_task("sparse_logistic_regression", make_job(data=CLICKS, optimizer={"l1": 0.03})),
     ],
-    ids=["a model of one's own", "hashed text"],
+    ids=["a custom model", "hashed text"],
 )
 def test_a_training_equals_one_process_with_a_dict_of_weights(job: Job) -> None:
     training = Training(job, access=Access.unrestricted()).finish(at_once, at_once)

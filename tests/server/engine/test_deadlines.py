@@ -132,7 +132,7 @@ def test_the_deadline_of_a_turn_grows_with_the_assignments_and_the_step_time_of_
     assert deadlines.compute_s(worker(0.001)) == STUCK_S
     deadlines.measure([worker(2.0)], START)
     assert deadlines.compute_s(worker(2.0, assigned=3)) == STUCK_FACTOR * 2.0 * 3
-    assert deadlines.compute_s(worker(7.0)) == STUCK_FACTOR * 7.0, "a worker that is slow for good is not stuck"
+    assert deadlines.compute_s(worker(7.0)) == STUCK_FACTOR * 7.0, "a worker that is always slow is not stuck"
 
 
 def test_a_worker_gets_a_shorter_heartbeat_interval_once_its_step_time_is_known() -> None:

@@ -75,13 +75,13 @@ def test_nothing_is_deleted_because_one_server_has_lost_its_state(
     middle, found = 3, {}
 
     async def scenario() -> None:
-        may_go_on = asyncio.Event()
+        may_continue = asyncio.Event()
 
         async def compute(
             computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, out: Any
         ) -> Gradient:
             if step >= middle:
-                await may_go_on.wait()
+                await may_continue.wait()
             return await at_once(computation, theta, shard, step, out)
 
         servers = ServersWithLostState(COUNT, tmp_path)
@@ -118,7 +118,7 @@ def test_nothing_is_deleted_because_one_server_has_lost_its_state(
             servers.find(0)
             await until(lambda: servers.coordinator.followers.is_open and servers.coordinator.run is not None)
 
-            may_go_on.set()
+            may_continue.set()
             await until(servers._ended)
             found.update(await servers.theta())
         finally:

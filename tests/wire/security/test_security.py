@@ -94,7 +94,7 @@ def test_a_key_that_can_be_guessed_is_refused(home: Path, monkeypatch: pytest.Mo
     security.write_key(home / "config/paramserver/key", text)
     with pytest.raises(RequestError, match=r"not random.* run `paramserver key --new`"):
         security.ensure_key()
-    assert security.change_key() is None, "nobody can go on using it"
+    assert security.change_key() is None, "nobody can keep using it"
     security.ensure_key()
 
 
