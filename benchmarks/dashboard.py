@@ -20,8 +20,8 @@ from benchmarks.rounds import constant_job
 from paramserver.client.connection.client import Client
 from paramserver.client.dashboard.process import dashboard_of
 from paramserver.client.local.cluster import START_S, LocalCluster
-from paramserver.client.local.process import dying_with_parent
 from paramserver.client.progress.status import step
+from paramserver.wire.system.processes import start_command
 
 VIEWERS = {
     "browser": "Chromium draws the page on this machine, so it competes with the job for the cores",
@@ -45,8 +45,8 @@ def open_page(server: str, viewer: str) -> Iterator[None]:
                 page.locator(".timeline").first.wait_for()
                 yield
             return
-        command = dying_with_parent("--", sys.executable, "-m", "benchmarks.dashboard", "--hold", link)
-        with subprocess.Popen(command, stdout=subprocess.PIPE) as holder:
+        command = [sys.executable, "-m", "benchmarks.dashboard", "--hold", link]
+        with start_command(command, stdout=subprocess.PIPE) as holder:
             try:
                 if holder.stdout is None or not holder.stdout.readline():
                     raise RuntimeError(f"the page at {link} cannot be opened")

@@ -78,8 +78,8 @@ _FORWARD_ARGUMENTS = {"allow_extra_args": True, "ignore_unknown_options": True, 
 for _command in (demo, train, serve, work, jobs, status, watch, dashboard, stop, resume):
     app.command(context_settings=_FORWARD_ARGUMENTS if _command in (serve, work) else None)(_command)
 app.command("set")(set_policy)
-for _command in (checkpoint, predict, evaluate, export, plan, run):
-    app.command()(_command)
+for _other in (checkpoint, predict, evaluate, export, plan, run):
+    app.command()(_other)
 app.command(context_settings={"allow_interspersed_args": False})(launch)
 app.add_typer(key_app, name="key")
 
