@@ -26,7 +26,7 @@ from paramserver.wire.transport.handshake import check_key
 def launch(
     script: Annotated[str, typer.Argument(metavar="SCRIPT", help="A Python file that calls paramserver.torch.join.")],
     arguments: Annotated[
-        list[str] | None, typer.Argument(metavar="[ARGUMENTS]", help="The arguments of the script.", show_default=False)
+        list[str] | None, typer.Argument(metavar="ARGUMENTS", help="The arguments of the script.", show_default=False)
     ] = None,
     processes: Annotated[
         str, typer.Option(metavar="N|auto", help="Number of processes. auto: one for each GPU, or else for each core.")
@@ -57,9 +57,10 @@ def launch(
     module: Annotated[bool, typer.Option("-m", "--module", help="SCRIPT is a module, as with python -m.")] = False,
     insecure: Annotated[bool, typer.Option("--insecure", help="Turn off encryption and the key.")] = False,
 ) -> None:
-    """Run your own PyTorch script in several processes, and restart those that are killed.
+    """Run your own PyTorch script in several processes.
 
-    Options come before the script. After an interruption, the same command continues.
+    Processes that are killed are restarted. Options come before the script. After an interruption, the same
+    command continues.
     """
     count, arguments = _count(processes, threads), arguments or []
     _check(script, module, server, listen)
