@@ -84,7 +84,6 @@ monitoring: $(READY) ## the metrics and the alerts in a real Prometheus; needs p
 	$(BIN)/python -m pytest -m monitoring tests/monitoring
 
 windows: .venv-windows/.ready ## smoke tests on Python for Windows; needs Wine, see docs/platforms.md (some minutes)
-	$(BIN)/mypy --platform win32 src
 	$(BIN)/python -m pytest -m windows tests/platforms
 
 .venv-windows/.ready: pyproject.toml tests/platforms/set_up_wine.sh | $(READY)

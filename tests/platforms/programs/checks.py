@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 
 import paramserver as ps
+from paramserver.client.local import cluster as local_cluster
 from paramserver.client.local.cluster import LocalCluster
 from paramserver.server.storage.run_state import stored_jobs
 from paramserver.wire.system.processes import kill
@@ -36,7 +37,9 @@ def survives(victims):
         pids = cluster.pids()
         for name in victims:
             kill(pids[name])
-        until(lambda: all(cluster.pids().get(name) != pids[name] for name in victims))
+        log = Path("run/logs/supervisor.log")
+        until(log.exists)
+        until(lambda: all(f"{name} was killed by signal 9".encode() in log.read_bytes() for name in victims))
         Path("closed").unlink()
 
     def on_start(cluster):
@@ -46,8 +49,7 @@ def survives(victims):
     Path("closed").touch()
     result = train(workers=len(victims), run="run", durability="log", on_start=on_start)
     assert result.theta_sha256 == expected
-    restarts = Path("run/logs/supervisor.log").read_text(encoding="utf-8")
-    assert all(f"{name} was killed by signal 9" in restarts for name in victims), restarts
+    assert not Path("closed").exists()
 
 
 def killed_worker():
@@ -73,6 +75,7 @@ def last_snapshot():
         }
     )
     Path("closed").touch()
+    local_cluster.GRACE_S = DEADLINE_S
     with LocalCluster(1, state=Path("state").absolute()) as cluster, ps.Client(cluster.address) as client:
         client.submit(job)
         until(lambda: list(client.status().clock) == [10])
