@@ -21,11 +21,11 @@ from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import load_model
 from paramserver.tabular import solvers
 from paramserver.tabular.recipes import Sections
-from paramserver.tabular.solvers import positive, rows_in
+from paramserver.tabular.solvers import positive_or_zero, rows_in
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.optimizer_section import OPTIMIZER_OPTIONS, OptimizerSection
 from paramserver.wire.job.schema import DataSection, Job
-from paramserver.wire.job.section import is_own
+from paramserver.wire.job.section import is_custom
 
 #: The learning rate of each optimizer for the user's own model.
 RATES = {"sgd": 0.1, "adam": 0.001, "adamw": 0.001, "adagrad": 0.01, "rmsprop": 0.001, "ftrl": 0.1}
@@ -82,10 +82,10 @@ def fill_in(
         # Every round uses all rows, and training ends at the minimum of the loss.
         data.setdefault("batch_size", 0)
         sections.setdefault("train", {}).setdefault("dtype", "float64")
-    own = _own_model(model, sections["task"].get("options", {}), access) if use == "own" else None
+    own = _custom_model(model, sections["task"].get("options", {}), access) if use == "own" else None
     _choose_shards(data, rows, _MIN_MODULE_ROWS if reads_examples(own) else 1)
     # Every shard needs a row.
-    of_step = max(BATCH_SIZE, positive(data["shards"]))
+    of_step = max(BATCH_SIZE, positive_or_zero(data["shards"]))
     data.setdefault("batch_size", of_step if data["batch_of"] == "step" else DataSection.default_of("batch_size"))
     solvers.choose_steps(sections, use, rows, access.base)
     _choose_optimizer(sections, use, own)
@@ -105,7 +105,7 @@ def _choose_shards(data: dict[str, Any], rows: int, min_rows: int) -> None:
     If a step is small, there are one or two shards, so that a worker computes the gradient of at least `min_rows` rows
     at once. Batch normalisation learns nothing from just a few rows.
     """
-    in_step = positive(data.get("batch_size")) if data["batch_of"] == "step" else 0
+    in_step = positive_or_zero(data.get("batch_size")) if data["batch_of"] == "step" else 0
     of_small_step = 2 if in_step >= min_rows / 2 else 1
     limits = DataSection.default_of("shards"), rows, in_step, in_step and max(of_small_step, in_step // min_rows)
     data.setdefault("shards", min(filter(None, limits)))
@@ -124,7 +124,7 @@ def _choose_optimizer(sections: Sections, use: str, own: Any) -> None:
         of_own = "adam" if reads_examples(own) else "sgd"
         optimizer["name"] = solvers.default_optimizer(sections, use) if use in BUILT_IN else of_own
         _check_options(use, optimizer)
-    elif is_own(str(optimizer["name"])) and optimizer.keys() < OptimizerSection.model_fields.keys():
+    elif is_custom(str(optimizer["name"])) and optimizer.keys() < OptimizerSection.model_fields.keys():
         # The job itself cannot tell an option that is set to its default from one that is left out.
         for option in sorted({*optimizer} & ALL_OPTIONS):
             raise JobError(f"{option} = {optimizer[option]} has no meaning for your own optimizer: set it in the class")
@@ -150,7 +150,7 @@ def _add_averages(optimizer: dict[str, Any], names: Collection[str]) -> None:
             optimizer["groups"] = [{"tensors": left, "average": True}, *optimizer.get("groups", ())]
 
 
-def _own_model(model: Any, options: Mapping[str, Any], access: Access) -> Any:
+def _custom_model(model: Any, options: Mapping[str, Any], access: Access) -> Any:
     """Return the user's own model as an object; None if it cannot be created. Workers report that error."""
     with suppress(Exception):
         if isinstance(model, str):

@@ -47,7 +47,7 @@ def returns_best(job: Job) -> bool:
 
     L-BFGS ends at the minimum, so its last parameters are used, unless the user set `early_stopping` or `watch`.
     """
-    return not job.optimizer.searches or job.stop.early_stopping > 0 or job.stop.watch != "loss"
+    return not job.optimizer.uses_line_search or job.stop.early_stopping > 0 or job.stop.watch != "loss"
 
 
 def evaluate(

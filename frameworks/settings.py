@@ -40,7 +40,7 @@ _COLUMN_SETTINGS = (
 )
 
 
-def with_our_names(settings: Mapping[str, Any]) -> dict[str, Any]:
+def with_canonical_names(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Check the settings for a PyTorch module or a JAX function, and return them with our names.
 
     Raises:

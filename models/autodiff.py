@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 from paramserver.models.batches import Batch
-from paramserver.models.loading.error_text import explain
+from paramserver.models.loading.error_text import describe_error
 from paramserver.wire.errors import ModelError
 
 _ADVICE = (
@@ -59,7 +59,7 @@ def loss_and_grad(model: Any, params: Mapping[str, Any], batch: Batch) -> tuple[
     except Exception as error:
         # An error that has nothing to do with autograd is reported as it is.
         model.loss(params, batch)
-        raise ModelError(f"autograd cannot differentiate {name}.loss: {explain(error)}. {_ADVICE}") from error
+        raise ModelError(f"autograd cannot differentiate {name}.loss: {describe_error(error)}. {_ADVICE}") from error
     if np.size(value) != 1:
         raise ModelError(f"{name}.loss returned an array of shape {np.shape(value)}; one number is expected: its mean")
     return float(np.reshape(value, ())), {

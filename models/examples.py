@@ -13,11 +13,11 @@ from numpy.typing import NDArray
 
 from paramserver.models.built_in import READ_ARRAYS
 from paramserver.models.loading.access import Access
-from paramserver.models.loading.error_text import explain
+from paramserver.models.loading.error_text import describe_error
 from paramserver.models.loading.user_code import load_object
 from paramserver.wire.errors import DataError, ParamserverError
 from paramserver.wire.job.file_names import is_url
-from paramserver.wire.job.section import is_own
+from paramserver.wire.job.section import is_custom
 
 
 class Examples(ABC):
@@ -58,7 +58,7 @@ class Examples(ABC):
         """What the targets are: "whole" or "float"."""
 
 
-def as_given(name: str, access: Access) -> Any:
+def load_unconverted(name: str, access: Access) -> Any:
     """Return the named data without conversion: a dataset or a pair of arrays; None if it is a table.
 
     Raises:
@@ -68,7 +68,7 @@ def as_given(name: str, access: Access) -> Any:
         found = access.objects[name]
     elif name.startswith("builtin:") or is_url(name):
         return None
-    elif access.data_path(name).exists() or not is_own(name):
+    elif access.data_path(name).exists() or not is_custom(name):
         return resolve_name(READ_ARRAYS)(name, access) if name.endswith(".npz") else None
     else:
         found = load_object(name, access, DataError)
@@ -90,7 +90,7 @@ def call_source(name: str, function: Callable[..., Any], **rows: int) -> Any:
     except ParamserverError:
         raise
     except Exception as error:
-        raise DataError(f"{name!r} raised {explain(error)}") from error
+        raise DataError(f"{name!r} raised {describe_error(error)}") from error
 
 
 def _is_table(data: Any) -> bool:

@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 from paramserver.models import autodiff
 from paramserver.models.batches import Batch
 from paramserver.models.framework_model import reads_examples
-from paramserver.models.loading.error_text import explain
+from paramserver.models.loading.error_text import describe_error
 from paramserver.models.scores import accuracy, probabilistic, regression
-from paramserver.wire.errors import ModelError, NotFinite, ParamserverError, nearest
+from paramserver.wire.errors import ModelError, NotFinite, ParamserverError, did_you_mean
 from paramserver.wire.tensors.layout import Array, Layout, is_finite
 
 #: Tensors by name.
@@ -161,13 +161,13 @@ def has_loss(model: Model) -> bool:
     return any(callable(getattr(model, method, None)) for method in ("loss", "loss_and_grad"))
 
 
-def takes_out(model: Model) -> bool:
+def has_out_parameter(model: Model) -> bool:
     """Return whether the model's `loss_and_grad` has the optional parameter `out`."""
     return hasattr(model, "loss_and_grad") and "out" in inspect.signature(model.loss_and_grad).parameters
 
 
 def loss_and_gradient(model: Model, params: Params, batch: Batch, out: Params | None = None) -> tuple[float, Params]:
-    """Return a model's loss and gradient, with names, shapes and dtypes checked. Pass `out` only if it `takes_out`.
+    """Return a model's loss and gradient, with names, shapes and dtypes checked. `out` needs `has_out_parameter`.
 
     The values may still be NaN or infinite: the server checks them.
 
@@ -300,7 +300,7 @@ def _checked_arrays(params: Params, grad: Any) -> Params:
     arrays = {name: as_numpy(value) for name, value in grad.items()}
     for name in grad:
         if name not in params:
-            hint = nearest(str(name), params) or "."
+            hint = did_you_mean(str(name), params) or "."
             raise ModelError(f"the gradient has {name!r}, which is not a parameter{hint} Allowed: {', '.join(params)}")
     for name, param in params.items():
         if name not in grad:
@@ -396,7 +396,7 @@ def call(model: Model, method: str, *arguments: Any) -> Any:
 
 
 def _failure(model: Model, method: str, error: Exception) -> ModelError:
-    return ModelError(f"{type(model).__name__}.{method} raised {explain(error)}")
+    return ModelError(f"{type(model).__name__}.{method} raised {describe_error(error)}")
 
 
 def describe(value: Any) -> str:

@@ -41,11 +41,11 @@ from paramserver.wire.system.signals import on_end
 from paramserver.wire.system.sockets import raise_descriptor_limit
 from paramserver.wire.tensors.partitions import ALONE, Place
 from paramserver.wire.transport.address import (
+    address_fault,
+    address_for_clients,
     check_address,
-    fault_of,
     is_loopback,
     join_address,
-    reached_at,
     split_address,
 )
 from paramserver.wire.transport.data_channel import MAX_BYTES
@@ -81,7 +81,7 @@ OPTIONS = (
 )
 
 
-def is_news(record: logging.LogRecord) -> bool:
+def is_worth_logging(record: logging.LogRecord) -> bool:
     """Return whether a log record of gRPC matters.
 
     A record is noise if a stopping server cancelled a stream that had just begun, or if a client left before it had
@@ -121,12 +121,12 @@ async def serve(
     Raises:
         RequestError: if an address cannot be bound, or the state directory cannot be used.
     """
-    logging.getLogger("grpc._cython.cygrpc").addFilter(is_news)
-    if fault := fault_of(listen, lowest_port=0):
+    logging.getLogger("grpc._cython.cygrpc").addFilter(is_worth_logging)
+    if fault := address_fault(listen, lowest_port=0):
         raise RequestError(f"cannot listen on {listen}: {fault}")
     for peer in peers:
         check_address(peer)
-    if advertise and (listen.startswith("unix:") or fault_of(join_address(advertise, 1))):
+    if advertise and (listen.startswith("unix:") or address_fault(join_address(advertise, 1))):
         raise RequestError(
             f"cannot advertise {advertise!r}: give the name or the IP address of a host without a port, for a server "
             "that listens on host:port"
@@ -160,7 +160,7 @@ async def serve(
     for name in ("", *services):
         await health.set(name, health_pb2.HealthCheckResponse.SERVING)
     address = listen if listen.startswith("unix:") else f"{listen.rsplit(':', 1)[0]}:{port}"
-    advertised = join_address(advertise, port) if advertise else reached_at(address)
+    advertised = join_address(advertise, port) if advertise else address_for_clients(address)
     log.info("listening on %s", address)
     if metrics_port is not None:
         await metrics_port.start(jobs)

@@ -44,7 +44,7 @@ def _recover(directories: Sequence[StateDirectory], load: Loader) -> list[Snapsh
     # The first server writes last, so parameters count as saved only once it has them.
     if not reaches[0] and (newest is not None or not any(reaches)):
         return []
-    if newest is not None and newest.job.optimizer.searches:
+    if newest is not None and newest.job.optimizer.uses_line_search:
         # See `belongs_to`.
         reaches[1:] = [[(first, last + 1) for first, last in ranges] for ranges in reaches[1:]]
     if (version := newest_common(reaches)) is None:
@@ -58,6 +58,6 @@ def _recover(directories: Sequence[StateDirectory], load: Loader) -> list[Snapsh
     assert first.engine is not None
     for partition, directory in enumerate(directories[1:], start=1):
         follower = CommandRunner(first.job_id, first.job, {}, partition, lambda _: None, lambda *_: None, 0)
-        follower.go_back(directory, version, first.engine.total_steps)
+        follower.restore_version(directory, version, first.engine.total_steps)
         snapshots.append(follower.snapshot())
     return snapshots

@@ -16,7 +16,7 @@ from paramserver.models.loading.access import Access
 from paramserver.tabular.models.mlp import Mlp
 from paramserver.tabular.readers.formats import open_data
 from paramserver.tabular.shards.conversion import have_missing_values
-from paramserver.tabular.solvers import are_few
+from paramserver.tabular.solvers import prefers_mini_batches
 from paramserver.tabular.training_data import read_encoding
 from paramserver.training.results.trained_model import TrainedModel
 from paramserver.training.settings.arguments import Arguments
@@ -121,7 +121,9 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
             settings.pop("alpha", None)
         is_linear = self.model is None and not self.hidden
         chooses_solver = (
-            are_few(epochs) or {"learning_rate", "optimizer", "mode"} & {*settings} or settings.get("batch_size")
+            prefers_mini_batches(epochs)
+            or {"learning_rate", "optimizer", "mode"} & {*settings}
+            or settings.get("batch_size")
         )
         if is_linear and start is not None and not chooses_solver:
             # In scikit-learn, a warm start only speeds up the search for the minimum of the new data.

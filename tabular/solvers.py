@@ -15,7 +15,7 @@ from typing import Any
 from paramserver.models.loading.access import ANY_FILE
 from paramserver.tabular.readers.formats import open_source
 from paramserver.tabular.recipes import DENSE_MODELS, Sections, apply_recipe, is_linear
-from paramserver.tabular.warm_start import at_path
+from paramserver.tabular.warm_start import open_start_at
 from paramserver.wire.errors import JobError, ParamserverError
 from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.job.schema import NEEDED_BY_SEARCH, Job, TrainSection
@@ -140,7 +140,7 @@ def _uses_lbfgs(model: Any, sections: Sections, base: Path) -> bool:
         return False
     if sections["optimizer"] or sections["data"].get("hash") or "steps" in train:
         return False
-    if are_few(train.get("epochs")):
+    if prefers_mini_batches(train.get("epochs")):
         return False
     if sections["task"].get("start"):
         # The minimum of the new data does not depend on the start, so the earlier data would be forgotten.
@@ -152,7 +152,7 @@ def _uses_lbfgs(model: Any, sections: Sections, base: Path) -> bool:
     return _size(base / str(sections["data"]["source"])) <= _MEMORY_BYTES
 
 
-def are_few(epochs: Any) -> bool:
+def prefers_mini_batches(epochs: Any) -> bool:
     """Return whether `epochs` is so low that mini-batches learn more than full-batch rounds. None means no limit."""
     return isinstance(epochs, int | float) and epochs < ENOUGH_ROUNDS
 
@@ -160,7 +160,7 @@ def are_few(epochs: Any) -> bool:
 def _job_at_start(start: Any, base: Path) -> Job | None:
     """Return the job that trained the model in a file or folder; None if there is none. Workers report that error."""
     with suppress(ParamserverError):
-        return at_path(start, base / start).job if start else None
+        return open_start_at(start, base / start).job if start else None
     return None
 
 
@@ -183,7 +183,7 @@ def rows_in(path: Path) -> int:
 
 def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
     """Choose enough epochs for a model that learns in small steps. Early stopping ends a network when it is trained."""
-    train, batch = sections.setdefault("train", {}), positive(sections["data"]["batch_size"])
+    train, batch = sections.setdefault("train", {}), positive_or_zero(sections["data"]["batch_size"])
     if {"epochs", "steps"} & {*train} or sections["data"]["batch_of"] == "shard":
         return
     if has_layers and sections.get("stop", {}).get("early_stopping"):
@@ -200,7 +200,7 @@ def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
 
 def _is_wide(sections: Sections) -> bool:
     hidden = sections["task"].get("options", {}).get("hidden", [WIDE])
-    return isinstance(hidden, list | tuple) and any(positive(size) >= WIDE for size in hidden)
+    return isinstance(hidden, list | tuple) and any(positive_or_zero(size) >= WIDE for size in hidden)
 
 
 def _rows_of_file(data: Mapping[str, Any], base: Path) -> int:
@@ -226,8 +226,8 @@ def _local_sgd(use: str, given: Sections, rows: int) -> Sections:
         return {}
     if any(optimizer[key] != OptimizerSection.default_of(key) for key in optimizer.keys() - {"learning_rate"}):
         return {}
-    shards, rate = positive(data["shards"]), optimizer.get("learning_rate", 1)
-    batch = positive(data["batch_size"]) * (shards if data["batch_of"] == "shard" else 1)
+    shards, rate = positive_or_zero(data["shards"]), optimizer.get("learning_rate", 1)
+    batch = positive_or_zero(data["batch_size"]) * (shards if data["batch_of"] == "shard" else 1)
     if not batch or not isinstance(rate, int | float) or not rate > 0:
         # A batch size of 0 means all rows. Invalid values are reported when the job is created.
         return {}
@@ -250,6 +250,6 @@ def _local_sgd(use: str, given: Sections, rows: int) -> Sections:
     return {"train": chosen, "optimizer": {"name": "sgd", "learning_rate": 1.0}}
 
 
-def positive(value: Any) -> int:
+def positive_or_zero(value: Any) -> int:
     """Return a setting if it is a positive integer, or else 0. Invalid values are reported when the job is created."""
     return value if isinstance(value, int) and value > 0 else 0

@@ -66,12 +66,12 @@ class SelectedRows(NamedTuple):
         return SelectedRows(self.x.only(rows), self.y[rows], None if self.weights is None else self.weights[rows])
 
 
-def all_of(rows: Rows) -> SelectedRows:
+def select_all(rows: Rows) -> SelectedRows:
     """Return a selection of all these rows."""
     return SelectedRows(Selection(rows.x), rows.y, rows.weights)
 
 
-def joined(parts: Sequence[Rows]) -> Rows:
+def concatenate_rows(parts: Sequence[Rows]) -> Rows:
     """Return the rows of all parts."""
     x, y, weights = zip(*parts, strict=True)
     return Rows(stack_rows(x), np.concatenate(y), None if weights[0] is None else np.concatenate(weights))
@@ -183,7 +183,7 @@ class LazySource(Source):
         notes = self.notes
         parts = [self.read_rows(int(each[0]), int(each[-1]) + 1) for each in ranges]
         if len(parts) == 1:
-            return all_of(parts[0])
+            return select_all(parts[0])
         # A short range says little about a column, so keep the notes on the first rows.
         self.notes = notes
         widths = {part.x.shape[1] for part in parts}
@@ -196,10 +196,10 @@ class LazySource(Source):
                 if part.x.shape[1] != self.features
             )
             raise DataError(f"{self.place(row)}: {width} features found, but the first row has {self.features}")
-        found = joined(parts)
+        found = concatenate_rows(parts)
         if found.y.dtype.kind == "f" and any(part.y.dtype.kind != "f" for part in parts):
             self.label_type = "float"
-        return all_of(found)
+        return select_all(found)
 
 
 class ArraySource(Source):
@@ -278,7 +278,7 @@ class ArraySource(Source):
         Raises:
             DataError: like `read_rows`.
         """
-        found = all_of(self.rows_at_hand).only(rows)
+        found = select_all(self.rows_at_hand).only(rows)
         for part, block in found.x.blocks():
             self._check_finite(block, found.y[part], rows[part])
         return found

@@ -23,9 +23,9 @@ from paramserver.tabular.shards.shard import Shard
 from paramserver.tabular.sparse import hashed
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
-from paramserver.wire.statistics.labels import MANY_CLASSES, kind_of_labels, labels_of, listed
+from paramserver.wire.statistics.labels import MANY_CLASSES, format_labels, kind_of_labels, labels_of
 from paramserver.wire.statistics.moments import Moments
-from paramserver.wire.statistics.notes import left_out
+from paramserver.wire.statistics.notes import left_out_note
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -66,9 +66,9 @@ class TrainingData:
         """Return the data description from the statistics of all shards."""
         classes: tuple[int, ...] | tuple[str, ...] = tuple(stats.names) or tuple(labels_of(stats))
         is_class = predicts_classes(job, stats)
-        notes = [*stats.notes, *filter(None, [one_label(job, stats)])]
+        notes = [*stats.notes, *filter(None, [single_label_warning(job, stats)])]
         if stats.left_out_rows:
-            notes.append(left_out(job.data.missing, stats.left_out_rows))
+            notes.append(left_out_note(job.data.missing, stats.left_out_rows))
         options = job.task.options
         has_guessed = options.get("output", "auto") == "auto" and options.get("loss", "squared") == "squared"
         is_float = stats.label_type == "float"
@@ -117,7 +117,7 @@ class TrainingData:
         if self.features:
             parts.append(f"{self.features} feature{'s' * (self.features != 1)}")
         if self.classes:
-            known = ", ".join(map(str, self.classes)) if len(self.classes) <= 10 else listed(self.classes)
+            known = ", ".join(map(str, self.classes)) if len(self.classes) <= 10 else format_labels(self.classes)
             counted = f"{len(self.classes)} class{'es' * (len(self.classes) != 1)}"
             parts.append(counted if self.classes == tuple(range(len(self.classes))) else f"{counted} ({known})")
         else:
@@ -154,7 +154,7 @@ def scaling_of(status: pb.StatusResponse) -> Standardizer | None:
     return Standardizer.from_moments(Moments.from_flat(status.stats.rows, flat))
 
 
-def one_label(job: Job, stats: pb.DatasetStats) -> str:
+def single_label_warning(job: Job, stats: pb.DatasetStats) -> str:
     """Warn if all labels are the same; this is known before training. Your own model may not need labels."""
     if job.task.use not in BUILT_IN or stats.classes != 1:
         return ""

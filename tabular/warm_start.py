@@ -32,7 +32,7 @@ from paramserver.tabular.shards.warm_start_statistics import (
     with_earlier_scaling,
 )
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ModelError, RequestError, flag
+from paramserver.wire.errors import ModelError, RequestError, how_to_set
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Keys, Table, ascending, tensor_names, versions_name
@@ -210,16 +210,16 @@ def open_start(job: Job, access: Access) -> WarmStart:
                 # A file of the model can be a link to somewhere else.
                 if os.path.lexists(file):
                     access.data_path(str(file.absolute()))
-            start = at_path(name, path)
+            start = open_start_at(name, path)
         except RequestError as error:
             raise ModelError(f"task.start = {name!r}: {error}") from None
     if start.job is not None and start.job.data.standardize != job.data.standardize:
-        same = flag("data.standardize", start.job.data.standardize)
+        same = how_to_set("data.standardize", start.job.data.standardize)
         raise ModelError(f"{start} was trained with other scaling: set {same}")
     return start
 
 
-def at_path(name: str, path: Path) -> WarmStart:
+def open_start_at(name: str, path: Path) -> WarmStart:
     """Open a saved model, a run directory or a file of parameters; `name` is the value of `task.start`.
 
     Raises:

@@ -13,7 +13,7 @@ from paramserver.models.loading.access import NO_CODE, Access
 from paramserver.server.controller.controller import Controller
 from paramserver.server.partition.store import Store
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.storage.snapshot import Snapshot, named
+from paramserver.server.storage.snapshot import Snapshot, theta_by_name
 from paramserver.server.storage.state_directory import _read, _snapshots
 from paramserver.wire.errors import failure
 from paramserver.wire.job.schema import Job
@@ -104,7 +104,7 @@ def initialise(job: Job, access: Access = NO_CODE) -> tuple[Controller, Gradient
 
 def hash_parameters(store: Store) -> str:
     """Return the hash of the bits of θ, see `Snapshot.theta_sha256`."""
-    return theta_sha256(named(store.layout, store.theta, store.copy_tables()))
+    return theta_sha256(theta_by_name(store.layout, store.theta, store.copy_tables()))
 
 
 def read_snapshots(path: Path) -> list[Snapshot]:

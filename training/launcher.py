@@ -46,7 +46,7 @@ from paramserver.wire.security.keys import (
 )
 from paramserver.wire.system.new_files import atomically, make_private, write_text
 from paramserver.wire.system.owners import is_own_folder
-from paramserver.wire.transport.address import DEFAULT_PORT, fault_of, join_address, split_address
+from paramserver.wire.transport.address import DEFAULT_PORT, address_fault, join_address, split_address
 from paramserver.wire.transport.handshake import check_key
 from paramserver.wire.transport.interfaces import any_host, own_hosts
 
@@ -115,12 +115,12 @@ def _addresses(environment: Mapping[str, str]) -> tuple[str, str]:
     # torchrun uses MASTER_PORT itself.
     is_taken = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     addresses = join_address(host, port + is_taken), join_address(host, port + 2)
-    if fault := fault_of(addresses[1]):
+    if fault := address_fault(addresses[1]):
         raise RequestError(f"MASTER_ADDR and MASTER_PORT + 2 give the address {addresses[1]!r}: {fault}")
     return addresses
 
 
-def lead(
+def run_first_rank(
     job: Job, base: Path, path: Path, launch: Launch, server_per_machine: bool, progress: Progress | None
 ) -> Result:
     """Run rank 0: train with the other ranks. If `path` already holds this run, continue it.
@@ -210,7 +210,7 @@ def _end(roster: Roster, path: Path, launch: Launch, failure: str) -> None:
             file.unlink()
 
 
-def assist(job: Job, base: Path, path: Path, launch: Launch, server_per_machine: bool) -> None:
+def run_other_rank(job: Job, base: Path, path: Path, launch: Launch, server_per_machine: bool) -> None:
     """Run any other rank: keep the processes running that rank 0 asks for, until the job has ended.
 
     Raises:
@@ -229,7 +229,7 @@ def assist(job: Job, base: Path, path: Path, launch: Launch, server_per_machine:
     key = _agreed_key(job) if launch.server else _key_in(path)
 
     def addresses() -> list[str]:
-        return [each for each in (launch.rendezvous, *_read(path / _RENDEZVOUS).split()) if not fault_of(each)]
+        return [each for each in (launch.rendezvous, *_read(path / _RENDEZVOUS).split()) if not address_fault(each)]
 
     def has_ended() -> bool:
         """Return whether the run directory says that the run is over. Rank 0 may end before this rank reports."""

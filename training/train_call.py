@@ -39,7 +39,7 @@ from paramserver.wire.errors import DataError, RequestError
 from paramserver.wire.job.methods import resolve
 from paramserver.wire.job.names import check_job_name
 from paramserver.wire.job.schema import Job
-from paramserver.wire.job.section import is_own
+from paramserver.wire.job.section import is_custom
 from paramserver.wire.system.cores import usable_cores
 from paramserver.wire.system.signals import exit_on_sigterm
 from paramserver.wire.system.temporary import remove_abandoned
@@ -163,7 +163,7 @@ def train(
             workers = default_workers(job)
         warn_of_idle_workers(job, workers)
         with TrainingRun(_in_files(arguments, directory, workers), directory, access) as training:
-            return training.here(workers, show, restarts, transport, on_start, dashboard)
+            return training.run_locally(workers, show, restarts, transport, on_start, dashboard)
 
 
 # `help(train)` lists the settings too.
@@ -224,7 +224,7 @@ def submit(
 
 def _server_run(arguments: Arguments, directory: RunDirectory | Unrecorded, server: Server, name: str) -> ServerRun:
     check_job_name(name)
-    job = arguments.for_others()
+    job = arguments.for_remote_workers()
     if isinstance(server, RayCluster) and server.servers > 1:
         check_divisible(job, "server_per_machine")
         job = with_partitions(job, server.servers).in_folder(job.folder)
@@ -243,7 +243,7 @@ def check_model(job: Job, access: Access) -> None:
     """Load the model and the methods, and look for the test data, to find errors before anything starts."""
     resolve(job, method_loader(access))
     test = job.data.test
-    if test and not is_own(test) and not (path := access.data_path(test)).exists():
+    if test and not is_custom(test) and not (path := access.data_path(test)).exists():
         raise DataError(f"{path}: no such data file")
     if tables := declared_tables(load_model(job.task.use, job.task.options, access)):
         check_job(job, tables)

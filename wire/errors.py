@@ -185,7 +185,7 @@ def exit_status(error: ParamserverError) -> int:
             return 1
 
 
-def flag(key: str, value: bool) -> str:
+def how_to_set(key: str, value: bool) -> str:
     """Return how to set a boolean key, such as `data.sites`, in Python and in a job file.
 
     Other advice is written as `shards=4` or `missing="drop"`, which is valid in both.
@@ -193,7 +193,7 @@ def flag(key: str, value: bool) -> str:
     return f"{key.partition('.')[2]}={value} (in a job file: {key} = {str(value).lower()})"
 
 
-def nearest(found: str, allowed: Iterable[str]) -> str:
+def did_you_mean(found: str, allowed: Iterable[str]) -> str:
     """Return ", did you mean 'x'?" for the nearest allowed spelling, or an empty string."""
     spellings = {each.lower(): each for each in allowed}
     close = difflib.get_close_matches(found.lower(), spellings, n=1, cutoff=0.6)

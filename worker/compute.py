@@ -19,7 +19,7 @@ from paramserver.models.loading.access import NO_CODE, Access
 from paramserver.models.loading.error_text import exit_call
 from paramserver.models.loading.file_versions import check_code
 from paramserver.models.loading.model_names import load_model, method_loader
-from paramserver.models.model import Model, curvature, evaluate, loss_and_gradient, loss_unit, takes_out
+from paramserver.models.model import Model, curvature, evaluate, has_out_parameter, loss_and_gradient, loss_unit
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError, NotFinite
 from paramserver.wire.job.methods import Methods, resolve
@@ -81,7 +81,7 @@ def shard_gradient(
     try:
         loss, arrays = computation.gradient(theta, batch, shard, step, out)
     except NotFinite:
-        if not (step and job.optimizer.searches):
+        if not (step and job.optimizer.uses_line_search):
             raise
         # The line search has overshot. A huge loss makes it backtrack.
         return Gradient(sys.float_info.max, {name: np.zeros_like(values) for name, values in theta.items()}, batch.n)
@@ -205,7 +205,9 @@ class GradientComputation:
             ModelError: with the shard and the step, if the model fails or returns something wrong.
         """
         with self.data.in_step(shard, step):
-            loss, gradient = loss_and_gradient(self.model, theta, batch, out if out and self._takes_out else None)
+            loss, gradient = loss_and_gradient(
+                self.model, theta, batch, out if out and self._has_out_parameter else None
+            )
             return self.in_unit_of_labels(batch, loss, gradient)
 
     def in_unit_of_labels(
@@ -213,14 +215,14 @@ class GradientComputation:
     ) -> tuple[float, dict[str, Array]]:
         """Return the loss and the gradient of `batch.standardized()` as they are pushed, see `gradient`."""
         unit = loss_unit(self.model, batch)
-        if unit != 1 and self.job.optimizer.searches:
+        if unit != 1 and self.job.optimizer.uses_line_search:
             # A line search compares the slope with the loss, so both need the same unit.
             gradient = {name: values * unit for name, values in gradient.items()}
         return unit * loss, gradient
 
     @cached_property
-    def _takes_out(self) -> bool:
-        return takes_out(self.model)
+    def _has_out_parameter(self) -> bool:
+        return has_out_parameter(self.model)
 
     def validation_keys(self) -> dict[str, Keys]:
         """Return the keys of the rows that the validation data needs, by table."""
@@ -248,7 +250,7 @@ class GradientComputation:
             self._online.forget(shard)
 
 
-def without_exit(error: Exception | SystemExit) -> Exception:
+def exit_as_model_error(error: Exception | SystemExit) -> Exception:
     """Convert a `SystemExit` from the user's code to a `ModelError`; return other errors unchanged."""
     if isinstance(error, SystemExit):
         return ModelError(f"the model or the data function ended the program: {exit_call(error)}")

@@ -11,7 +11,7 @@ import grpc
 import numpy as np
 
 from paramserver.models.loading.access import NO_CODE, Access
-from paramserver.models.loading.error_text import explain, withheld
+from paramserver.models.loading.error_text import describe_error, withheld
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError, ParamserverError, PeerGone, ProtocolError, Unreachable, failure_kind
 from paramserver.wire.job.schema import Job
@@ -20,7 +20,7 @@ from paramserver.wire.statistics.message_size import MAX_REASON, check_statistic
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.system.linux.malloc import release_free_memory
 from paramserver.worker import user_warnings
-from paramserver.worker.compute import GradientComputation, without_exit
+from paramserver.worker.compute import GradientComputation, exit_as_model_error
 from paramserver.worker.exchange.exchange import Exchange
 from paramserver.worker.exchange.initial import send_initial
 from paramserver.worker.exchange.link import Link
@@ -196,7 +196,7 @@ class WorkerSession:
             raise
         except (Exception, SystemExit) as error:
             # The process must survive: a replacement would only fail on the same job.
-            await self._fail(without_exit(error))
+            await self._fail(exit_as_model_error(error))
 
     async def _do_assignments(self, work: pb.Work, exchange: Exchange | None) -> None:
         """Compute and send what the server has assigned, and ask for more."""
@@ -205,10 +205,10 @@ class WorkerSession:
         gradients = [each for each in work.assignments if each.kind == pb.Assignment.KIND_GRADIENT]
         if exchange is not None:
             exchange.check_theta()
-            if exchange.receives_much:
+            if exchange.receives_large_messages:
                 await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(begins=True)))
         if len(gradients) < len(work.assignments):
-            await self._do_others(turn, exchange)
+            await self._do_other_assignments(turn, exchange)
         if not gradients:
             await self.servers.send(pb.TrainRequest(pull=pb.PullWork(computing_s=turn.computing_s)))
         elif exchange is None:
@@ -216,7 +216,7 @@ class WorkerSession:
         else:
             await turn.push_gradients(exchange, gradients, self.sent)
 
-    async def _do_others(self, turn: Turn, exchange: Exchange | None) -> None:
+    async def _do_other_assignments(self, turn: Turn, exchange: Exchange | None) -> None:
         """Do the assignments that are not gradients."""
         computation, runner = self._current, self.runner
         others = [each for each in self.work.assignments if each.kind != pb.Assignment.KIND_GRADIENT]
@@ -345,7 +345,7 @@ class WorkerSession:
         except PeerGone:
             raise
         except (Exception, SystemExit) as error:
-            self._fault = self._fault or without_exit(error)
+            self._fault = self._fault or exit_as_model_error(error)
             # The computation may be only half prepared.
             self._computation = None
 
@@ -353,7 +353,7 @@ class WorkerSession:
         """Tell the server that this worker cannot do the job."""
         await send_warnings(self.servers)
         is_own = isinstance(error, ParamserverError)
-        reason = (str(error) if is_own else explain(error))[:MAX_REASON]
+        reason = (str(error) if is_own else describe_error(error))[:MAX_REASON]
         if self.logs_failures or not is_own:
             log.error("%s", reason, exc_info=None if is_own else error)
         kind = to_enum(pb.FailureKind, failure_kind(error))

@@ -16,7 +16,7 @@ from typing import Any
 
 from paramserver.models.loading.error_text import is_withheld
 from paramserver.wire.security.printable import printable
-from paramserver.wire.statistics.notes import MAX_WARNING, MAX_WARNINGS, kind_of
+from paramserver.wire.statistics.notes import MAX_WARNING, MAX_WARNINGS, warning_pattern
 
 
 @dataclass
@@ -29,8 +29,8 @@ class _Collected:
     new: list[str] = field(default_factory=list)
 
     def add(self, text: str) -> None:
-        if len(self.kinds) < MAX_WARNINGS and kind_of(text) not in self.kinds:
-            self.kinds.add(kind_of(text))
+        if len(self.kinds) < MAX_WARNINGS and warning_pattern(text) not in self.kinds:
+            self.kinds.add(warning_pattern(text))
             self.new.append(text)
 
 

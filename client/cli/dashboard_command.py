@@ -14,7 +14,7 @@ from paramserver.client.dashboard.process import check_installed
 from paramserver.wire.errors import RequestError, Unreachable
 from paramserver.wire.security.keys import own_certificate
 from paramserver.wire.system.new_files import write_text
-from paramserver.wire.transport.address import DEFAULT_SERVER, addresses_of, is_loopback, reached_at
+from paramserver.wire.transport.address import DEFAULT_SERVER, address_for_clients, addresses_of, is_loopback
 
 
 def dashboard(
@@ -40,7 +40,7 @@ def dashboard(
         own_certificate(addresses_of(server)[0])
 
     def announce(address: str) -> None:
-        print(f"http://{reached_at(address)}/", flush=True)
+        print(f"http://{address_for_clients(address)}/", flush=True)
         if not is_loopback(address):
             print(f"warning: the page has no password: everyone who reaches {address} can read it", file=sys.stderr)
         if address_file is not None:

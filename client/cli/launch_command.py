@@ -19,7 +19,7 @@ from paramserver.client.ranks.rank import key_text
 from paramserver.wire.errors import RequestError, ScriptFailed
 from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE, named_key, own_key, use_no_key
 from paramserver.wire.system.cores import usable_cores, visible_gpus
-from paramserver.wire.transport.address import DEFAULT_PORT, addresses_of, fault_of, is_loopback
+from paramserver.wire.transport.address import DEFAULT_PORT, address_fault, addresses_of, is_loopback
 from paramserver.wire.transport.handshake import check_key
 
 
@@ -125,7 +125,7 @@ def _check(script: str, is_module: bool, server: str, listen: str) -> None:
         raise RequestError(f"there is no script {script!r}{hint}")
     if server and listen:
         raise RequestError("give either --server, to use a running server, or --listen, to start one")
-    if listen and (fault := "host:port is expected" if listen.startswith("unix:") else fault_of(listen, 0)):
+    if listen and (fault := "host:port is expected" if listen.startswith("unix:") else address_fault(listen, 0)):
         raise RequestError(f"cannot listen on {listen}: {fault}")
 
 

@@ -194,15 +194,15 @@ def run(
     Rank 0 runs the server and prints the result. The ranks of each machine share one worker, and end with the job.
     The same command continues an interrupted run, also on fewer or more machines.
     """
-    from paramserver.training.launcher import assist, find_launch, lead
+    from paramserver.training.launcher import find_launch, run_first_rank, run_other_rank
 
     launch = find_launch(os.environ)
     job, base = Job.from_toml(job_file), job_file.parent.resolve()
     if launch.rank:
-        assist(job, base, directory, launch, server_per_machine)
+        run_other_rank(job, base, directory, launch, server_per_machine)
         return
     with progress_on_stderr() as progress:
-        result = lead(job, base, directory, launch, server_per_machine, progress)
+        result = run_first_rank(job, base, directory, launch, server_per_machine, progress)
     _print(result, as_json)
 
 

@@ -106,10 +106,10 @@ def print_jobs(jobs: Sequence[JobSummary]) -> None:
 
 def print_status(status: Status, server: str = "") -> None:
     """Print the status of a server as text."""
-    from paramserver.client.progress.live import fitted
+    from paramserver.client.progress.live import fit_to_terminal
 
     console = _console()
-    console.print(fitted(console, status, server=server))
+    console.print(fit_to_terminal(console, status, server=server))
     for line in filter(None, (*platforms(status), status.unrepeatable)):
         print(line)
 

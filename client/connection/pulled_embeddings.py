@@ -9,7 +9,7 @@ import numpy as np
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError, TensorError
-from paramserver.wire.tensors.embeddings import Table, TableRows, joined, read_keys, read_rows
+from paramserver.wire.tensors.embeddings import Table, TableRows, concatenate_table_rows, read_keys, read_rows
 from paramserver.wire.tensors.layout import Array
 
 
@@ -47,7 +47,9 @@ class PulledTables:
         """
         found: dict[str, Array] = {}
         for (name, table), chunks, total in zip(self._tables, self._chunks, self._totals, strict=True):
-            rows = joined(chunks or [TableRows(np.empty(0, np.int64), np.empty((0, table.dim), self._dtype))])
+            rows = concatenate_table_rows(
+                chunks or [TableRows(np.empty(0, np.int64), np.empty((0, table.dim), self._dtype))]
+            )
             if rows.keys.size != total:
                 raise ProtocolError(f"table {name!r} ends after {rows.keys.size} of {total} rows")
             found |= rows.tensors(name)

@@ -24,7 +24,7 @@ from paramserver.client.dashboard.page import REFRESH_MS, Page
 from paramserver.client.dashboard.poller import Poller
 from paramserver.wire.errors import RequestError
 from paramserver.wire.system.sockets import new_event_loop
-from paramserver.wire.transport.address import fault_of, join_address, split_address
+from paramserver.wire.transport.address import address_fault, join_address, split_address
 
 #: Pause between two polls.
 POLL_EVERY_S = 1.0
@@ -77,7 +77,7 @@ def serve(server: str, listen: str, names: Sequence[str], on_ready: Callable[[st
     Raises:
         RequestError: if `listen` is malformed or in use.
     """
-    if fault := "a browser needs 'host:port'" if listen.startswith("unix:") else fault_of(listen, lowest_port=0):
+    if fault := "a browser needs 'host:port'" if listen.startswith("unix:") else address_fault(listen, lowest_port=0):
         raise RequestError(f"--listen {listen!r}: {fault}")
     host, port = split_address(listen)
     try:

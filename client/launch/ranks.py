@@ -35,7 +35,7 @@ from paramserver.wire.security.keys import (
 from paramserver.wire.system.logs import duration, warn_once
 from paramserver.wire.system.new_files import write_text
 from paramserver.wire.system.owners import is_own_file
-from paramserver.wire.transport.address import DEFAULT_PORT, fault_of, join_address, split_address
+from paramserver.wire.transport.address import DEFAULT_PORT, address_fault, join_address, split_address
 from paramserver.wire.transport.handshake import check_key
 from paramserver.wire.transport.interfaces import own_hosts
 
@@ -124,7 +124,7 @@ def find_server(group: Group, folder: Path, script: str) -> tuple[str, str]:
             # Another user's key would make this process trust their server.
             if is_own_file(key_file):
                 key = key_text(f"@{key_file}")
-        addresses = [each for each in dict.fromkeys(addresses) if not fault_of(each)]
+        addresses = [each for each in dict.fromkeys(addresses) if not address_fault(each)]
         for address in addresses:
             use_key_for(address, key)
             if keep_open(address, group.name, _VANISHED_S) is not None:

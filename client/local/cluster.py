@@ -12,7 +12,7 @@ from typing import NamedTuple, Self
 from paramserver.client.connection.client import Client
 from paramserver.client.local.process import MAX_RESTARTS, LocalProcess, Supervisor
 from paramserver.models.loading.user_code import check_may_start
-from paramserver.wire.errors import JobFailed, RequestError, nearest
+from paramserver.wire.errors import JobFailed, RequestError, did_you_mean
 from paramserver.wire.security.keys import ensure_signing_key, key_beside, new_key, use_key_for, write_key
 from paramserver.wire.system.temporary import TemporaryFolder
 from paramserver.wire.tensors.partitions import ALONE, Place
@@ -39,7 +39,7 @@ def check_transport(transport: str) -> None:
     """
     if transport not in (*TRANSPORTS, MIXED):
         raise RequestError(
-            f"transport is {transport!r}, allowed are {', '.join(TRANSPORTS)}{nearest(transport, TRANSPORTS)}"
+            f"transport is {transport!r}, allowed are {', '.join(TRANSPORTS)}{did_you_mean(transport, TRANSPORTS)}"
         )
 
 

@@ -30,7 +30,7 @@ from paramserver.server.engine import events as ev
 from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.rpc.status import describe_job
-from paramserver.server.storage.snapshot import Snapshot, named
+from paramserver.server.storage.snapshot import Snapshot, theta_by_name
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady
 from paramserver.wire.job.schema import Job
@@ -163,7 +163,7 @@ class Training:
 def likely_steps(job: Job, total: int, parameters: int) -> int:
     """Return how many steps a job will probably take, at most `total`."""
     least, most = USUAL_STEPS
-    return min(total, max(least, min(most, parameters))) if job.optimizer.searches else total
+    return min(total, max(least, min(most, parameters))) if job.optimizer.uses_line_search else total
 
 
 class InProcessClient(AbstractContextManager["InProcessClient"]):
@@ -288,9 +288,9 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         if store is None:
             raise NotReady("the parameters are not initialised yet")
         if best and store.best is not None:
-            return named(store.layout, store.best.theta, store.best.tables), store.best.version
+            return theta_by_name(store.layout, store.best.theta, store.best.tables), store.best.version
         tables = {} if store.tables is None else store.tables.contents()
-        return named(store.layout, store.theta, tables), store.version
+        return theta_by_name(store.layout, store.theta, tables), store.version
 
     def timeline(self) -> list[Span]:
         """Return nothing: the only worker never waits."""
@@ -317,7 +317,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         # Other deadlines do not apply: a debugger may stop the only worker for hours.
         if limit_s and training.run.clock() >= engine.train_started + limit_s:
             training.feed(ev.Tick())
-        trial_s = SEARCH_TRIAL_S if training.run.job.optimizer.searches else TRIAL_S
+        trial_s = SEARCH_TRIAL_S if training.run.job.optimizer.uses_line_search else TRIAL_S
         # The trial of a continued job must not end while the worker reads its data.
         if self._is_trial and self._begun[0] and not self._first_step[0]:
             return

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from paramserver.server.controller.checkpointer import why_no_snapshot
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.recovery import replayed
+from paramserver.server.controller.recovery import replay_log
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_reader import remove_segments, segments
@@ -45,7 +45,7 @@ class InProcessState:
         if (snapshot := directory.take_newest()) is None:
             return None
         self._saved = snapshot.version, "" if snapshot.engine is None else snapshot.engine.phase
-        snapshot = replayed(directory, snapshot, load)
+        snapshot = replay_log(directory, snapshot, load)
         if segments(directory.path, directory.tag):
             # This process writes no log, so a server's log would have a gap after it.
             directory.save(snapshot)

@@ -70,10 +70,10 @@ class LiveView:
         if self._status is None:
             yield Text("starting …", style="dim")
         else:
-            yield fitted(console, self._status, self._rate.steps_per_s, self._server)
+            yield fit_to_terminal(console, self._status, self._rate.steps_per_s, self._server)
 
 
-def fitted(console: Console, status: Status, steps_per_s: float = 0.0, server: str = "") -> RenderableType:
+def fit_to_terminal(console: Console, status: Status, steps_per_s: float = 0.0, server: str = "") -> RenderableType:
     """Return the view with as many workers as fit on the terminal. A file or pipe gets all workers."""
     if not console.is_terminal:
         return render(status, steps_per_s, server)

@@ -15,7 +15,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import LOOP_TASK, Job, TrainSection
 from paramserver.wire.security.printable import printable
-from paramserver.wire.transport.address import reached_at
+from paramserver.wire.transport.address import address_for_clients
 
 #: After this time without a worker for a shard, the user is told to start one.
 WITHOUT_WORKER_S = 10.0
@@ -238,9 +238,9 @@ def missing_workers(status: Status, server: str) -> str:
     waits = [wait for wait in status.waiting_for if not wait.worker and wait.since_s >= WITHOUT_WORKER_S]
     if not waits:
         return ""
-    start = f"start one with: paramserver work --server {reached_at(server)}"
+    start = f"start one with: paramserver work --server {address_for_clients(server)}"
     if is_loop(status):
-        start = f"start one with: paramserver launch --server {reached_at(server)} SCRIPT"
+        start = f"start one with: paramserver launch --server {address_for_clients(server)} SCRIPT"
     if not status.workers and status.left:
         # The model may have killed them, and would kill the next one too.
         return f"no worker is connected any more: find out why the last ones ended, then {start}"

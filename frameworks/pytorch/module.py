@@ -30,7 +30,7 @@ from paramserver.frameworks.pytorch.layers import (
     parts_in_evaluation,
     without_compiler,
 )
-from paramserver.frameworks.pytorch.objective import Objective, as_numpy, scores_in
+from paramserver.frameworks.pytorch.objective import Objective, as_numpy, output_tensor
 from paramserver.frameworks.pytorch.random_numbers import seeded
 from paramserver.frameworks.pytorch.vmap import stacked_gradients
 from paramserver.models.batches import Batch
@@ -317,7 +317,7 @@ class TorchModule(FrameworkModel):
                     inputs, _ = self._inputs(placed, part)
                 else:
                     inputs = inputs_of(placed.moved(part.examples.take(part.x)))
-                output = scores_in(placed.forward(inputs))
+                output = output_tensor(placed.forward(inputs))
                 if output is None:
                     raise ModelError(
                         "the module returns several outputs, so there is no single prediction: call the module itself, "

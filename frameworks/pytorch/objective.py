@@ -99,7 +99,7 @@ class Objective:
         with self.autocast(forward):
             output = forward(inputs)
             loss, stated = split_loss(output if self.loss is None else self.loss(output, target))
-        loss = _own_loss(loss) if self.loss is None else loss
+        loss = _loss_from_module(loss) if self.loss is None else loss
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
             found = f"shape {tuple(loss.shape)}" if isinstance(loss, torch.Tensor) else type(loss).__name__
             raise ModelError(f"the loss is of {found}; a single number is expected, such as loss.mean()")
@@ -204,7 +204,7 @@ class Objective:
 
     def _predicted(self, output: Any, target: Any) -> tuple[NDArray[Any], ...] | None:
         """Return targets, predictions and, for classes, probabilities; None if they cannot be compared."""
-        scores = scores_in(output)
+        scores = output_tensor(output)
         if scores is None or not isinstance(target, torch.Tensor) or not target.ndim:
             return None
         if scores.ndim == target.ndim + 1 and scores.shape[-1] == 1:
@@ -224,7 +224,7 @@ class Objective:
         return _THRESHOLDS.get(self.loss, _THRESHOLDS.get(type(self.loss)))
 
 
-def scores_in(output: Any) -> torch.Tensor | None:
+def output_tensor(output: Any) -> torch.Tensor | None:
     """Return a module's output tensor, or the logits of a Hugging Face output; None for anything else."""
     found = getattr(output, "logits", output)
     return found if isinstance(found, torch.Tensor) else None
@@ -232,11 +232,11 @@ def scores_in(output: Any) -> torch.Tensor | None:
 
 def _joined(blocks: Sequence[Any]) -> Any:
     """Concatenate the outputs or the targets of all blocks; anything but tensors stays a list."""
-    scores = [scores_in(each) for each in blocks]
+    scores = [output_tensor(each) for each in blocks]
     return torch.cat(scores).cpu() if all(isinstance(each, torch.Tensor) for each in scores) else [*blocks]
 
 
-def _own_loss(output: Any) -> torch.Tensor:
+def _loss_from_module(output: Any) -> torch.Tensor:
     loss = getattr(output, "loss", output)
     if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
         raise ModelError(

@@ -77,7 +77,7 @@ def run_demo(mode: str = "sync", workers: int = 4, progress: Progress | None = N
     """
     check_counts(workers, servers)
     with TrainingRun(demo_job(mode, servers), Unrecorded(), Access.unrestricted(Path.cwd())) as training:
-        result = training.here(workers, progress)
+        result = training.run_locally(workers, progress)
     if result.status != "done":
         raise JobFailed(result.reason)
     return compare(result.theta, result.history)

@@ -30,12 +30,12 @@ from paramserver.lab.planner.comparison import (
 from paramserver.lab.planner.recipes import (
     Changes,
     as_toml,
+    async_changes,
     can_be_divided,
-    changed,
     for_workers,
     most_shards,
     with_batch,
-    without_waiting,
+    with_changes,
 )
 from paramserver.lab.planner.trials import Trial
 from paramserver.lab.simulation import SimulatedWorker
@@ -204,7 +204,7 @@ def plan(
 
     def forecast(counts: Sequence[int], at: Speed, changes: Changes, losses: Sequence[float]) -> list[SetUp]:
         """Return the set-ups for each worker count. `losses` come from a trial with these changes."""
-        steps, own = _steps(job, alone) * relative_steps(target, alone.losses, losses), changed(job, changes)
+        steps, own = _steps(job, alone) * relative_steps(target, alone.losses, losses), with_changes(job, changes)
         return [
             set_up(each, count, steps, changes, for_workers(own, count * each.processes))
             for count in counts
@@ -218,9 +218,9 @@ def plan(
     if larger := with_batch(job, 2):
         progress("twice the batch")
         with suppress(NotFinite):
-            trial = trials.in_this_process(changed(job, larger), MOST_S, is_enough)
+            trial = trials.in_this_process(with_changes(job, larger), MOST_S, is_enough)
             found += forecast(counts, speed.with_gradients(trial.step_s), larger, trial.losses)
-    if most > 1 and (free := without_waiting(job)):
+    if most > 1 and (free := async_changes(job)):
         progress(f"{most} workers that do not wait for each other")
         at, losses = _without_waiting(job, free, speed, compared, is_enough)
         found += forecast([most], at, free, losses)
@@ -229,7 +229,7 @@ def plan(
     measured_s = {}
     for each in shown(found, best)[:2] if check and network is None else ():
         progress(f"{each.title}, once more")
-        measured_s[each.title] = _train(changed(job, {**each.changes, **each.shards}), each, compared).step_s
+        measured_s[each.title] = _train(with_changes(job, {**each.changes, **each.shards}), each, compared).step_s
     return Plan(best, found, described, measured_s, network is not None, _warning(alone), server or "")
 
 
@@ -301,13 +301,13 @@ def _measure(
     batches_s, cores = {1.0: alone.step_s}, compared.cores
     if smaller := with_batch(job, 0.5):
         progress("half the batch")
-        batches_s[0.5] = trials.in_this_process(changed(job, smaller), SPEED_S / 2).step_s
+        batches_s[0.5] = trials.in_this_process(with_changes(job, smaller), SPEED_S / 2).step_s
     speed = Speed(alone.step_s, job.data.shards, cores, fixed_s=fixed_part(batches_s), processes=compared.processes)
     speed = replace(speed, traffic=_traffic(job, alone), network=network)
     steps_s, start_s = {}, {0: alone.start_s}
     for workers in compared.measured:
         progress(f"{workers} worker{'s' * (workers > 1)}")
-        trial = compared.train(changed(job, for_workers(job, workers)), workers, _seconds(speed))
+        trial = compared.train(with_changes(job, for_workers(job, workers)), workers, _seconds(speed))
         steps_s[workers], start_s[workers] = trial.step_s, trial.start_s
     return replace(speed, start_s=start_s).with_measured(steps_s)
 
@@ -332,8 +332,8 @@ def _without_waiting(
     job: Job, changes: Changes, speed: Speed, compared: Workers, is_enough: Callable[[Sequence[Point]], bool]
 ) -> tuple[Speed, Sequence[float]]:
     """Return the speed of workers that do not wait for each other, and the losses of a simulated training."""
-    own, workers = changed(job, changes), compared.counts[-1]
-    own = changed(own, for_workers(own, workers))
+    own, workers = with_changes(job, changes), compared.counts[-1]
+    own = with_changes(own, for_workers(own, workers))
     try:
         if speed.network is None:
             speed = speed.with_measured({workers: compared.train(own, workers, _seconds(speed)).step_s})

@@ -16,7 +16,7 @@ from paramserver.wire.job.schema import Job
 Changes: TypeAlias = Mapping[str, Any]
 
 
-def changed(job: Job, changes: Changes) -> Job:
+def with_changes(job: Job, changes: Changes) -> Job:
     """Return the job with these changes."""
     sections = job.model_dump()
     for name, value in changes.items():
@@ -25,13 +25,13 @@ def changed(job: Job, changes: Changes) -> Job:
     return Job.from_dict(sections).in_folder(job.folder)
 
 
-def without_waiting(job: Job) -> Changes:
+def async_changes(job: Job) -> Changes:
     """Return changes that make a job asynchronous; {} if it is not synchronous, or must stay synchronous.
 
     Each shard then updates the parameters separately, so with n shards the learning rate is divided by n.
     """
     train = job.train
-    if train.mode != "sync" or job.optimizer.searches or train.is_robust or job.data.shards == 1:
+    if train.mode != "sync" or job.optimizer.uses_line_search or train.is_robust or job.data.shards == 1:
         return {}
     return {"train.mode": "async", **(_with_rate(job, 1 / job.data.shards) if train.reduce == "mean" else {})}
 
@@ -40,7 +40,7 @@ def with_batch(job: Job, factor: float) -> Changes:
     """Return changes that multiply the batch size; {} if each step uses all rows, or many batches."""
     size, optimizer = round(job.data.batch_size * factor), job.optimizer
     least = job.data.shards if job.data.batch_of == "step" else 1
-    if size < least or optimizer.searches or job.train.uses_local_steps:
+    if size < least or optimizer.uses_line_search or job.train.uses_local_steps:
         return {}
     # The steps of the other optimizers do not grow with the gradient.
     return {"data.batch_size": size, **_with_rate(job, factor if optimizer.name == "sgd" else factor**0.5)}
@@ -72,11 +72,11 @@ def most_shards(job: Job) -> float:
 def can_be_divided(job: Job) -> bool:
     """Return whether several servers can share the parameters of the job."""
     try:
-        changed(job, {"server.partitions": 2})
+        with_changes(job, {"server.partitions": 2})
     except JobError:
         return False
     # With a line search, the coordinator holds all parameters.
-    return not job.optimizer.searches
+    return not job.optimizer.uses_line_search
 
 
 def as_toml(changes: Changes) -> str:

@@ -11,7 +11,7 @@ from pathlib import Path
 from paramserver.client.connection.client import ENDED, Client, Point, Update, new_job_id
 from paramserver.client.local.cluster import LocalCluster
 from paramserver.client.local.in_process import InProcessClient
-from paramserver.lab.planner.recipes import changed
+from paramserver.lab.planner.recipes import with_changes
 from paramserver.lab.simulation import SimulatedWorker, simulate
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
@@ -104,7 +104,7 @@ def with_workers(job: Job, workers: int, seconds: float, transport: str = "auto"
         JobFailed: if the job fails.
     """
     began = time.monotonic()
-    limited = changed(job, {"stop.max_seconds": seconds + LONGEST_S, "server.durability": "none"})
+    limited = with_changes(job, {"stop.max_seconds": seconds + LONGEST_S, "server.durability": "none"})
     points, _, _ = run_locally(limited, workers, transport, job.folder, lambda points: _is_long(points, seconds))
     if not points:
         raise JobFailed(f"{workers} workers finished no step in {seconds + LONGEST_S:.3g} s")
@@ -178,7 +178,7 @@ def on_server(job: Job, workers: int, seconds: float, server: str) -> Trial:
         ParamserverError: if the job fails.
     """
     # The limit ends the job if this process dies.
-    limited = changed(job, {"stop.max_seconds": seconds + LONGEST_S, "server.durability": "none"})
+    limited = with_changes(job, {"stop.max_seconds": seconds + LONGEST_S, "server.durability": "none"})
     job_id, points = new_job_id(), list[Point]()
     with Client(server) as client:
         # `stop` must not end the job of another client if this one is refused.
@@ -217,5 +217,5 @@ def simulated(
         points.extend(update.points)
         return time.monotonic() > began + seconds or is_enough(points)
 
-    simulate(changed(job, {"data.test": ""}), workers=workers, progress=is_over, base=job.folder)
+    simulate(with_changes(job, {"data.test": ""}), workers=workers, progress=is_over, base=job.folder)
     return [point.loss for point in points]

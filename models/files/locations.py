@@ -24,7 +24,7 @@ from paramserver.wire.job.file_names import path_in_url
 P = TypeVar("P", bound=PurePath)
 
 
-def parts_of(path: Path) -> list[Path]:
+def list_files(path: Path) -> list[Path]:
     """Return the files of a folder or pattern, sorted by name; [] if the path is neither.
 
     Raises:
@@ -33,7 +33,7 @@ def parts_of(path: Path) -> list[Path]:
     if path.is_dir():
         inside = {each: each.relative_to(path).as_posix() for each in _inside(path)}
         # Spark also writes files that contain no data. Their names start with "_" or ".".
-        found = in_order(each for each, name in inside.items() if not re.search("/[_.]", f"/{name}"))
+        found = sorted_paths(each for each, name in inside.items() if not re.search("/[_.]", f"/{name}"))
         if not found:
             raise DataError(f"{path}: not a file, but an empty folder")
         if len({re.sub(r"\d+|=[^/]*|\b[0-9a-f]+\b", "", inside[each]) for each in found}) > 1:
@@ -43,7 +43,7 @@ def parts_of(path: Path) -> list[Path]:
                 f"pattern such as {path}/*{found[0].suffix or '.csv'}"
             )
     elif has_magic(str(path)):
-        found = in_order(each for each in map(Path, glob(str(path))) if not each.is_dir())
+        found = sorted_paths(each for each in map(Path, glob(str(path))) if not each.is_dir())
     else:
         return []
     if not found:
@@ -51,7 +51,7 @@ def parts_of(path: Path) -> list[Path]:
     return found
 
 
-def in_order(paths: Iterable[P]) -> list[P]:
+def sorted_paths(paths: Iterable[P]) -> list[P]:
     """Sort paths alike on every system. Windows would ignore case, and the rows would get another order."""
     return sorted(paths, key=lambda path: path.parts)
 

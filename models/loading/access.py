@@ -22,7 +22,7 @@ from typing import Any, Self
 from paramserver.models.loading import path_rules
 from paramserver.models.loading.import_path import beside, call_with, is_installed
 from paramserver.models.loading.imported_files import defined_names
-from paramserver.wire.errors import DataError, RequestError, nearest
+from paramserver.wire.errors import DataError, RequestError, did_you_mean
 
 log = logging.getLogger(__name__)
 
@@ -97,7 +97,7 @@ class Access:
         if not self.is_restricted or name.startswith("~/"):
             # Another user's `~name` would tell a client which accounts this machine has.
             name = os.path.expanduser(name)
-        path = path_rules.joined(self.base, name)
+        path = path_rules.path_in_job(self.base, name)
         if self.is_restricted and not self.reads_any_file:
             self._check_data(path)
         try:
@@ -156,7 +156,7 @@ class Access:
             raise error(
                 f"this {self.process} may not run {path}, because {reason}. Name a file in {self.base.resolve()}"
             )
-        if not self._is_own_code(path):
+        if not self._is_user_code(path):
             way = (
                 f"Move the file{self._or_allow('and the name of the package')}"
                 if self._is_below(path)
@@ -183,7 +183,9 @@ class Access:
         if names is None:
             return
         if attribute not in names:
-            raise error(f"{name!r}: {spec.origin} has no {attribute!r}{nearest(attribute, names)}, so it was not run")
+            raise error(
+                f"{name!r}: {spec.origin} has no {attribute!r}{did_you_mean(attribute, names)}, so it was not run"
+            )
         if home := names[attribute]:
             self._check_home(name, home, error)
 
@@ -211,7 +213,7 @@ class Access:
             return True
         loaded = sys.modules.get(module)
         if loaded is not None:
-            return self._is_own_code(getattr(loaded, "__file__", None))
+            return self._is_user_code(getattr(loaded, "__file__", None))
         # Looking for a submodule would import its parents.
         package, *inner = module.split(".")
         try:
@@ -224,9 +226,9 @@ class Access:
         places = [Path(folder, *inner) for folder in spec.submodule_search_locations or ()]
         if spec.has_location and spec.origin is not None:
             places.append(Path(spec.origin))
-        return bool(places) and all(map(self._is_own_code, places))
+        return bool(places) and all(map(self._is_user_code, places))
 
-    def _is_own_code(self, path: str | Path | None) -> bool:
+    def _is_user_code(self, path: str | Path | None) -> bool:
         """Say whether a path is below the base, but not in a folder of Python or of installed packages there."""
         if path is None or not self._is_below(path):
             return False
@@ -234,7 +236,7 @@ class Access:
         # On Windows, the standard library is in `Lib`. Only its content tells it from a user's folder of this name.
         folders = (each for each in real.parents if each.name.lower() == "lib" and each.parent.is_relative_to(base))
         is_python = any((folder / "os.py").is_file() for folder in folders)
-        return path_rules.is_own_code(real, base) and not is_installed(real) and not is_python
+        return path_rules.is_user_code(real, base) and not is_installed(real) and not is_python
 
     def _is_below(self, path: str | Path, *others: Path) -> bool:
         """Say whether a path is below the base or one of the others, after following links."""
@@ -247,7 +249,7 @@ class Access:
         """Return why a path must not be looked up at all; usually empty."""
         # A network drive such as Z: resolves to a path on another machine, so both forms count.
         folders = (form for folder in (self.base, *others) for form in (folder.absolute(), folder.resolve()))
-        return path_rules.hazard(Path(path).absolute(), folders)
+        return path_rules.path_hazard(Path(path).absolute(), folders)
 
 
 def _folder_of(path: Path) -> str:

@@ -71,7 +71,7 @@ def line_of(error: BaseException) -> str:
     return ""
 
 
-def explain(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Return type, text and line of an error in user code."""
     name, line = type(error).__name__, line_of(error)
     if not is_withheld():

@@ -12,13 +12,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from paramserver.models.files.locations import downloaded, parts_of
+from paramserver.models.files.locations import downloaded, list_files
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.imported_files import CodeFile, sources_of
 from paramserver.wire.errors import DataError, ModelError, RequestError
 from paramserver.wire.job.file_names import is_url
-from paramserver.wire.job.methods import own_methods
+from paramserver.wire.job.methods import custom_methods
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.source_version import OTHER_ROWS, is_sketch, versions_differ
 
@@ -41,7 +41,7 @@ def with_versions(job: Job, access: Access) -> Job:
     """Return the job with the versions of the files that it names, as they are now on this machine."""
     names = [getattr(job.data, key) for key in _DATA]
     found: dict[str, str] = {}
-    for name in (job.task.use, *own_methods(job).values(), *names):
+    for name in (job.task.use, *custom_methods(job).values(), *names):
         found |= {key: source.digest for key, source in _sources(name, access).items()}
     # With `data.sites`, each site has different data, so the data gets no version.
     for name in [] if job.data.sites else names:
@@ -159,7 +159,7 @@ def _files_version(find: Callable[[], Path]) -> str:
 
 
 def _files_at(path: Path) -> list[Path]:
-    return [path] if path.is_file() else parts_of(path)
+    return [path] if path.is_file() else list_files(path)
 
 
 def _sampled(files: list[Path]) -> str:

@@ -10,14 +10,14 @@ from typing import Any, cast
 
 from paramserver.models.built_in import BUILT_IN
 from paramserver.models.loading.access import NO_CODE, Access
-from paramserver.models.loading.error_text import explain
+from paramserver.models.loading.error_text import describe_error
 from paramserver.models.loading.file_versions import check_code
 from paramserver.models.loading.user_code import load_object
 from paramserver.models.model import Model, has_loss
-from paramserver.wire.errors import JobError, ModelError, RequestError, nearest
+from paramserver.wire.errors import JobError, ModelError, RequestError, did_you_mean
 from paramserver.wire.job.methods import Loader
 from paramserver.wire.job.schema import Job
-from paramserver.wire.job.section import is_own
+from paramserver.wire.job.section import is_custom
 
 
 def load_model(use: str, options: dict[str, Any], access: Access = NO_CODE) -> Model:
@@ -31,9 +31,9 @@ def load_model(use: str, options: dict[str, Any], access: Access = NO_CODE) -> M
     """
     if use in BUILT_IN:
         return cast(Model, _build(use, resolve_name(BUILT_IN[use]), options))
-    if not is_own(use):
+    if not is_custom(use):
         raise ModelError(
-            f"unknown model {use!r}{nearest(use, BUILT_IN) or '.'} "
+            f"unknown model {use!r}{did_you_mean(use, BUILT_IN) or '.'} "
             f"Allowed: {', '.join(BUILT_IN)}, module:Name, file.py:Name"
         )
     found = load_object(use, access, ModelError)
@@ -45,9 +45,9 @@ def load_model(use: str, options: dict[str, Any], access: Access = NO_CODE) -> M
         raise ModelError(f"{use!r} is an object, not a class, and takes no options; found: {', '.join(options)}")
     names = [name for name in dir(found) if not name.startswith("_")]
     if not callable(getattr(found, "init", None)):
-        raise ModelError(f"{use!r} has no method 'init'{nearest('init', names)}")
+        raise ModelError(f"{use!r} has no method 'init'{did_you_mean('init', names)}")
     # A model without a loss is for loops with `ps.Worker`.
-    if not has_loss(found) and (hint := nearest("loss", names) or nearest("loss_and_grad", names)):
+    if not has_loss(found) and (hint := did_you_mean("loss", names) or did_you_mean("loss_and_grad", names)):
         raise ModelError(f"{use!r} has no method 'loss'{hint}")
     if has_loss(found) and not hasattr(found, "loss_and_grad") and importlib.util.find_spec("autograd") is None:
         raise ModelError(
@@ -64,7 +64,7 @@ def _build(use: str, factory: Callable[..., Any], options: dict[str, Any]) -> An
     except RequestError as error:
         raise ModelError(f"{use}: {error}") from None
     except Exception as error:
-        raise ModelError(f"{use!r} cannot be created with {options}: {explain(error)}") from error
+        raise ModelError(f"{use!r} cannot be created with {options}: {describe_error(error)}") from error
 
 
 def _check_options(use: str, factory: Callable[..., Any], options: dict[str, Any]) -> None:
@@ -76,7 +76,7 @@ def _check_options(use: str, factory: Callable[..., Any], options: dict[str, Any
     for option in options:
         if option not in allowed:
             raise ModelError(
-                f"{use!r} has no option {option!r}{nearest(option, allowed) or '.'} "
+                f"{use!r} has no option {option!r}{did_you_mean(option, allowed) or '.'} "
                 f"Allowed: {', '.join(allowed) or 'none'}"
             )
     for parameter in named:

@@ -26,7 +26,7 @@ _DEVICE = re.compile(r"(con|prn|aux|nul|conin\$|conout\$|(com|lpt)[1-9¹²³]) *
 _SHORT_NAME = re.compile(r"[^.]{0,6}~\d+(\.[^.]{1,3})?")
 
 
-def joined(base: P, name: str) -> P:
+def path_in_job(base: P, name: str) -> P:
     """Return the path of a name in a job. Windows would take `m:load`, a function, for a file on the drive M."""
     given = type(base)(name)
     return base / (f"./{name}" if given.drive and not given.root else name)
@@ -40,7 +40,7 @@ def folded(path: PurePath) -> tuple[str, ...]:
     return tuple(text.casefold().rstrip("/").split("/"))
 
 
-def hazard(path: PurePath, folders: Iterable[PurePath]) -> str:
+def path_hazard(path: PurePath, folders: Iterable[PurePath]) -> str:
     """Return why an absolute path must not even be looked up; empty if it may be.
 
     If Windows looks up a path on another machine, it sends that machine a hash of the user's password.
@@ -66,13 +66,13 @@ def hazard(path: PurePath, folders: Iterable[PurePath]) -> str:
     return ""
 
 
-def is_own_code(path: PurePath, base: PurePath) -> bool:
+def is_user_code(path: PurePath, base: PurePath) -> bool:
     """Return whether a path is below the base, but in no hidden folder and no folder of installed packages there.
 
     Both paths are absolute, with their links followed. Case is ignored on every system, because Linux too can mount a
     file system that ignores it.
     """
-    if not path.is_relative_to(base) or hazard(path, [base]):
+    if not path.is_relative_to(base) or path_hazard(path, [base]):
         return False
     inside = path.relative_to(base)
     if isinstance(path, PureWindowsPath) and any(":" in part or _SHORT_NAME.fullmatch(part) for part in inside.parts):

@@ -54,13 +54,13 @@ class _Mapping(mmap.mmap):
 _mappings = WeakSet[_Mapping]()
 
 
-def write(folder: Path, title: str, value: Any, with_own_modules: bool = False) -> Path:
+def write(folder: Path, title: str, value: Any, with_user_modules: bool = False) -> Path:
     """Write an object to a new file `TITLE-HASH.pickle`, and return its path.
 
     Raises:
         ModelError: if the object cannot be written.
     """
-    code, arrays = pickled(value, with_own_modules)
+    code, arrays = pickled(value, with_user_modules)
     path = folder / f"{title}-{_digest(code)}{SUFFIX}"
     with path.open("wb") as file:
         if arrays:
@@ -75,13 +75,13 @@ def write(folder: Path, title: str, value: Any, with_own_modules: bool = False) 
 def write_with_modules(folder: Path, title: str, value: Any) -> Path:
     """Write an object as `write` does, if possible with the user's modules: they may be edited before it is read."""
     try:
-        return write(folder, title, value, with_own_modules=True)
+        return write(folder, title, value, with_user_modules=True)
     except ModelError:
         # A module may hold an object that cannot be written, such as a lock. Other processes then import it.
         return write(folder, title, value)
 
 
-def pickled(value: Any, with_own_modules: bool = False) -> tuple[bytes, list[memoryview]]:
+def pickled(value: Any, with_user_modules: bool = False) -> tuple[bytes, list[memoryview]]:
     """Return an object as bytes and its large arrays, for processes on this machine with the same Python.
 
     The bytes begin with the folders of modules, and the sizes and digests of the arrays, which readers memory-map.
@@ -89,12 +89,12 @@ def pickled(value: Any, with_own_modules: bool = False) -> tuple[bytes, list[mem
 
     Args:
         value: the object.
-        with_own_modules: write the code of all modules that are not installed, so that the file can be moved.
+        with_user_modules: write the code of all modules that are not installed, so that the file can be moved.
 
     Raises:
         ModelError: if the object cannot be written.
     """
-    own = _own_modules() if with_own_modules else []
+    own = _user_modules() if with_user_modules else []
     for module in own:
         cloudpickle.register_pickle_by_value(module)
     arrays: list[memoryview] = []
@@ -157,7 +157,7 @@ def _is_plain(tensor: Any) -> bool:
     return is_whole and not str(tensor.dtype).endswith(("bfloat16", "float8_e4m3fn", "float8_e5m2"))
 
 
-def _own_modules() -> list[ModuleType]:
+def _user_modules() -> list[ModuleType]:
     """Return the loaded modules of the user, which other processes may not find."""
     registered = cloudpickle.list_registry_pickle_by_value()
     return [

@@ -22,12 +22,12 @@ from typing import Any
 
 from paramserver.models.loading import namesakes, session_objects
 from paramserver.models.loading.access import Access
-from paramserver.models.loading.error_text import explain
+from paramserver.models.loading.error_text import describe_error
 from paramserver.models.loading.import_path import ATTRIBUTE, beside, call_with
 from paramserver.models.loading.imported_files import CodeFile, reached_from, sources_of
-from paramserver.wire.errors import DataError, RequestError, nearest
+from paramserver.wire.errors import DataError, RequestError, did_you_mean
 from paramserver.wire.job.schema_errors import NAME_A_CLASS, NAME_ARRAYS
-from paramserver.wire.job.section import is_own
+from paramserver.wire.job.section import is_custom
 from paramserver.wire.system.processes import started_at
 
 _GUARD = 'put code that starts something under `if __name__ == "__main__":`'
@@ -104,7 +104,7 @@ def load_object(name: str, access: Access, error: type[RequestError]) -> Any:
         return access.objects[name]
     origin, _, attribute = name.rpartition(":")
     folder = access.base.resolve()
-    if not (is_own(name) and origin and attribute):
+    if not (is_custom(name) and origin and attribute):
         raise error(f"{name!r} is not a name of the form module:Name or file.py:Name")
     if origin in ("__main__", session_objects.PREFIX.rstrip(":")):
         how = f"{NAME_ARRAYS}, or name a function in a file: 'data.py:load'" if error is DataError else NAME_A_CLASS
@@ -122,7 +122,7 @@ def load_object(name: str, access: Access, error: type[RequestError]) -> Any:
     try:
         found = getattr(module, attribute)
     except AttributeError:
-        hint = nearest(attribute, (known for known in vars(module) if not known.startswith("_")))
+        hint = did_you_mean(attribute, (known for known in vars(module) if not known.startswith("_")))
         raise error(
             f"{name!r}: {origin} has no {attribute!r}{hint}{_hidden(origin, attribute, folder, module)}"
         ) from None
@@ -199,7 +199,7 @@ def load_written(name: str, path: Path, error: type[RequestError]) -> Any:
         except (Exception, SystemExit) as cause:
             if refused:
                 raise error(f"{name!r}: one of its modules calls {refused[0]}: {_GUARD}") from None
-            reason = explain(cause) if isinstance(cause, Exception) else "one of its modules ends the program"
+            reason = describe_error(cause) if isinstance(cause, Exception) else "one of its modules ends the program"
             raise error(f"{name!r} cannot be loaded: {reason}") from cause
 
 
@@ -213,7 +213,7 @@ def _load_module(name: str, module: str, attribute: str, access: Access, error: 
     except ModuleNotFoundError as cause:
         spec, missing = None, cause.name or module
     except Exception as cause:
-        raise error(f"{name!r}: importing {module} failed: {explain(cause)}") from cause
+        raise error(f"{name!r}: importing {module} failed: {describe_error(cause)}") from cause
     if spec is None:
         raise error(f"{name!r}: no module {missing!r} on this worker's path")
     return _execute(name, module, spec, attribute, access, error)
@@ -239,7 +239,7 @@ def _execute(
             if is_stopped:
                 action = f"calls {refused[0]}" if refused else "ends the program"
                 raise error(f"{name!r}: {origin} {action} before it defines {attribute!r}: {_GUARD}") from None
-            raise error(f"{name!r}: importing {origin} failed: {explain(cause)}") from cause
+            raise error(f"{name!r}: importing {origin} failed: {describe_error(cause)}") from cause
     return module
 
 

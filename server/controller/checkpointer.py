@@ -99,7 +99,7 @@ class Checkpointer:
         await self._pause()
         await self.drop()
 
-    async def make_room(self) -> None:
+    async def save_and_pause(self) -> None:
         """Save any unsaved state and pause snapshots until `resume`, so that another job can begin.
 
         Raises:
@@ -122,7 +122,7 @@ class Checkpointer:
         self._cancel_timers()
 
     def resume(self) -> None:
-        """Continue after `make_room`."""
+        """Continue after `save_and_pause`."""
         self._timer = self._start_timer()
         if self._wal is not None and self._wal.error:
             self._request()

@@ -18,13 +18,13 @@ from paramserver.server.partition.optimizers import lbfgs
 from paramserver.server.storage.snapshot import Parameters, Snapshot, new_secret
 from paramserver.server.storage.state_directory import rewrite
 from paramserver.wire.errors import RequestError
-from paramserver.wire.job.methods import own_methods
+from paramserver.wire.job.methods import custom_methods
 from paramserver.wire.job.schema import Job, TrainSection
-from paramserver.wire.job.section import is_own
+from paramserver.wire.job.section import is_custom
 from paramserver.wire.job.states import Ending
 
 
-def continued(snapshot: Snapshot, job: Job) -> Snapshot:
+def continued_snapshot(snapshot: Snapshot, job: Job) -> Snapshot:
     """Return the snapshot from which `job` continues; the same object if nothing changes.
 
     `job` must be the same problem as the snapshot's job. It may be longer, and its files may have other names and
@@ -58,7 +58,7 @@ def continued(snapshot: Snapshot, job: Job) -> Snapshot:
 
 
 def check_same_problem(saved: Job, job: Job) -> None:
-    """Check that `job` differs from a saved job only as `continued` allows.
+    """Check that `job` differs from a saved job only as `continued_snapshot` allows.
 
     Raises:
         RequestError: if other keys differ. The message names them.
@@ -75,13 +75,13 @@ def _problem(job: Job) -> dict[str, object]:
     """Return the values that a job must keep when it continues, by key."""
     sections = job.model_dump(exclude={"versions": True, "train": {"epochs", "steps"}})
     found = {f"{name}.{key}": value for name, section in sections.items() for key, value in (section or {}).items()}
-    files = ["task.start", "data.source", "data.test", "data.validation", *own_methods(job)]
-    files += ["task.use"] if is_own(job.task.use) else []
+    files = ["task.start", "data.source", "data.test", "data.validation", *custom_methods(job)]
+    files += ["task.use"] if is_custom(job.task.use) else []
     return found | {key: bool(found[key]) for key in files}
 
 
 def continue_in(path: Path, job: Job) -> None:
-    """Change a state directory so that its next server continues with `job`, see `continued`.
+    """Change a state directory so that its next server continues with `job`, see `continued_snapshot`.
 
     `path` is a state directory, or holds those of several servers as `server-0`, `server-1`, … It may be missing. The
     server will load only code that `job` names. If a call is killed, call it again before the server starts.
@@ -100,7 +100,7 @@ def _continue_in(folder: Path, job: Job) -> None:
 
     def checked(train: TrainSection) -> TrainSection:
         for key in ("mode", "aggregate"):
-            if is_own(name := getattr(train, key)) and name != getattr(job.train, key):
+            if is_custom(name := getattr(train, key)) and name != getattr(job.train, key):
                 raise RequestError(
                     f"the job in {folder} was switched to train.{key} = {name!r}, which is code that this job does "
                     f"not name: continue it on a server that you start with `paramserver serve --state {folder}`"
@@ -109,7 +109,7 @@ def _continue_in(folder: Path, job: Job) -> None:
 
     def change(snapshot: Snapshot) -> Snapshot:
         saved.append(snapshot.job)
-        changed = continued(snapshot, job)
+        changed = continued_snapshot(snapshot, job)
         checked(changed.train or job.train)
         return changed
 
@@ -152,7 +152,7 @@ def _why_over(job: Job, state: EngineState, parameters: Parameters, total: int) 
         return Ending(state.cause, state.reason) if state.reason else None
     if ending := StopRule(job.stop, state.flat_losses, state.small_gradients).why_over(state.loss):
         return ending
-    if job.optimizer.searches and (ending := lbfgs.outcome(lbfgs.LbfgsState(**parameters.optimizer_state))):
+    if job.optimizer.uses_line_search and (ending := lbfgs.outcome(lbfgs.LbfgsState(**parameters.optimizer_state))):
         return ending
     per_epoch = steps_per_epoch(job, [shard.rows for shard in state.shards])
     if ending := Validation(job, per_epoch, state.validation.before_extra or state.validation).why_stop():
@@ -160,7 +160,7 @@ def _why_over(job: Job, state: EngineState, parameters: Parameters, total: int) 
     if 0 < job.stop.max_seconds <= state.elapsed_s:
         return out_of_time(job.stop.max_seconds)
     if state.finished_steps >= total:
-        return all_complete(total, job.optimizer.searches)
+        return all_complete(total, job.optimizer.uses_line_search)
     return None
 
 
@@ -171,7 +171,7 @@ def _training_again(snapshot: Snapshot, state: EngineState, parameters: Paramete
         if validation.best_version == validation.version:
             parameters = replace(parameters, best=parameters.former_best, former_best=None)
         validation, validations = validation.before_extra, validations[:-1]
-    if snapshot.job.optimizer.searches and version > state.finished_steps:
+    if snapshot.job.optimizer.uses_line_search and version > state.finished_steps:
         trial = lbfgs.trial(lbfgs.LbfgsState(**parameters.optimizer_state))
         parameters, version = replace(parameters, theta=np.asarray(trial, parameters.layout.dtype)), version - 1
     state = state.model_copy(update={"phase": "train", "version": version, "validation": validation})

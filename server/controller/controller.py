@@ -22,8 +22,8 @@ from paramserver.server.controller.timeline import Timeline
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.partition import delivery
-from paramserver.server.partition.export import Captured, chained, in_chunks, merged, stream
-from paramserver.server.partition.export import received as received_table
+from paramserver.server.partition.export import Captured, chain_pieces, in_chunks, merge_pieces, stream
+from paramserver.server.partition.export import receive_pieces as received_table
 from paramserver.server.partition.intake import Received
 from paramserver.server.partition.noise import Noise
 from paramserver.server.partition.norms import needs_norm, sum_of_squares
@@ -49,7 +49,7 @@ from paramserver.wire.job.privacy import derived_key, expected_batch_size
 from paramserver.wire.job.schema import Job, TrainSection
 from paramserver.wire.job.states import to_word
 from paramserver.wire.statistics.message_size import MAX_REASON
-from paramserver.wire.transport.features import TABLES, needed
+from paramserver.wire.transport.features import TABLES, required_features
 from paramserver.wire.transport.framing import encode
 
 log = logging.getLogger(__name__)
@@ -196,7 +196,7 @@ class Controller:
         accepts = frozenset(join.accepts) | frozenset(join.pinned) if join.accepts or join.pinned else None
         failure = self._why_unfit(join)
         if failure:
-            self._turn_away(session, failure)
+            self._refuse_worker(session, failure)
         else:
             heartbeat_s = self.engine.longest_heartbeat_s
             started = pb.JobStarted(job_id=self.job_id, job_json=self.job.to_json(), heartbeat_s=heartbeat_s)
@@ -210,7 +210,7 @@ class Controller:
     def _why_unfit(self, join: pb.Join) -> str:
         """Return why a worker cannot take part in the job; empty if it can."""
         has_tables = self.store is not None and self.store.tables is not None
-        missing = [feature for feature in needed(self.job, has_tables) if feature not in join.features]
+        missing = [feature for feature in required_features(self.job, has_tables) if feature not in join.features]
         if missing:
             return f"the job needs {', '.join(missing)}, which this worker does not support"
         shards = self.job.data.shards
@@ -220,7 +220,7 @@ class Controller:
             return f"the worker takes only shard {found}, but the last shard of the job is {shards - 1}"
         return ""
 
-    def _turn_away(self, session: Session, reason: str) -> None:
+    def _refuse_worker(self, session: Session, reason: str) -> None:
         log.warning("worker %s gets no work of job %s: %s", session.name, self.job_id, reason)
         session.is_refused = True
         delivery.send_end(session, self.job_id, "refused", reason)
@@ -426,7 +426,7 @@ class Controller:
         self.sessions[worker].join.features.append(TABLES)
         for other in list(self.sessions.values()):
             if not other.is_refused and (reason := self._why_unfit(other.join)):
-                self._turn_away(other, reason)
+                self._refuse_worker(other, reason)
                 self.feed(ev.Failed(other.name, reason))
 
     def _waits_for(self, worker: str) -> bool:
@@ -595,7 +595,7 @@ class Controller:
                 self.history.record(effect)
                 self._totals.steps += 1
             case ev.Settle(version):
-                # A search keeps all of θ on this server, see `parts_of`.
+                # A search keeps all of θ on this server, see `partition_layouts`.
                 assert self.store is not None
                 self.store.settle(version)
             case ev.Keep():
@@ -823,11 +823,11 @@ class Controller:
 
         layout, own = await self.between_events(copy)
         # All parts are requested at once, since followers keep copies only for a while.
-        theta = chained([in_chunks(own.theta), *(remote.read_vector(number) for remote in self.remotes)])
+        theta = chain_pieces([in_chunks(own.theta), *(remote.read_vector(number) for remote in self.remotes)])
         tables = []
         for table, contents in enumerate(own.tables.values()):
             theirs = [received_table(remote.read(number, table), contents) for remote in self.remotes]
-            tables.append(merged([stream(contents), *theirs]))
+            tables.append(merge_pieces([stream(contents), *theirs]))
         if self.wal is not None:
             await self.wal.until_durable()
         return Captured(own.version, layout, theta, tables)

@@ -12,19 +12,19 @@ import numpy as np
 
 from paramserver.server.engine import events as ev
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import DataError, ParamserverError, TensorError, flag
+from paramserver.wire.errors import DataError, ParamserverError, TensorError, how_to_set
 from paramserver.wire.statistics.labels import (
     FEW_CATEGORIES,
     FEW_TEXTS,
     MAX_CLASSES,
-    combined,
     common_type,
+    labels_field,
     labels_of,
-    to_send,
+    merge_labels,
 )
 from paramserver.wire.statistics.message_size import check_statistics
 from paramserver.wire.statistics.moments import Moments, combine
-from paramserver.wire.statistics.notes import MAX_NOTES, MAX_WARNING, MAX_WARNINGS, kind_of
+from paramserver.wire.statistics.notes import MAX_NOTES, MAX_WARNING, MAX_WARNINGS, warning_pattern
 from paramserver.wire.statistics.source_version import OTHER_ROWS, is_sketch, versions_differ
 
 #: Maximum number of rows in a shard, so that sums over all shards fit in 64 bits.
@@ -92,10 +92,10 @@ class CollectedStats:
 def with_warnings(stats: pb.DatasetStats, warnings: Sequence[str]) -> pb.DatasetStats:
     """Return the statistics with a worker's warnings added; the same object if none is new or there is no room."""
     notes = [*stats.notes]
-    known = {kind_of(note) for note in notes}
+    known = {warning_pattern(note) for note in notes}
     for warning in (each[:MAX_WARNING] for each in warnings[:MAX_WARNINGS]):
-        if kind_of(warning) not in known and len(notes) < MAX_NOTES + MAX_WARNINGS:
-            known.add(kind_of(warning))
+        if warning_pattern(warning) not in known and len(notes) < MAX_NOTES + MAX_WARNINGS:
+            known.add(warning_pattern(warning))
             notes.append(warning)
     if len(notes) == len(stats.notes):
         return stats
@@ -174,7 +174,7 @@ def _check_alike(one: _Held, other: _Held) -> None:
         raise DataError(
             f"the workers' data differ: {one} has {a.rows} of {a.source_rows} rows and {other} has {b.rows} of "
             f"{b.source_rows}, so some rows would be left out. Give all workers the same data, or set "
-            f"{flag('data.sites', True)} if each of them has data of its own"
+            f"{how_to_set('data.sites', True)} if each of them has data of its own"
         )
     if versions_differ(a.source_version, b.source_version):
         if is_sketch(a.source_version):
@@ -183,7 +183,7 @@ def _check_alike(one: _Held, other: _Held) -> None:
             )
         raise DataError(
             f"the workers' data differ: {one} has another version of the files than {other}. Give all workers the same "
-            f"data, or set {flag('data.sites', True)} if each of them has its own data"
+            f"data, or set {how_to_set('data.sites', True)} if each of them has its own data"
         )
 
 
@@ -227,7 +227,7 @@ def _at(names: list[str], place: int) -> str:
 
 def _dataset_stats(shards: list[pb.ShardStats], max_categories: int) -> pb.DatasetStats:
     names = sorted({name for shard in shards for name in shard.names})
-    labels = () if names else combined(map(labels_of, shards))
+    labels = () if names else merge_labels(map(labels_of, shards))
     label_mean, label_deviation = _label_scaling(shards)
     return pb.DatasetStats(
         rows=sum(shard.rows for shard in shards),
@@ -237,7 +237,7 @@ def _dataset_stats(shards: list[pb.ShardStats], max_categories: int) -> pb.Datas
         label=next((shard.label for shard in shards if shard.label), ""),
         notes=[*dict.fromkeys(note for shard in shards for note in shard.notes)][:MAX_NOTES],
         left_out_rows=min(sum(shard.left_out_rows for shard in shards), 2**64 - 1),
-        labels=to_send(labels),
+        labels=labels_field(labels),
         sparse=any(shard.sparse for shard in shards),
         names=names,
         categories=[_categories(each.column, shards, max_categories) for each in shards[0].categories],
@@ -325,6 +325,6 @@ def _moments(held: list[_Held], stats: pb.DatasetStats) -> Moments:
         largest = max((part.mean[number] for part in parts), key=abs)
         raise DataError(
             f"{what} has no finite deviation over all shards: its mean is {largest:g} in one of them. Scale the column "
-            f"down, leave it out or set {flag('data.standardize', False)}"
+            f"down, leave it out or set {how_to_set('data.standardize', False)}"
         )
     return total

@@ -11,7 +11,7 @@ from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.followers import Followers
 from paramserver.server.controller.job_list import JobList
 from paramserver.server.engine import events as ev
-from paramserver.server.partition.export import Captured, chained, in_chunks, merged, stream
+from paramserver.server.partition.export import Captured, chain_pieces, in_chunks, merge_pieces, stream
 from paramserver.server.partition.store import Frozen
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.snapshot_transfer import belongs_to, chunks
@@ -48,8 +48,8 @@ class SavedResult(Controller):
             parts = [Frozen(self.engine.version, part.theta, part.tables) for part in self._parts]
         layout = pb.Layout(tensors=self._parts[0].layout.whole.to_proto())
         layout.tables.extend(tables_to_proto({name: contents.table for name, contents in parts[0].tables.items()}))
-        tables = [merged([stream(part.tables[name]) for part in parts]) for name in parts[0].tables]
-        return Captured(parts[0].version, layout, chained([in_chunks(part.theta) for part in parts]), tables)
+        tables = [merge_pieces([stream(part.tables[name]) for part in parts]) for name in parts[0].tables]
+        return Captured(parts[0].version, layout, chain_pieces([in_chunks(part.theta) for part in parts]), tables)
 
     async def snapshot_chunks(self) -> AsyncIterator[pb.SnapshotChunk]:
         """Stream the snapshots."""

@@ -19,7 +19,7 @@ from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.remote_partition import RemotePartition
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, StateError, Unreachable
-from paramserver.wire.tensors.partitions import Place, parts_of
+from paramserver.wire.tensors.partitions import Place, partition_layouts
 
 log = logging.getLogger(__name__)
 
@@ -114,7 +114,7 @@ class Followers:
     def reconnect(self, error: ParamserverError) -> None:
         """Give up the connections, so that all servers return to their last common version."""
         for remote in self.remotes:
-            remote.break_off(error)
+            remote.disconnect(error)
 
     def describe_missing(self, job_id: str, reaches: Sequence[Sequence[tuple[int, int]]]) -> str:
         """Explain which servers lack the state of a job, and what to do; for `reaches` see `newest_common`."""
@@ -165,7 +165,7 @@ class Followers:
                 )
             )
         if run is not None and run.store is not None:
-            for status, part in zip(statuses, parts_of(run.store.layout.whole, run.job), strict=False):
+            for status, part in zip(statuses, partition_layouts(run.store.layout.whole, run.job), strict=False):
                 status.start, status.elements = part.start, part.size
         return statuses
 

@@ -67,7 +67,7 @@ class History:
         """Add a point. Steps must increase."""
         if len(self._steps) >= MAX_POINTS:
             old = MAX_POINTS // 2
-            kept = [*spread(np.array(self._steps[:old]), old // 2), *range(old, len(self._steps))]
+            kept = [*evenly_spaced(np.array(self._steps[:old]), old // 2), *range(old, len(self._steps))]
             for name, values in self.columns().items():
                 column = self._columns[name]
                 del column[:]
@@ -82,7 +82,7 @@ class History:
         """Add a validation. Thinning never removes the validation of `best_version`."""
         if len(self.validations) >= MAX_VALIDATIONS:
             old = self.validations[: MAX_VALIDATIONS // 2]
-            kept = set(spread(np.array([each.step for each in old]), len(old) // 2))
+            kept = set(evenly_spaced(np.array([each.step for each in old]), len(old) // 2))
             self.validations[: len(old)] = [
                 each for i, each in enumerate(old) if i in kept or each.version == best_version
             ]
@@ -139,7 +139,7 @@ def _stride(count: int, most: int) -> int:
     return 1 << (max(0, count - 1) // most).bit_length()
 
 
-def spread(steps: Array, count: int) -> list[int]:
+def evenly_spaced(steps: Array, count: int) -> list[int]:
     """Return the indices of at most `count` evenly spaced steps, starting with the first; `steps` must increase."""
     first, span = int(steps[0]), int(steps[-1]) - int(steps[0]) + 1
     places = (steps.astype(np.int64) - first) * count // span

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from paramserver.server.controller.checkpointer import Checkpointer
-from paramserver.server.controller.continuation import continued
+from paramserver.server.controller.continuation import continued_snapshot
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.earlier_jobs import EarlierJobs
 from paramserver.server.controller.followers import Followers, begin_on_remotes
@@ -19,7 +19,7 @@ from paramserver.server.controller.job_list import JobList
 from paramserver.server.controller.job_queue import JobQueue
 from paramserver.server.controller.loop_controller import LoopController
 from paramserver.server.controller.readers import Readers
-from paramserver.server.controller.recovery import newest_common, read_version, replayed
+from paramserver.server.controller.recovery import newest_common, read_version, replay_log
 from paramserver.server.controller.remote_partition import RemotePartition
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.delivery import send_end
@@ -42,7 +42,7 @@ from paramserver.wire.errors import (
     RequestError,
     StateError,
     Unreachable,
-    nearest,
+    did_you_mean,
 )
 from paramserver.wire.job.methods import Loader, load_nothing, resolve
 from paramserver.wire.job.schema import Job
@@ -109,7 +109,7 @@ class JobManager(WorkerHost):
             self.queue.advance()
             return
         if self.followers.is_open:
-            self._begin(run := self.controller(replayed(directory, snapshot, load)))
+            self._begin(run := self.controller(replay_log(directory, snapshot, load)))
             log.info("job %s is in its %s phase at version %d", run.job_id, run.engine.phase, run.engine.version)
         else:
             # For the status only. The job continues once all servers connect, perhaps from an earlier version.
@@ -129,7 +129,9 @@ class JobManager(WorkerHost):
                 del self.sessions[name]
                 run.feed(ev.Left(name, "the job is resumed", died=False))
             if was_running and not sent:
-                first = replace(continued(await self.last_snapshot(run), first.job), submitted_by=first.submitted_by)
+                first = replace(
+                    continued_snapshot(await self.last_snapshot(run), first.job), submitted_by=first.submitted_by
+                )
             await self.start(self.controller(first), first, sent, record)
         finally:
             self._is_replacing = False
@@ -153,7 +155,7 @@ class JobManager(WorkerHost):
             return None
         # The logs of other servers may be shorter.
         until = None if run.wal is None else max(snapshot.version, run.wal.durable)
-        return replayed(self._directory, snapshot, self._load, until) if snapshot.job_id == run.job_id else None
+        return replay_log(self._directory, snapshot, self._load, until) if snapshot.job_id == run.job_id else None
 
     def check_job(self, job: Job) -> None:
         """Check that this server can run a job.
@@ -193,7 +195,7 @@ class JobManager(WorkerHost):
         previous, self._checkpointer = self._checkpointer, None
         try:
             if previous is not None:
-                await previous.make_room()
+                await previous.save_and_pause()
             await self._move_followers(before, run, sent)
             self._save_submission(first, record)
         except BaseException:
@@ -251,7 +253,7 @@ class JobManager(WorkerHost):
             raise NotReady(f"job {record.name} is waiting for its turn: {self.queue.why_waiting(job_id)}")
         if record is not None and record.end is not None:
             raise JobFailed(f"job {record.name} {record.end}")
-        if hint := nearest(job_id, (each.name for each in self.job_list.records if each is not record)):
+        if hint := did_you_mean(job_id, (each.name for each in self.job_list.records if each is not record)):
             raise JobLost(f"the server does not know job {job_id}{hint} `paramserver jobs` lists all jobs")
         raise JobLost(
             f"the server does not know job {job_id}: it may have been started without the state directory (--state) of "
@@ -657,5 +659,5 @@ def _reaches(following: pb.Following, run: Controller) -> list[tuple[int, int]]:
     if following.job_id != run.job_id:
         return []
     # See `belongs_to`.
-    extra = int(run.job.optimizer.searches)
+    extra = int(run.job.optimizer.uses_line_search)
     return [(first, last + extra) for first, last in zip(following.versions, following.reaches, strict=True)]

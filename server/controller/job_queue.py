@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol
 
-from paramserver.server.controller.continuation import check_same_problem, continued
+from paramserver.server.controller.continuation import check_same_problem, continued_snapshot
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.earlier_jobs import EarlierJobs
 from paramserver.server.controller.followers import Followers
@@ -92,7 +92,7 @@ class JobQueue:
                 raise RequestError(f"another job with the id {job_id} has not ended yet: choose a new id")
             if self._list.end_of(job_id) and (await host.earlier.result(job_id)).submitted == job:
                 return
-            await self._let_others_go_first(job_id)
+            await self._yield_to_next_job(job_id)
             record = self._list.new_record(job_id, job, caller, name)
             await self._admit(record, Snapshot.first(job_id, job, record.submitted_by), (), caller)
 
@@ -105,7 +105,7 @@ class JobQueue:
         sent: Sequence[Snapshot] = (),
         name: str = "",
     ) -> bool:
-        """Continue a job from its most advanced state, see `continued`. If it has ended, it waits like a new one.
+        """Continue a job from its most advanced state, see `continued_snapshot`. An ended job waits like a new one.
 
         Args:
             steps: `Snapshot.finished_steps` of the client's snapshot; -1 if it has none.
@@ -145,7 +145,7 @@ class JobQueue:
             is_running = not run.engine.ended and min(run.engine.clocks) - (run.store is None) >= steps
             if run.submitted == job and (is_running or (run.engine.phase == "done" and not run.is_given_up)):
                 return True
-        await self._let_others_go_first(job_id)
+        await self._yield_to_next_job(job_id)
         run, is_waiting = self._current(job_id), self._list.is_waiting(job_id)
         if run is None:
             kept = await (self._list.snapshots(job_id) if is_waiting else host.earlier.snapshots(job_id))
@@ -190,7 +190,7 @@ class JobQueue:
     def _is_running(self) -> bool:
         return self._host.run is not None and not self._host.run.engine.ended
 
-    async def _let_others_go_first(self, job_id: str) -> None:
+    async def _yield_to_next_job(self, job_id: str) -> None:
         """If a job has just ended and wants to run again, start the next one, so that it cannot jump the queue."""
         while self._current(job_id) is not None and not self._is_running and self._list.waiting:
             await self._host.until_free()
@@ -331,7 +331,7 @@ def _log_start(record: JobRecord, first: Snapshot) -> None:
 
 def _checked(snapshot: Snapshot, job: Job) -> Snapshot:
     check_same_problem(snapshot.job, job)
-    return continued(snapshot, job)
+    return continued_snapshot(snapshot, job)
 
 
 def _is_done(snapshot: Snapshot | None) -> bool:

@@ -35,13 +35,13 @@ def read_version(directory: StateDirectory, version: int, load: Loader) -> Snaps
         StateError: if they do not lead to this version.
     """
     if (snapshot := directory.newest(version)) is not None:
-        snapshot = replayed(directory, snapshot, load, version)
+        snapshot = replay_log(directory, snapshot, load, version)
     if snapshot is None or snapshot.version != version:
         raise StateError(f"version {version} of the job can no longer be read from {directory.path}")
     return snapshot
 
 
-def replayed(directory: StateDirectory, snapshot: Snapshot, load: Loader, until: int | None = None) -> Snapshot:
+def replay_log(directory: StateDirectory, snapshot: Snapshot, load: Loader, until: int | None = None) -> Snapshot:
     """Apply the log's later gradients to a snapshot, and return the new snapshot.
 
     The result is bit-identical to the θ that was acknowledged. For `until`, see `records`.

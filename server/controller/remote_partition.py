@@ -116,7 +116,7 @@ class RemotePartition:
             answer = await self.ask("moved", pb.FollowRequest(move=pb.Move()))
             if answer.moved.done:
                 stack.pop_all()
-                self._data_channel = DataChannel(connection, self._take_data, lambda: None, self.break_off)
+                self._data_channel = DataChannel(connection, self._take_data, lambda: None, self.disconnect)
                 self._data_channel.expect_answers()
                 self._outbox.use(self._data_channel)
                 log.info("messages to %s use port %d", self.name, following.port)
@@ -217,7 +217,7 @@ class RemotePartition:
             self._data_channel.close()
         if self._call is not None:
             self._call.cancel()
-        self.break_off(Unreachable(f"{self.name}: the connection was closed"))
+        self.disconnect(Unreachable(f"{self.name}: the connection was closed"))
         await self._channel.close()
 
     async def _read(self) -> None:
@@ -232,14 +232,14 @@ class RemotePartition:
         finally:
             # Needed if this end has closed the connection.
             self._call.cancel()
-            self.break_off(error)
+            self.disconnect(error)
 
     def _take_data(self, data: Data) -> None:
         assert not isinstance(data, tuple)
         try:
             self._take(pb.FollowResponse.FromString(bytes(data)))
         except ParamserverError as error:
-            self.break_off(error)
+            self.disconnect(error)
 
     def _take(self, report: pb.FollowResponse) -> None:
         kind = report.WhichOneof("kind")
@@ -256,7 +256,7 @@ class RemotePartition:
         error = from_rpc_error(failure, self.address)
         return error if isinstance(error, Unreachable) else type(error)(f"{self.name}: {error}")
 
-    def break_off(self, error: ParamserverError) -> None:
+    def disconnect(self, error: ParamserverError) -> None:
         """Give the connection up, and fail every command that waits for an answer."""
         for future in itertools.chain(*self._asked.values()):
             fail(future, error)

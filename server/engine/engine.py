@@ -37,7 +37,7 @@ from paramserver.server.engine.stopping import (
 )
 from paramserver.server.engine.times import DECAY, Seconds, split_turn
 from paramserver.server.engine.validation import VALIDATING_SHARD, Validation
-from paramserver.server.engine.waiting import explain, late_shards, longest_waits, name_of_work
+from paramserver.server.engine.waiting import explain_wait, late_shards, longest_waits, name_of_work
 from paramserver.v1.paramserver_pb2 import Wait
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import Job, TrainSection
@@ -291,7 +291,7 @@ class Engine:
             what += f" ({len(self._round)} gradients have arrived, {self.policy.enough} close the round)"
         absent_s = self._job.server.absent_s
         chosen = longest_waits(self.leases, late)
-        return [explain(self.leases, self._deadlines, shard, what, absent_s, now) for shard in chosen]
+        return [explain_wait(self.leases, self._deadlines, shard, what, absent_s, now) for shard in chosen]
 
     def _handle_after_end(self, event: ev.Event) -> list[Effect]:
         if isinstance(event, ev.Pushed):
@@ -436,12 +436,14 @@ class Engine:
         # The workers of a private job do not report their loss.
         before, self.loss = self.loss, math.nan if self._job.privacy else self.leases.mean_loss()
         # A step has no loss if all its targets are ignored.
-        if math.isnan(self.loss) or (self._job.optimizer.searches and before < self.loss):
+        if math.isnan(self.loss) or (self._job.optimizer.uses_line_search and before < self.loss):
             self.loss = before
         elapsed_s = now - self.train_started
         effects.append(ev.Progress(self._finished_steps, self.version, self.loss, self.samples, elapsed_s))
-        searches = self._job.optimizer.searches
-        if ending := self._stop_rule.after_step(self._finished_steps, self.total_steps, before, self.loss, searches):
+        uses_line_search = self._job.optimizer.uses_line_search
+        if ending := self._stop_rule.after_step(
+            self._finished_steps, self.total_steps, before, self.loss, uses_line_search
+        ):
             self._finish(ending, effects, now)
 
     def _score(self, scored: ev.Scored, effects: list[Effect], now: float) -> None:
@@ -450,14 +452,14 @@ class Engine:
         if is_late or not self.validation.expects(scored, self.version, self.is_finishing):
             return
         self.shards[scored.shard].deaths = 0
-        if self.is_finishing and self._job.optimizer.searches and scored.version != self.version:
+        if self.is_finishing and self._job.optimizer.uses_line_search and scored.version != self.version:
             # The search ended after these scores were asked for. A job that continues at this step never has them.
             return
         if fault := self.validation.why_incomplete(scored):
             self._end("failed", fault, effects, now, "job")
             return
         # A longer search would score its next trial at this step, not the settled θ.
-        is_regular = self.validation.is_due(scored.step) and not self._job.optimizer.searches
+        is_regular = self.validation.is_due(scored.step) and not self._job.optimizer.uses_line_search
         is_extra = self.is_finishing and scored.version == self.version and not is_regular
         if self.validation.record(scored, is_extra):
             effects.append(ev.Keep(scored.version, is_extra))
@@ -564,7 +566,7 @@ class Engine:
 
     def _settle(self, effects: list[Effect]) -> None:
         """At the end of training, return to the best θ of a searching optimizer, whose last θ may be a trial."""
-        if self._job.optimizer.searches and self.version and self.phase == "train" and not self.is_finishing:
+        if self._job.optimizer.uses_line_search and self.version and self.phase == "train" and not self.is_finishing:
             self.version += 1
             effects.append(ev.Settle(self.version))
 

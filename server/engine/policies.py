@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from paramserver.wire.job.methods import Consistency, Methods, lets_start
+from paramserver.wire.job.methods import Consistency, Methods, policy_allows_start
 from paramserver.wire.job.schema import TrainSection
 
 
@@ -101,7 +101,7 @@ def _within(lead: int) -> Callable[[int, Sequence[int], int], bool]:
 def _rule_of_user(policy: Consistency, train: TrainSection) -> Callable[[int, Sequence[int], int], bool]:
     def may_start(shard: int, clocks: Sequence[int], slowest: int) -> bool:
         # The slowest shard may always start, or the job would never end.
-        return clocks[shard] == slowest or lets_start(policy, shard, clocks, train)
+        return clocks[shard] == slowest or policy_allows_start(policy, shard, clocks, train)
 
     return may_start
 

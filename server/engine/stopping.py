@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from paramserver.wire.errors import flag
+from paramserver.wire.errors import how_to_set
 from paramserver.wire.job.schema import MAX_STEPS, Job, StopSection
 from paramserver.wire.job.states import Ending
 
@@ -23,12 +23,16 @@ class StopRule:
         #: Updates in a row whose gradient was below the tolerance.
         self.small_gradients = small_gradients
 
-    def after_step(self, steps: int, total_steps: int, before: float, loss: float, searches: bool) -> Ending | None:
+    def after_step(
+        self, steps: int, total_steps: int, before: float, loss: float, uses_line_search: bool
+    ) -> Ending | None:
         """Return why training is over after `steps` steps; None if it continues. `before` is the last step's loss."""
         if tolerance := self._stop.tolerance:
             change = abs(loss - before) / max(abs(before), abs(loss), math.ulp(0.0))
             self.flat_losses = self.flat_losses + 1 if change < tolerance else 0
-        return self._why_loss_ends(loss) or (all_complete(total_steps, searches) if steps >= total_steps else None)
+        return self._why_loss_ends(loss) or (
+            all_complete(total_steps, uses_line_search) if steps >= total_steps else None
+        )
 
     def why_over(self, loss: float) -> Ending | None:
         """Return why training ends regardless of the steps left; None if it continues. `loss` is the last step's."""
@@ -59,9 +63,9 @@ class StopRule:
         )
 
 
-def all_complete(total_steps: int, searches: bool) -> Ending:
-    """Return the ending of a job after its last step. `searches`: its optimizer should have stopped by itself."""
-    more = ", but the search for the minimum needs more" if searches else ""
+def all_complete(total_steps: int, uses_line_search: bool) -> Ending:
+    """Return the ending of a job after its last step. A line search should have stopped by itself before then."""
+    more = ", but the search for the minimum needs more" if uses_line_search else ""
     return Ending("steps", f"all {total_steps} steps are complete{more}")
 
 
@@ -81,7 +85,7 @@ def total_steps(job: Job, rows: Sequence[int]) -> int:
     """Return the number of steps per shard, given each shard's row count. A step is `local_steps` batches."""
     if job.train.steps is not None:
         return job.train.steps
-    if job.optimizer.searches and job.train.epochs is None:
+    if job.optimizer.uses_line_search and job.train.epochs is None:
         return MOST_STEPS
     epochs = DEFAULT_EPOCHS if job.train.epochs is None else job.train.epochs
     steps = math.ceil(epochs * _batches_per_epoch(job, rows) / job.train.local_steps)
@@ -109,8 +113,8 @@ def explain_divergence(job: Job, version: int, reason: str) -> str:
     if train.local_learning_rate is not None:
         rate = f"local_learning_rate={train.local_learning_rate:g}"
     can_standardize = not (job.data.standardize or job.data.hash or job.privacy)
-    standardize = f", or set {flag('data.standardize', True)}" if can_standardize else ""
-    if job.optimizer.searches:
+    standardize = f", or set {how_to_set('data.standardize', True)}" if can_standardize else ""
+    if job.optimizer.uses_line_search:
         return f"{reason}; check the data and the model{standardize}"
     # Local steps change a worker's copy of θ before the first update.
     if not version and not train.uses_local_steps:

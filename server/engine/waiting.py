@@ -62,7 +62,7 @@ def longest_waits(leases: Leases, late: Sequence[int]) -> list[int]:
     return list(late) if len(late) <= MAX_WAITS else sorted(nsmallest(MAX_WAITS, late, key=urgency))
 
 
-def explain(leases: Leases, deadlines: Deadlines, shard: int, what: str, absent_s: float, now: float) -> Wait:
+def explain_wait(leases: Leases, deadlines: Deadlines, shard: int, what: str, absent_s: float, now: float) -> Wait:
     """Explain why a shard has not delivered `what`. A shard without a worker fails the job after `absent_s`."""
     state = leases.shards[shard]
     since_s = now - state.since if state.since else 0.0

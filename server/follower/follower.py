@@ -146,7 +146,7 @@ class Follower(WorkerHost):
         if given is not None:
             run.restore(given, begin.total_steps)
         elif begin.HasField("version"):
-            run.go_back(self._directory, begin.version, begin.total_steps)
+            run.restore_version(self._directory, begin.version, begin.total_steps)
         if begin.HasField("best"):
             run.return_to_best(begin.best)
         run.switch_policy(TrainSection.model_validate_json(begin.train_json))

@@ -23,7 +23,7 @@ from paramserver.server.monitoring.metrics import traffic_metrics, training_metr
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.rpc.status import describe
 from paramserver.wire.errors import RequestError
-from paramserver.wire.transport.address import fault_of, join_address, split_address
+from paramserver.wire.transport.address import address_fault, join_address, split_address
 
 log = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ class MetricsPort:
         Raises:
             RequestError: if the address cannot be bound.
         """
-        if address.startswith("unix:") or fault_of(address, lowest_port=0):
+        if address.startswith("unix:") or address_fault(address, lowest_port=0):
             raise RequestError(f"--metrics {address}: give a host and a port, such as 127.0.0.1:9464")
         try:
             self._server = await asyncio.get_running_loop().create_server(

@@ -17,7 +17,7 @@ from itertools import combinations
 import numpy as np
 
 from paramserver.server.partition.norms import clip_factor, squared_norm
-from paramserver.wire.job.methods import Aggregation, Methods, checked, explained, generator
+from paramserver.wire.job.methods import Aggregation, Methods, checked_result, generator, method_errors
 from paramserver.wire.job.schema import TrainSection
 from paramserver.wire.tensors.layout import GRID, Array, Layout
 
@@ -62,9 +62,9 @@ def _aggregate_by_user(
     method: Aggregation, train: TrainSection, stack: Array, samples: Sequence[int], step: int
 ) -> Array:
     what = f"{train.aggregate}.aggregate"
-    with explained(what):
+    with method_errors(what):
         found = method.aggregate(stack, np.array(samples), generator(train.seed, step))
-    return checked(found, stack.shape[1:], stack.dtype, what)
+    return checked_result(found, stack.shape[1:], stack.dtype, what)
 
 
 def weighted_mean(stack: Array, samples: Sequence[int]) -> Array:

@@ -12,7 +12,7 @@ from paramserver.server.partition.embeddings.rows import Contents
 from paramserver.server.partition.update import BLOCK_BYTES
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError
-from paramserver.wire.tensors.embeddings import Keys, TableRows, joined, read_rows
+from paramserver.wire.tensors.embeddings import Keys, TableRows, concatenate_table_rows, read_rows
 from paramserver.wire.tensors.layout import Array
 
 
@@ -54,7 +54,7 @@ async def in_chunks(theta: Array) -> AsyncIterator[memoryview]:
         yield data[start : start + BLOCK_BYTES]
 
 
-async def chained(parts: Sequence[AsyncIterator[memoryview]]) -> AsyncIterator[memoryview]:
+async def chain_pieces(parts: Sequence[AsyncIterator[memoryview]]) -> AsyncIterator[memoryview]:
     """Yield the pieces of the flat vector from all its parts, in order."""
     for part in parts:
         async for piece in part:
@@ -69,13 +69,13 @@ async def stream(contents: Contents) -> AsyncIterator[Piece]:
         yield piece
 
 
-async def received(replies: AsyncIterator[pb.ReadResponse], like: Contents) -> AsyncIterator[Piece]:
+async def receive_pieces(replies: AsyncIterator[pb.ReadResponse], like: Contents) -> AsyncIterator[Piece]:
     """Yield the pieces of a table that another server sends."""
     async for reply in replies:
         yield Piece(reply.rows.total, *read_rows(reply.rows, reply.payload, like.table.dim, like.rows.dtype))
 
 
-async def merged(parts: Sequence[AsyncIterator[Piece]]) -> AsyncIterator[Piece]:
+async def merge_pieces(parts: Sequence[AsyncIterator[Piece]]) -> AsyncIterator[Piece]:
     """Merge the parts of a table from several servers, holding only a few pieces of each part at a time.
 
     Raises:
@@ -93,7 +93,7 @@ async def merged(parts: Sequence[AsyncIterator[Piece]]) -> AsyncIterator[Piece]:
         # Stop at the lowest last key of the unfinished parts: their next keys may sort before anything beyond it.
         limits = [piece.keys[-1] for piece, more in zip(held, left, strict=True) if more]
         counts = [p.keys.size if not limits else int(np.searchsorted(p.keys, min(limits), "right")) for p in held]
-        rows = joined([p.part.take(slice(n)) for p, n in zip(held, counts, strict=True)])
+        rows = concatenate_table_rows([p.part.take(slice(n)) for p, n in zip(held, counts, strict=True)])
         for piece in _cut(total, rows.in_order()):
             yield piece
         given += rows.keys.size

@@ -16,7 +16,7 @@ from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import tables_from_proto
 from paramserver.wire.tensors.layout import Layout, is_finite, read_values
-from paramserver.wire.tensors.partitions import parts_of
+from paramserver.wire.tensors.partitions import partition_layouts
 from paramserver.wire.transport.shared_memory import SharedVectorWriter
 
 log = logging.getLogger(__name__)
@@ -77,7 +77,7 @@ def _no_room(session: Session, error: Exception) -> ev.Broken:
 
 def _begin(initial: pb.Initial, job: Job, partition: int, total_steps: int) -> InitialInProgress:
     whole = Layout.from_proto(initial.tensors, job.train.dtype)
-    layout = parts_of(whole, job)[partition]
+    layout = partition_layouts(whole, job)[partition]
     described = tables_from_proto(initial.tables, (tensor.name for tensor in whole.tensors))
     tables = TableStore(job, described, total_steps, partition) if described else None
     return InitialInProgress(layout, tables, initial.rows)

@@ -16,9 +16,9 @@ from paramserver.server.engine.events import GradientHeader
 from paramserver.server.partition.aggregation import aggregate
 from paramserver.server.partition.norms import clip_factor, needs_norm, squared_norm
 from paramserver.server.partition.optimizers import StepInfo, fused, lbfgs, make_optimizer, slice_state
-from paramserver.server.partition.optimizers.groups import parts_of
+from paramserver.server.partition.optimizers.custom import custom_optimizer
+from paramserver.server.partition.optimizers.groups import parts_by_block
 from paramserver.server.partition.optimizers.optimizer import drop_subnormal
-from paramserver.server.partition.optimizers.own import own_optimizer
 from paramserver.server.partition.optimizers.replace import REPLACE
 from paramserver.server.partition.optimizers.schedule import learning_rate
 from paramserver.server.partition.round_sum import Blocks, Terms
@@ -71,15 +71,15 @@ class Updater:
         elif methods.optimizer is None:
             self._optimizer = make_optimizer(job.optimizer, fuse)
         else:
-            self._optimizer = own_optimizer(methods.optimizer, job.optimizer.name)
+            self._optimizer = custom_optimizer(methods.optimizer, job.optimizer.name)
         self.state = self._optimizer.init(layout.size, layout.dtype)
         self._is_finite = fused.finite_check(layout.dtype) if self._optimizer.is_compiled else is_finite
         starts = range(0, layout.size, block)
         #: The range of each block in the flat vector.
         self._places = [slice(start, min(start + block, layout.size)) for start in starts]
         #: For each block, the parts with settings of their own; empty if there are none.
-        self._parts = parts_of(job.optimizer, layout, self._places, fuse)
-        self._searches = job.optimizer.searches
+        self._parts = parts_by_block(job.optimizer, layout, self._places, fuse)
+        self._uses_line_search = job.optimizer.uses_line_search
         self._needs_norm = needs_norm(job)
         #: Names of the averaged tensors on all servers.
         self.averaged = job.optimizer.averaged(tensor.name for tensor in layout.whole.tensors)
@@ -145,7 +145,7 @@ class Updater:
             squares: the gradient's sum of squares over all servers, if this server holds only a part.
         """
         info, scale, freshness = update_scalars(self._job, self._total_steps, version, step, headers)
-        if self._searches:
+        if self._uses_line_search:
             info = info._replace(loss=mean_loss(headers))
         gradient_norm, takes_whole = None, self._optimizer.takes_whole
         needs_whole = self._needs_norm or takes_whole or self._job.train.is_robust or self._averages_apart(headers)
@@ -194,7 +194,7 @@ class Updater:
     @property
     def outcome(self) -> Ending | None:
         """Why the optimizer has finished; None if it has not. Most optimizers never finish by themselves."""
-        return lbfgs.outcome(self.state) if self._searches else None
+        return lbfgs.outcome(self.state) if self._uses_line_search else None
 
     def is_finite(self, vector: Array) -> bool:
         """Return whether a vector holds neither NaN nor infinity. A long one is checked by all threads."""

@@ -60,7 +60,7 @@ class ControlService(rpc.ControlServiceServicer):
             check_owner(context, record.name, record.key)
         return job_id
 
-    def _meant(self, context: Context, request: pb.StopRequest | pb.SetPolicyRequest, command: str) -> str:
+    def _target_job_id(self, context: Context, request: pb.StopRequest | pb.SetPolicyRequest, command: str) -> str:
         """Return the id of the job to change. Somebody else's job must be named, since the user may mean their own."""
         job_id, who = self._owned(context, self._id_of(request.job_id)), _caller(context, request.user)
         record, run = self._jobs.job_list.get(job_id), self._jobs.run
@@ -224,7 +224,7 @@ class ControlService(rpc.ControlServiceServicer):
         """Change the policy of the running job."""
         changes = {field.name: value for field, value in request.ListFields() if field.name not in ("job_id", "user")}
         async with AbortOnError(context):
-            self._jobs.current_job(self._meant(context, request, "set"))
+            self._jobs.current_job(self._target_job_id(context, request, "set"))
             run = await self._jobs.set_policy(changes)
             if (record := self._jobs.job_list.get(run.job_id)) is not None:
                 values = ", ".join(f"{name} = {value}" for name, value in changes.items())
@@ -236,7 +236,7 @@ class ControlService(rpc.ControlServiceServicer):
     async def Stop(self, request: pb.StopRequest, context: Context) -> pb.StopResponse:
         """End a running or waiting job."""
         async with AbortOnError(context):
-            job_id, who = self._meant(context, request, "stop"), _caller(context, request.user)
+            job_id, who = self._target_job_id(context, request, "stop"), _caller(context, request.user)
             if not self._jobs.job_list.is_waiting(job_id) and self._jobs.current_job(job_id) is None:
                 raise NotReady("no job is running")
             version = await asyncio.shield(self._jobs.queue.stop(request.reason, who, request.interrupt, job_id))

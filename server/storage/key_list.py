@@ -9,7 +9,7 @@ from google.protobuf import json_format
 
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import NotAllowed, NotSaved, RequestError, StateError, Unreachable, nearest
+from paramserver.wire.errors import NotAllowed, NotSaved, RequestError, StateError, Unreachable, did_you_mean
 from paramserver.wire.security.named_keys import ROOT, Holder
 from paramserver.wire.system.new_files import PRIVATE, write_text
 
@@ -103,7 +103,7 @@ class KeyList:
         if name == ROOT:
             raise RequestError(f"{ROOT} is the server's own key: change it with `paramserver key --new` on its machine")
         if (entry := self.entries.get(name)) is None:
-            advice = nearest(name, self.entries) or ": `paramserver key list` shows all keys"
+            advice = did_you_mean(name, self.entries) or ": `paramserver key list` shows all keys"
             raise RequestError(f"the server has no key {name[:80]!r}{advice}")
         entry.revoked_s = entry.revoked_s or time.time()
         self.replace(self.entries.values())

@@ -21,7 +21,7 @@ from paramserver.server.storage.snapshot import Parameters, Snapshot
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array, Layout
-from paramserver.wire.tensors.partitions import partition_of, parts_of
+from paramserver.wire.tensors.partitions import partition_layouts, partition_of
 
 
 def with_partitions(job: Job, partitions: int) -> Job:
@@ -68,7 +68,9 @@ def repartition(snapshots: Sequence[Snapshot], partitions: int) -> list[Snapshot
         # As after a restart at which the servers' parts of the best θ do not match, see `Validation.forget_best`.
         validation = ValidationState(step=state.validation.step, version=state.validation.version)
         state = state.model_copy(update={"validation": validation})
-    own, *others = (_part(whole, job, number, layout) for number, layout in enumerate(parts_of(whole.layout, job)))
+    own, *others = (
+        _part(whole, job, number, layout) for number, layout in enumerate(partition_layouts(whole.layout, job))
+    )
     followers = (Snapshot(first.job_id, job, _follower_state(state, job), each, train=first.train) for each in others)
     return [replace(first, job=job, engine=state, parameters=own), *followers]
 
@@ -78,7 +80,7 @@ def _follower_state(state: EngineState, job: Job) -> EngineState:
         phase="train" if state.phase == "train" else "done",
         reason=state.reason,
         # See `belongs_to`.
-        version=min(state.version, state.finished_steps) if job.optimizer.searches else state.version,
+        version=min(state.version, state.finished_steps) if job.optimizer.uses_line_search else state.version,
         shards=state.shards,
         total_steps=state.total_steps,
     )
@@ -142,7 +144,7 @@ def _part(whole: Parameters, job: Job, partition: int, layout: Layout) -> Parame
     def best(of: Frozen | None) -> Frozen | None:
         return None if of is None else Frozen(of.version, layout.part_of(of.theta), tables(of.tables))
 
-    if not job.optimizer.searches:
+    if not job.optimizer.uses_line_search:
         state = {name: layout.part_of(values) for name, values in whole.optimizer_state.items()}
     else:
         # The state of a line search is not elementwise, and all on the first server.

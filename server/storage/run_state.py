@@ -18,7 +18,7 @@ from paramserver.server.storage.snapshot import Snapshot, read_metadata
 from paramserver.server.storage.state_directory import StateDirectory, folders_of, newest_state
 from paramserver.wire.errors import StateError
 from paramserver.wire.system.disk import sync_folder
-from paramserver.wire.tensors.embeddings import TableRows, joined
+from paramserver.wire.tensors.embeddings import TableRows, concatenate_table_rows
 from paramserver.wire.tensors.layout import Array
 
 #: A server may replace its snapshots while they are read.
@@ -112,5 +112,9 @@ def whole_theta(snapshots: Sequence[Snapshot], best: bool) -> dict[str, Array]:
     theta = stored[0].layout.whole.views(np.concatenate([part.theta for part in parts]))
     for name in parts[0].tables:
         shares = [part.tables[name] for part in parts]
-        theta |= joined([TableRows(each.keys, each.rows, each.touched) for each in shares]).in_order().tensors(name)
+        theta |= (
+            concatenate_table_rows([TableRows(each.keys, each.rows, each.touched) for each in shares])
+            .in_order()
+            .tensors(name)
+        )
     return theta

@@ -28,7 +28,7 @@ from paramserver.wire.job.schema import Job, TrainSection
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Table
 from paramserver.wire.tensors.layout import Array, Layout, theta_sha256
-from paramserver.wire.tensors.partitions import parts_of
+from paramserver.wire.tensors.partitions import partition_layouts
 
 #: Incremented whenever older releases can no longer read what this one writes.
 FORMAT = 1
@@ -64,7 +64,7 @@ class Parameters:
         Raises:
             StateError: if they belong to another server.
         """
-        part = parts_of(self.layout.whole, job)[partition]
+        part = partition_layouts(self.layout.whole, job)[partition]
         if (self.layout.start, self.layout.size) != (part.start, part.size):
             raise StateError(
                 f"the state directory is that of another server: its part of θ begins at element {self.layout.start}, "
@@ -136,7 +136,7 @@ class Snapshot:
     def theta_sha256(self) -> str:
         """Hash of the bits of θ, computed on every access; empty if there is no θ."""
         p = self.parameters
-        return "" if p is None else theta_sha256(named(p.layout, p.theta, p.tables))
+        return "" if p is None else theta_sha256(theta_by_name(p.layout, p.theta, p.tables))
 
     def pieces(self, theta_hash: str) -> Iterator[memoryview]:
         """Yield the bytes of the file without copying arrays; `theta_hash` is the snapshot's `theta_sha256`."""
@@ -215,7 +215,7 @@ def new_secret(job: Job) -> bytes:
     return b"" if job.privacy is None else secrets.token_bytes(32)
 
 
-def named(layout: Layout, theta: Array, tables: Mapping[str, Contents]) -> dict[str, Array]:
+def theta_by_name(layout: Layout, theta: Array, tables: Mapping[str, Contents]) -> dict[str, Array]:
     """Return θ by tensor name. The rows of a table are sorted by key."""
     tensors = layout.views(theta)
     for name, contents in tables.items():
@@ -280,7 +280,7 @@ def _from_record(record: dict[str, Any], header: dict[str, Any], data: memoryvie
         whole = Layout(record["layout"], job.train.dtype)
         # If several parts have the same start, they are all empty.
         start = record["start"]
-        layout = next(part for part in parts_of(whole, job) if part.start == start)
+        layout = next(part for part in partition_layouts(whole, job) if part.start == start)
 
         def flat(prefix: str) -> Array:
             # The tensors are adjacent and in the order of the layout, so together they are the flat vector.

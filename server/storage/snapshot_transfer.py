@@ -14,7 +14,7 @@ from paramserver.wire.errors import ParamserverError, StateError
 from paramserver.wire.job.schema import MAX_STEPS, Job
 from paramserver.wire.system.memory import physical_bytes
 from paramserver.wire.tensors.embeddings import check_tables
-from paramserver.wire.tensors.partitions import parts_of
+from paramserver.wire.tensors.partitions import partition_layouts
 
 #: Maximum number of bytes in a chunk.
 CHUNK_BYTES = 1 << 20
@@ -135,7 +135,7 @@ def _check(snapshot: Snapshot, partition: int) -> None:
 
 
 def _check_parameters(parameters: Parameters, job: Job, partition: int) -> None:
-    layout, part = parameters.layout, parts_of(parameters.layout.whole, job)[partition]
+    layout, part = parameters.layout, partition_layouts(parameters.layout.whole, job)[partition]
     _require((layout.start, layout.size) == (part.start, part.size), f"it is not that of partition {partition}")
     tables = {name: contents.table for name, contents in parameters.tables.items()}
     check_tables(tables, (tensor.name for tensor in layout.whole.tensors))
@@ -172,4 +172,4 @@ def belongs_to(follower_version: int, version: int, job: Job) -> bool:
 
     Followers keep no search state, so they are not told about the search's last version, which restores the best θ.
     """
-    return follower_version == version or (job.optimizer.searches and follower_version == version - 1)
+    return follower_version == version or (job.optimizer.uses_line_search and follower_version == version - 1)

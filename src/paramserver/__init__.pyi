@@ -47,7 +47,7 @@ from paramserver.wire.errors import StateError as StateError
 from paramserver.wire.errors import Unreachable as Unreachable
 from paramserver.wire.job.schema import Job as Job
 from paramserver.wire.tensors.embeddings import Table as Table
-from paramserver.worker.own_loop import Step as Step
-from paramserver.worker.own_loop import Worker as Worker
+from paramserver.worker.custom_loop import Step as Step
+from paramserver.worker.custom_loop import Worker as Worker
 
 __version__: str

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from numbers import Real
 from typing import Any
 
-from paramserver.frameworks.settings import OPTAX_DEFAULTS, with_our_names
+from paramserver.frameworks.settings import OPTAX_DEFAULTS, with_canonical_names
 from paramserver.training.results.result import Result
 from paramserver.training.settings.private_calls import PrivateCall, check_separate
 from paramserver.training.train_call import train as _train
@@ -65,7 +65,7 @@ def train(
         RequestError: if the parameters or the data cannot be trained on.
         JobFailed: if training failed.
     """
-    settings = with_our_names(settings)
+    settings = with_canonical_names(settings)
     if isinstance(optimizer := settings.get("optimizer"), str):
         settings = OPTAX_DEFAULTS.get(optimizer, {}) | settings
     check_separate(settings.get("privacy"), data, validation=validation, test=test)

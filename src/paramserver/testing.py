@@ -16,7 +16,7 @@ import numpy as np
 
 from paramserver.lab.simulation import simulate
 from paramserver.wire.errors import RequestError
-from paramserver.wire.job.methods import METHODS, Step, checked, generator
+from paramserver.wire.job.methods import METHODS, Step, checked_result, generator
 from paramserver.wire.tensors.layout import Array
 
 __all__ = ["check"]
@@ -73,7 +73,7 @@ def _aggregations() -> _Calls:
 
             def call(method: Any, gradients: Array = gradients, samples: Array = samples) -> Array:
                 found = method.aggregate(gradients.copy(), samples.copy(), generator(0))
-                return checked(found, (7,), gradients.dtype, "aggregate")
+                return checked_result(found, (7,), gradients.dtype, "aggregate")
 
             yield f"{what} of {shards} shards", call
 
@@ -97,7 +97,7 @@ def _optimizers() -> _Calls:
                 for number in (1, 2):
                     step = Step(number, learning_rate=0.1, delay=number - 1)
                     found = method.update(theta.copy(), gradient.copy(), state, step, generator(number))
-                    theta = checked(found, theta.shape, theta.dtype, "update")
+                    theta = checked_result(found, theta.shape, theta.dtype, "update")
                 return theta
 
             yield f"{what} of size {size}", call
@@ -110,7 +110,7 @@ def _compressors() -> _Calls:
             def call(method: Any, gradient: Array = gradient) -> Array:
                 numbers = np.asarray(method.encode(gradient.copy(), generator(0)), np.float32)
                 found = method.decode(numbers, gradient.size, generator(0))
-                return checked(found, gradient.shape, gradient.dtype, "decode")
+                return checked_result(found, gradient.shape, gradient.dtype, "decode")
 
             yield f"{what} of size {size}", call
 

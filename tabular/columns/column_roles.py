@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from paramserver.tabular.columns.cells import Kind
-from paramserver.wire.errors import DataError, nearest
+from paramserver.wire.errors import DataError, did_you_mean
 from paramserver.wire.security.printable import printable
 
 #: Names that pandas and pyarrow give to row numbers and other columns without a name.
@@ -166,7 +166,7 @@ class Columns:
         return Roles(features, (named or others)[0], weight)
 
     def _missing(self, name: str, problem: str) -> DataError:
-        hint = nearest(name, self.names) or "."
+        hint = did_you_mean(name, self.names) or "."
         return DataError(f"{self.origin}: {problem}{hint} Columns: {', '.join(self.names)}")
 
 

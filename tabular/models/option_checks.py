@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from paramserver.models.batches import Batch
-from paramserver.wire.errors import ModelError, nearest
+from paramserver.wire.errors import ModelError, did_you_mean
 
 
 def check_l2(l2: Any, option: str = "l2") -> None:
@@ -30,7 +30,7 @@ def check_count(option: str, value: Any, least: int) -> None:
 def check_choice(option: str, value: Any, allowed: Sequence[str]) -> None:
     """Check that an option is one of the allowed words."""
     if value not in allowed:
-        hint = (nearest(value, allowed) if isinstance(value, str) else "") or "."
+        hint = (did_you_mean(value, allowed) if isinstance(value, str) else "") or "."
         raise ModelError(f"option {option!r} is {value!r}{hint} Allowed: {', '.join(allowed)}")
 
 

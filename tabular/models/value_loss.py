@@ -19,7 +19,7 @@ from paramserver.models.model import Params
 from paramserver.models.scores import mean_absolute_error, pinball_loss, poisson_deviance, regression
 from paramserver.tabular.models.losses import Loss, Penalty, squared_loss
 from paramserver.tabular.models.option_checks import check_choice
-from paramserver.wire.errors import ModelError, flag
+from paramserver.wire.errors import ModelError, how_to_set
 
 LOSSES = ("squared", "huber", "absolute", "quantile", "poisson")
 
@@ -123,7 +123,7 @@ class ValueLoss:
             return 1.0
         if self.name == "poisson":
             raise ModelError(
-                f"loss = 'poisson' needs the labels as they are: set {flag('data.standardize_label', False)}"
+                f"loss = 'poisson' needs the labels as they are: set {how_to_set('data.standardize_label', False)}"
             )
         _, deviation = batch.label_scaling
         return deviation * deviation if self.name == "squared" else deviation

@@ -21,7 +21,7 @@ from paramserver.tabular.readers.memory import MemoryReader
 from paramserver.tabular.readers.npy_folder import LARGE_BYTES
 from paramserver.tabular.readers.text.streams import open_decompressed, read_from
 from paramserver.tabular.source import ArraySource, LazySource, place_in
-from paramserver.wire.errors import DataError, nearest
+from paramserver.wire.errors import DataError, did_you_mean
 
 #: Value types by the third byte of the file.
 DTYPES = {0x08: ">u1", 0x09: ">i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E: ">f8"}
@@ -57,7 +57,7 @@ def open_npz(path: Path, choice: Choice) -> ArraySource:
     try:
         with np.load(path) as archive:
             if missing := [name for name in wanted if name not in archive.files]:
-                hint = nearest(missing[0], archive.files) or "."
+                hint = did_you_mean(missing[0], archive.files) or "."
                 raise DataError(f"{path}: no array {missing[0]!r}{hint} Arrays: {', '.join(archive.files)}")
             arrays = _unpacked(path, wanted) or [archive[name] for name in wanted]
     except (zipfile.BadZipFile, ValueError, OSError, EOFError) as error:

@@ -18,7 +18,7 @@ from paramserver.tabular.columns.column_roles import Choice, Columns, cleaned
 from paramserver.tabular.columns.reader import TableReader
 from paramserver.tabular.readers.npy_folder import cached_source
 from paramserver.tabular.readers.parts import Part
-from paramserver.tabular.source import ArraySource, LazySource, Rows, SelectedRows, joined, place_in
+from paramserver.tabular.source import ArraySource, LazySource, Rows, SelectedRows, concatenate_rows, place_in
 from paramserver.wire.errors import DataError
 
 #: Number of rows from which the columns are inferred.
@@ -84,7 +84,7 @@ class ArrowSource(LazySource):
             first, last = max(start - origin, 0), min(stop - origin, file.rows)
             if first < last:
                 found.append(self._reader.read(file.read(first, last, self._reader.names), origin + first))
-        return self._reader.source(joined(found))
+        return self._reader.source(concatenate_rows(found))
 
 
 class ArrowFile(Part):

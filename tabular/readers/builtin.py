@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from paramserver.tabular.columns.column_roles import Choice
 from paramserver.tabular.readers.memory import MemoryReader
 from paramserver.tabular.source import ArraySource
-from paramserver.wire.errors import DataError, nearest
+from paramserver.wire.errors import DataError, did_you_mean
 
 Arrays = tuple[NDArray[Any], NDArray[Any]]
 
@@ -63,7 +63,9 @@ def open_builtin(source: str, choice: Choice) -> ArraySource:
     name, _, part = source.removeprefix("builtin:").partition("/")
     for given, what, allowed in ((name, "set", [*DATASETS]), (part or "train", "part", ["train", "test"])):
         if given not in allowed:
-            raise DataError(f"{source!r}: no such {what}{nearest(given, allowed) or '.'} Allowed: {', '.join(allowed)}")
+            raise DataError(
+                f"{source!r}: no such {what}{did_you_mean(given, allowed) or '.'} Allowed: {', '.join(allowed)}"
+            )
     x, y = DATASETS[name]()
     if part:
         order = np.random.RandomState(SPLIT_SEED).permutation(len(y))

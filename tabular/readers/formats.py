@@ -9,7 +9,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from paramserver.models.files.locations import downloaded, parts_of
+from paramserver.models.files.locations import downloaded, list_files
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import ANY_FILE, Access
 from paramserver.models.loading.error_text import detail, is_withheld
@@ -29,7 +29,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.file_names import is_url
 from paramserver.wire.job.schema import DataSection, Job
-from paramserver.wire.job.section import is_own
+from paramserver.wire.job.section import is_custom
 
 #: The suffixes of each format, and the first bytes of files with other names. If none matches, the file is csv.
 FORMATS = {
@@ -68,7 +68,7 @@ def open_source(source: str, label: str = "", access: Access = ANY_FILE, **choic
         if path.is_file():
             return _open_files(path, [path], access, wanted)
         is_saved = (path / DESCRIPTION).is_file()
-        if parts := [*path.iterdir()] if is_saved else parts_of(path):
+        if parts := [*path.iterdir()] if is_saved else list_files(path):
             # A file of a folder may be a link to somewhere else. Downloaded files are no links.
             for part in [] if is_url(source) else parts:
                 if not access.data_path(str(part.absolute())).is_file():
@@ -76,7 +76,7 @@ def open_source(source: str, label: str = "", access: Access = ANY_FILE, **choic
             return open_saved(path.name, path, wanted) if is_saved else _open_files(path, parts, access, wanted)
     except PermissionError as error:
         raise DataError(f"{path}: cannot be read: {error.strerror}") from None
-    if is_url(source) or not is_own(source):
+    if is_url(source) or not is_custom(source):
         raise DataError(f"{path}: no such data file")
     return open_function(source, access, wanted)
 

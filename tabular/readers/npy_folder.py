@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from paramserver.models.files.cache import entry
 from paramserver.models.loading.error_text import detail
 from paramserver.tabular.columns.column_roles import Choice
-from paramserver.tabular.source import COLUMN_ATTRIBUTES, ArraySource, Rows, joined
+from paramserver.tabular.source import COLUMN_ATTRIBUTES, ArraySource, Rows, concatenate_rows
 from paramserver.tabular.sparse import mapped_csr
 from paramserver.wire.errors import DataError
 
@@ -140,7 +140,7 @@ def cached_source(
             )
         except OverflowError:
             notes = (f"{path.name}: every worker holds the whole table in memory, because a label exceeds 2**53",)
-    source = describe(joined([*blocks()]))
+    source = describe(concatenate_rows([*blocks()]))
     source.notes += notes
     return source
 

@@ -51,7 +51,7 @@ def usable_rows(rows: SelectedRows, missing: str, where: str) -> tuple[SelectedR
     return rows.only(np.flatnonzero(~is_left_out)), count
 
 
-def labelled(
+def batch_labels(
     y: NDArray[Any], source: Source, stats: pb.DatasetStats, known: Sequence[int], dtype: np.dtype[Any]
 ) -> tuple[NDArray[Any], NDArray[np.int64] | None]:
     """Return `Batch.y` and `Batch.numbers`; `known` lists the labels of the classes.
@@ -71,14 +71,14 @@ def labelled(
         known_names = {name: number for number, name in enumerate(stats.names)}
         places = np.array([known_names.get(name, -1) for name in source.label_categories], np.int64)
         found = places[y.astype(np.int64)]
-        return frozen(found.astype(dtype)), frozen(found) if (found < 0).any() else None
+        return make_read_only(found.astype(dtype)), make_read_only(found) if (found < 0).any() else None
     # In float32, labels that are far from 0 would lose their differences before they are standardised.
-    labels = frozen(np.array(in_dtype(y, np.dtype(np.float64) if stats.label_deviation else dtype)))
+    labels = make_read_only(np.array(in_dtype(y, np.dtype(np.float64) if stats.label_deviation else dtype)))
     if not known and stats.classes and y.ndim == 1 and (y >= stats.classes).any():
         # The classes are 0, 1, 2, …, but there may be new labels if the job starts from an earlier model.
         known = labels_of(stats)
     numbers = class_numbers(y, known) if known and y.ndim == 1 else _exact(y, labels)
-    return labels, None if numbers is None else frozen(numbers)
+    return labels, None if numbers is None else make_read_only(numbers)
 
 
 def total_weight(stats: pb.DatasetStats) -> float:
@@ -107,11 +107,11 @@ def normalised_weights(weights: NDArray[Any], rows: int, total: float, dtype: np
     """Return weights whose mean over all `rows` of the data is 1, if their sum is `total`."""
     if not total:
         raise DataError("data.weight: the weights of all rows are 0, so there is nothing to learn")
-    normalised: NDArray[Any] = frozen((weights * (rows / total)).astype(dtype))
+    normalised: NDArray[Any] = make_read_only((weights * (rows / total)).astype(dtype))
     return normalised
 
 
-def shaped(x: Features, source: Source) -> Features:
+def in_source_shape(x: Features, source: Source) -> Features:
     """Return examples in the shape that they have in the source."""
     return x.reshape(len(x), *source.shape) if source.shape else x
 
@@ -130,7 +130,7 @@ def in_dtype(values: Features, dtype: np.dtype[Any]) -> Features:
         ) from None
 
 
-def frozen(array: Features) -> Features:
+def make_read_only(array: Features) -> Features:
     """Make an array read-only: a model that changes its batch in place would change all later steps."""
     (array if isinstance(array, np.ndarray) else array.data).flags.writeable = False
     return array

@@ -14,7 +14,7 @@ from paramserver.tabular.source import EmptyCell
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import Job
-from paramserver.wire.statistics.labels import listed, to_send
+from paramserver.wire.statistics.labels import format_labels, labels_field
 
 
 def check_and_hide_labels(job: Job, stats: pb.ShardStats, model: Model) -> None:
@@ -55,14 +55,14 @@ def check_and_hide_labels(job: Job, stats: pb.ShardStats, model: Model) -> None:
     found = stats.names or stats.labels or range(stats.classes)
     if not found or not {*found} <= {*classes}:
         raise DataError(
-            f"the data have a label that is not in privacy.classes ({listed(classes)}): list all possible labels, as "
-            f"{'strings' if stats.names else 'whole numbers'}, exactly as they are in the data"
+            f"the data have a label that is not in privacy.classes ({format_labels(classes)}): list all possible "
+            f"labels, as {'strings' if stats.names else 'whole numbers'}, exactly as they are in the data"
         )
     stats.classes = len(classes)
     if stats.names:
         stats.names[:] = map(str, classes)
     else:
-        stats.labels[:] = to_send([*map(int, classes)])
+        stats.labels[:] = labels_field([*map(int, classes)])
         stats.label_type = "bool" if isinstance(classes[0], bool) else "whole"
 
 

@@ -18,27 +18,27 @@ from paramserver.models.model import Model, classifies
 from paramserver.tabular.encoding import Encoding, log_unknown
 from paramserver.tabular.readers.formats import known_columns, open_source
 from paramserver.tabular.shards.conversion import (
+    batch_labels,
     in_dtype,
-    labelled,
+    in_source_shape,
     normalised_weights,
-    shaped,
     total_weight,
     usable_rows,
     weighted_by_class,
 )
 from paramserver.tabular.shards.label_statistics import class_factors, label_scaling
 from paramserver.tabular.shards.privacy import private_advice
-from paramserver.tabular.source import Rows, SelectedRows, Source, all_of
+from paramserver.tabular.source import Rows, SelectedRows, Source, select_all
 from paramserver.tabular.sparse import Features, with_features
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.labels import (
+    format_labels,
     kind_of_labels,
     labels_of,
-    listed,
 )
-from paramserver.wire.statistics.notes import left_out
+from paramserver.wire.statistics.notes import left_out_note
 from paramserver.wire.system.logs import warn_once
 from paramserver.worker.data.examples import all_examples, are_read_by_model
 
@@ -83,17 +83,17 @@ def read_test(
     """
     stats, dtype = encoding.stats, np.dtype(job.train.dtype)
     with private_advice(job):
-        kept = _with_weight(all_of(source.read_rows(0, source.rows)), name)
+        kept = _with_weight(select_all(source.read_rows(0, source.rows)), name)
     if kept.weights is None and job.data.weight:
         missing = f"there is no column {job.data.weight!r} with weights, so all rows count alike"
         warn_once(log, f"{Path(name).name}: {missing}")
     kept, count = usable_rows(kept, job.data.missing, name)
     rows = Rows(kept.x.read(), kept.y, kept.weights)
     if count:
-        warn_once(log, f"{Path(name).name}: {left_out(job.data.missing, count)}")
+        warn_once(log, f"{Path(name).name}: {left_out_note(job.data.missing, count)}")
     log_unknown(encoding.unknown(rows.x, source.categories))
     known = () if stats.names else labels_of(stats)
-    y, numbers = labelled(rows.y, source, stats, known, dtype)
+    y, numbers = batch_labels(rows.y, source, stats, known, dtype)
     x, weights = features_of(rows.x, source, encoding, job, name), rows.weights
     batch = Batch(
         x,
@@ -126,7 +126,7 @@ def features_of(x: Features, source: Source, encoding: Encoding, job: Job, name:
         x = with_features(x, count)
     elif x.shape[1] != count:
         raise DataError(f"{name}: {x.shape[1]} features, but training has {count}")
-    return shaped(in_dtype(encoding.apply(x, source.categories), np.dtype(job.train.dtype)), source)
+    return in_source_shape(in_dtype(encoding.apply(x, source.categories), np.dtype(job.train.dtype)), source)
 
 
 def _unseen(name: str, y: NDArray[Any], unseen: NDArray[Any], source: Source, stats: pb.DatasetStats) -> DataError:
@@ -134,7 +134,7 @@ def _unseen(name: str, y: NDArray[Any], unseen: NDArray[Any], source: Source, st
     if source.label_categories is not None:
         found, known = repr(source.label_categories[int(first)]), ", ".join(map(repr, stats.names[:10]))
     else:
-        found, known = f"{first:g}", listed(labels_of(stats))
+        found, known = f"{first:g}", format_labels(labels_of(stats))
     return DataError(
         f"{name}: training has the classes {known}, but {unseen.size} rows have others, such as {found}: leave out "
         "these rows, or add such rows to the training data"

@@ -13,11 +13,11 @@ from paramserver.models.batches import Batch, RowWeights
 from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.selection import Selection
 from paramserver.tabular.shards.conversion import (
-    frozen,
+    batch_labels,
     in_dtype,
-    labelled,
+    in_source_shape,
+    make_read_only,
     normalised_weights,
-    shaped,
     total_weight,
     usable_rows,
     weighted_by_class,
@@ -86,7 +86,7 @@ class Shard:
         self.order = BatchOrder(*self._place, batches_of(self._data, self._place[1], self.rows, total))
         self._classes, self._kind, self._total = stats.classes, kind_of_labels(stats), total_weight(stats)
         self._label_scaling = label_scaling(stats)
-        self._y, self._numbers = labelled(self._y, self._source, stats, stats.labels, self._dtype)
+        self._y, self._numbers = batch_labels(self._y, self._source, stats, stats.labels, self._dtype)
         weight = stats.weight
         if self._data.class_weight:
             factors, weight = class_factors(self._data, stats)
@@ -101,7 +101,7 @@ class Shard:
         is_small = self.file is None and self.rows * encoding.width <= MAX_ENCODED
         needs_conversion = encoding.changes or self._x.matrix.dtype != self._dtype
         if self.order.is_whole or (is_small and needs_conversion):
-            self._x = Selection(frozen(self._ready(self._x.read())))
+            self._x = Selection(make_read_only(self._ready(self._x.read())))
             self._encoding = None
 
     def _reorder_columns(self, names: Sequence[str]) -> None:
@@ -118,7 +118,7 @@ class Shard:
         # A slice always means all rows.
         x = self._ready(self._x.read() if isinstance(rows, slice) else self._x.take(rows))
         return Batch(
-            shaped(x, self._source),
+            in_source_shape(x, self._source),
             self._y[rows],
             self._classes,
             None if self._numbers is None else self._numbers[rows],

@@ -10,13 +10,13 @@ from paramserver.tabular.shards.label_statistics import add_label_moments, class
 from paramserver.tabular.source import SelectedRows, Source
 from paramserver.tabular.sparse import HASHED_FEATURES
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import DataError, flag
+from paramserver.wire.errors import DataError, how_to_set
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.labels import (
     MAX_CATEGORIES,
     MAX_CLASSES,
     distinct_labels,
-    to_send,
+    labels_field,
 )
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.statistics.notes import MAX_NOTES
@@ -46,7 +46,7 @@ def statistics_of(
     if has_moments and features > MAX_STANDARDIZED:
         raise DataError(
             f"the data have {features:,} features; data.standardize = true takes up to {MAX_STANDARDIZED:,}: set "
-            f"{flag('data.standardize', False)}"
+            f"{how_to_set('data.standardize', False)}"
         )
     names = _class_names(source, rows)
     label_type, labels = source.label_type, () if names else distinct_labels(rows.y)
@@ -59,7 +59,7 @@ def statistics_of(
         features=features,
         classes=len(names or labels),
         counts=found.count if found and isinstance(found.count, np.ndarray) else (),
-        labels=to_send(labels),
+        labels=labels_field(labels),
         names=names,
         columns=source.columns if len(source.columns) <= MAX_COLUMNS else (),
         label=source.label,
@@ -132,7 +132,7 @@ def _unscaled(job: Job, source: Source, rows: SelectedRows) -> tuple[str, ...]:
     if column is None:
         return ()
     public = "scale it with public numbers, see docs/privacy.md"
-    advice = public if job.privacy else f"set {flag('data.standardize', True)}"
+    advice = public if job.privacy else f"set {how_to_set('data.standardize', True)}"
     return (f"{source.describe_column(column)} has large values, which make training slow or unstable: {advice}",)
 
 
@@ -147,7 +147,9 @@ def _unscaled_label(job: Job, source: Source, rows: SelectedRows) -> tuple[str, 
         return ()
     size = "large" if deviation > 1 else "small"
     divide = "divide it by its standard deviation first"
-    advice = f"set {flag('data.standardize_label', True)}" if job.task.use in ("linear_regression", "mlp") else divide
+    advice = (
+        f"set {how_to_set('data.standardize_label', True)}" if job.task.use in ("linear_regression", "mlp") else divide
+    )
     return (f"the label has {size} values, which most models learn slowly: {advice}",)
 
 
@@ -155,7 +157,11 @@ def _needs_usual_labels(job: Job, label_type: str) -> bool:
     """Return whether the model predicts values, and learns large ones slowly."""
     use, options = job.task.use, job.task.options
     loss = options.get("loss", "squared")
-    adapts = job.optimizer.searches or (use, loss, job.optimizer.name) == ("linear_regression", "squared", "sgd")
+    adapts = job.optimizer.uses_line_search or (use, loss, job.optimizer.name) == (
+        "linear_regression",
+        "squared",
+        "sgd",
+    )
     if job.data.standardize_label or adapts or loss == "poisson":
         return False
     says_value = use == "linear_regression" or (

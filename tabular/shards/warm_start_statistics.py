@@ -14,7 +14,7 @@ from paramserver.tabular.encoding import Encoding, Standardizer
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import DataSection
-from paramserver.wire.statistics.labels import combined, labels_of, to_send
+from paramserver.wire.statistics.labels import labels_field, labels_of, merge_labels
 from paramserver.wire.statistics.moments import Moments
 
 #: The count given to an earlier category, so that it is never dropped as rare.
@@ -36,8 +36,8 @@ def add_earlier(now: pb.ShardStats, earlier: pb.DatasetStats) -> None:
     # Decides whether features are centred.
     now.sparse = earlier.sparse
     now.names[:] = sorted({*now.names, *earlier.names})
-    labels = () if now.names else combined([labels_of(now), labels_of(earlier)])
-    now.classes, now.labels[:] = len(now.names or labels), to_send(labels)
+    labels = () if now.names else merge_labels([labels_of(now), labels_of(earlier)])
+    now.classes, now.labels[:] = len(now.names or labels), labels_field(labels)
     if earlier.label_deviation or now.HasField("label_variance"):
         # The earlier parameters predict labels that are scaled in the earlier way.
         now.label_mean, now.label_variance = earlier.label_mean, (earlier.label_deviation or 1) ** 2

@@ -29,7 +29,7 @@ from threadpoolctl import threadpool_limits
 from paramserver.server.controller import followers
 from paramserver.server.engine.engine import Engine
 from paramserver.server.storage.repartition import repartition
-from paramserver.server.storage.snapshot import named
+from paramserver.server.storage.snapshot import theta_by_name
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, ProtocolError
@@ -39,7 +39,7 @@ from paramserver.wire.tensors.partitions import divide
 from paramserver.worker import reconnect
 from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.exchange import servers
-from paramserver.worker.exchange.stream import prove
+from paramserver.worker.exchange.stream import read_server_probe
 from paramserver.worker.identity import Identity
 from tests.conformance.models import ACCESS, Odd
 from tests.conformance.one_loop import Killed, OneLoop, Outcome
@@ -113,7 +113,9 @@ def reference(number: int) -> Outcome:
     assert run.store is not None
     last = run.store.frozen(best=False)
     best = run.store.best or last
-    last_hash, best_hash = (theta_sha256(named(run.store.layout, each.theta, each.tables)) for each in (last, best))
+    last_hash, best_hash = (
+        theta_sha256(theta_by_name(run.store.layout, each.theta, each.tables)) for each in (last, best)
+    )
     validations = tuple(
         (v.step, v.version, {"loss": v.loss} | {metric.name: metric.value for metric in v.metrics})
         for v in run.history.validations
@@ -213,9 +215,9 @@ def test_a_worker_that_shares_memory_with_one_of_three_servers_gives_the_same_bi
     def prove_if_near(welcome: pb.Welcome, address: str) -> object:
         if address != loop.servers[near].address:
             raise ProtocolError(f"{address} is on another machine")
-        return prove(welcome, address)
+        return read_server_probe(welcome, address)
 
-    monkeypatch.setattr(servers, "prove", prove_if_near)
+    monkeypatch.setattr(servers, "read_server_probe", prove_if_near)
     workers = [Identity(f"w{n}") for n in range(feature.workers)]
     assert asyncio.run(loop.train(make_job(feature, 3), workers)) == reference(number)
     assert loop.sharing == {tuple(server == near for server in range(3))}

@@ -17,7 +17,7 @@ import pytest
 from paramserver import Client, Worker
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.job.schema import Job
-from paramserver.worker.own_loop import Step
+from paramserver.worker.custom_loop import Step
 from tests.processes.cluster import DEADLINE_S, Cluster, Control, elsewhere, until
 from tests.processes.test_partitions import Servers
 from tests.processes.test_recovery_processes import STEPS, kill, resource_limit, slow_job, start

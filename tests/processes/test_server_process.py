@@ -17,7 +17,7 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from paramserver import Client, Unreachable
 from paramserver.client.connection import retry
-from paramserver.server.app import is_news
+from paramserver.server.app import is_worth_logging
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.security.keys import INSECURE, KEY_VARIABLE
 from paramserver.worker.__main__ import main
@@ -129,7 +129,7 @@ def test_that_a_stream_was_cancelled_is_no_news_and_all_else_that_grpc_logs_is(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     logger = logging.getLogger("grpc._cython.cygrpc.test")
-    logger.addFilter(is_news)
+    logger.addFilter(is_worth_logging)
     logger.error("a line")
     for error in (asyncio.CancelledError(), ValueError("a bug")):
         try:

@@ -25,7 +25,7 @@ from paramserver.server.storage.state_directory import Saved, StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError, StateError, status_code
 from paramserver.wire.job.schema import Job
-from paramserver.wire.tensors.embeddings import joined
+from paramserver.wire.tensors.embeddings import concatenate_table_rows
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.features import PROTOCOL
@@ -327,7 +327,7 @@ class Servers:
         for name, table in zip(run.store.tables.tables if run.store.tables else (), captured.tables, strict=True):
             pieces = [piece async for piece in table]
             assert sum(piece.keys.size for piece in pieces) == pieces[0].total
-            found |= joined([piece.part for piece in pieces]).tensors(name)
+            found |= concatenate_table_rows([piece.part for piece in pieces]).tensors(name)
         return found
 
     async def close(self) -> None:

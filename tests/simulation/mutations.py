@@ -578,7 +578,7 @@ MUTATIONS = (
     ),
     Mutation(
         "restore each server to its own newest version",
-        "server.follower.command_runner:CommandRunner.go_back",
+        "server.follower.command_runner:CommandRunner.restore_version",
         "snapshot = None if directory is None else directory.newest(version)",
         "snapshot = directory.newest(1 << 62)\n    version = snapshot.version if snapshot else version",
         SERVERS,
@@ -676,7 +676,7 @@ MUTATIONS = (
     Mutation(
         "score a θ of which only the first server's range is new",
         "worker.exchange.exchange:Exchange._reads_all_servers",
-        "if self._job.optimizer.searches:",
+        "if self._job.optimizer.uses_line_search:",
         "if True:",
         replace(VALIDATED, partitions=(2, 3)),
     ),

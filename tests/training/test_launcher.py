@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from paramserver import Job, RequestError
-from paramserver.training.launcher import Launch, assist, find_launch, lead
+from paramserver.training.launcher import Launch, find_launch, run_first_rank, run_other_rank
 
 BATCH = {"SLURM_PROCID": "0", "SLURM_NTASKS": "6"}
 STEP = BATCH | {"SLURM_PROCID": "4", "SLURM_STEP_NUM_TASKS": "6"}
@@ -59,9 +59,9 @@ def test_every_rank_refuses_an_impossible_number_of_servers(
 ) -> None:
     job = Job.from_dict({"task": {"use": "mlp"}, "data": {"source": "builtin:linear"}} | sections)
     with pytest.raises(RequestError, match=why):
-        lead(job, tmp_path, tmp_path / "run", Launch(0, world_size), server_per_machine, None)
+        run_first_rank(job, tmp_path, tmp_path / "run", Launch(0, world_size), server_per_machine, None)
     with pytest.raises(RequestError, match=why):
-        assist(job, tmp_path, tmp_path / "run", Launch(1, world_size), server_per_machine)
+        run_other_rank(job, tmp_path, tmp_path / "run", Launch(1, world_size), server_per_machine)
     assert not (tmp_path / "run").exists()
 
 
@@ -71,7 +71,7 @@ def test_missing_ranks_are_reported_once_with_the_remedy(
     monkeypatch.setattr("paramserver.training.launcher.START_S", 0)
     monkeypatch.setattr("paramserver.client.ranks.rank.automatic_processes", lambda: 1)
     job = Job.from_dict({"task": {"use": "mlp"}, "data": {"source": "builtin:linear"}, "train": {"steps": 3}})
-    assert lead(job, tmp_path, tmp_path / "run", Launch(0, 3), False, None).status == "done"
+    assert run_first_rank(job, tmp_path, tmp_path / "run", Launch(0, 3), False, None).status == "done"
     [message] = [message for message in caplog.messages if "ranks" in message]
     assert message.startswith("only 1 of 3 ranks")
     assert "without ranks 1, 2," in message

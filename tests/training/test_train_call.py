@@ -301,18 +301,18 @@ def test_a_resumed_run_refuses_a_replaced_model(tmp_path: Path) -> None:
 
 
 def test_the_workers_of_a_server_get_the_name_of_a_class_in_a_file(tmp_path: Path) -> None:
-    from paramserver.training.settings.own_code import name_for_others
+    from paramserver.training.settings.custom_code import name_for_remote_workers
 
     folder = Path(__file__).parent
-    assert name_for_others(Line, folder) == ("test_train_call.py:Line", {})
-    assert name_for_others(Line(2.0), folder.parent) == ("training/test_train_call.py:Line", {"slope": 2.0})
+    assert name_for_remote_workers(Line, folder) == ("test_train_call.py:Line", {})
+    assert name_for_remote_workers(Line(2.0), folder.parent) == ("training/test_train_call.py:Line", {"slope": 2.0})
     changed = Line()
     changed.other = 1  # type: ignore[attr-defined]
     for model, message in ((changed, r"give the class and its options"), (type("Local", (Line,), {}), "file")):
         with pytest.raises(ps.ModelError, match=message):
-            name_for_others(model, folder)
+            name_for_remote_workers(model, folder)
     with pytest.raises(ps.ModelError, match="not defined at the top level of a file"):
-        name_for_others(Line, tmp_path)
+        name_for_remote_workers(Line, tmp_path)
     with pytest.raises(ps.DataError, match=r"cannot read data.source from this program: save the data in a file"):
         ps.train("linear_regression", (X, Y), server="127.0.0.1:1")
 

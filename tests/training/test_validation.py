@@ -14,7 +14,7 @@ import pytest
 import paramserver as ps
 from paramserver.client.local.cluster import LocalCluster
 from paramserver.models.loading.access import Access
-from paramserver.server.storage.snapshot import named
+from paramserver.server.storage.snapshot import theta_by_name
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.layout import theta_sha256
 from paramserver.worker.blas_threads import single_threaded_blas
@@ -165,7 +165,7 @@ def test_tables_are_validated_and_kept_too(tmp_path: Path) -> None:
         assert run.best_validation is not None
         assert run.store is not None
         assert run.store.best is not None
-        theta = named(run.store.layout, run.store.best.theta, run.store.best.tables)
+        theta = theta_by_name(run.store.layout, run.store.best.theta, run.store.best.tables)
         run.best_validation.seconds = 0
         return run.best_validation, theta_sha256(theta), run.engine.version
 

@@ -17,8 +17,8 @@ from paramserver.wire.errors import (
     RequestError,
     TensorError,
     Unreachable,
+    did_you_mean,
     from_rpc_error,
-    nearest,
     status_code,
 )
 
@@ -91,6 +91,6 @@ def test_an_unexpected_status_code_still_becomes_our_error() -> None:
 
 
 def test_a_spelling_is_suggested_only_if_it_is_close() -> None:
-    assert nearest("shard", ["shards", "source"]) == ", did you mean 'shards'?"
-    assert nearest("zzz", ["shards", "source"]) == ""
-    assert nearest("x", []) == ""
+    assert did_you_mean("shard", ["shards", "source"]) == ", did you mean 'shards'?"
+    assert did_you_mean("zzz", ["shards", "source"]) == ""
+    assert did_you_mean("x", []) == ""

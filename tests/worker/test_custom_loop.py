@@ -12,7 +12,7 @@ from threadpoolctl import threadpool_info
 
 from paramserver import Worker
 from paramserver.wire.errors import ParamserverError, Unreachable
-from paramserver.worker import own_loop as module
+from paramserver.worker import custom_loop as module
 
 #: Nothing here takes this long unless it hangs.
 pytestmark = pytest.mark.timeout(20)

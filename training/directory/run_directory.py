@@ -186,7 +186,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
             write_origin(self.path, self.origin, text)
             self._remove_files(_CODE_FILES, but_named_in=text)
 
-    def accept_too(self, digests: Mapping[str, str]) -> None:
+    def record_trained_digests(self, digests: Mapping[str, str]) -> None:
         """Record the digests of the objects after training, so that the same objects can continue the run."""
         known = self.identity.objects
         changed = {key: [*known[key][:1], digest] for key, digest in digests.items() if digest not in known[key]}

@@ -21,7 +21,7 @@ from paramserver.wire.job.schema import Job
 log = logging.getLogger(__name__)
 
 
-def model_so_far(folder: Path) -> tuple[SavedModel, int | None]:
+def latest_model(folder: Path) -> tuple[SavedModel, int | None]:
     """Return the model in a directory. For an unfinished run, it comes from the newest snapshot.
 
     Returns:

@@ -32,7 +32,7 @@ from paramserver.training.pytorch.loaders import Loader, count_batches, examples
 from paramserver.training.pytorch.recipe import Recipe
 from paramserver.wire.errors import JobFailed, RequestError
 from paramserver.worker.replica.peers import FellBehind
-from paramserver.worker.steps.denominators import CHECKED_STEPS, NOT_ADDITIVE, inexact, is_additive
+from paramserver.worker.steps.denominators import CHECKED_STEPS, NOT_ADDITIVE, inexact_loss_note, is_additive
 
 log = logging.getLogger(__name__)
 
@@ -146,7 +146,7 @@ class Loop:
             loss, (denominator, doubt) = recipe.objective.for_step(self._forward, *self._split(batch), step.rows)
             step.backward(loss, weight=denominator)
             if doubt and recipe.shards > 1:
-                self.note(inexact(doubt))
+                self.note(inexact_loss_note(doubt))
             for part in self._learning_norms:
                 part.training = True
         # A batch without any target has no loss either, but its gradient is 0.
@@ -220,7 +220,7 @@ class Loop:
             rows = np.random.default_rng(number).choice(len(examples), 2 * half, replace=False)
             # A dataset may augment or pad its examples, so that a position does not keep its random numbers.
             if not is_additive(loss_of, rows) and (examples.are_in_memory or loss_of(rows) == loss_of(rows, 1)):
-                self.note(inexact(NOT_ADDITIVE))
+                self.note(inexact_loss_note(NOT_ADDITIVE))
 
     def _split(self, batch: Any) -> tuple[Any, Any]:
         return self._recipe.objective.split(self._move(batch))

@@ -21,7 +21,7 @@ from paramserver.frameworks.pytorch.arguments import (
 )
 from paramserver.frameworks.pytorch.examples import examples_of
 from paramserver.frameworks.pytorch.module import TorchModule, set_state
-from paramserver.frameworks.settings import with_our_names
+from paramserver.frameworks.settings import with_canonical_names
 from paramserver.tabular.saved_model import read_saved
 from paramserver.training.results.result import Result
 from paramserver.training.settings.private_calls import PrivateCall, check_separate
@@ -45,7 +45,7 @@ def train_module(
     loss, device, amp, metrics = (settings.pop(key, None) for key in ("loss", "device", "amp", "metrics"))
     check_module(module, loss)
     check_loss_parameters(module, loss)
-    settings = _by_name(with_our_names(settings))
+    settings = _by_name(with_canonical_names(settings))
     if any(parameter.dtype == torch.float64 for parameter in module.parameters()):
         settings.setdefault("dtype", "float64")
     if (start := settings.get("start")) is not None:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.optim import lr_scheduler
 
-from paramserver.wire.errors import RequestError, nearest
+from paramserver.wire.errors import RequestError, did_you_mean
 
 #: For each name of a schedule: the factor of the learning rate, given the share of the steps after the warm-up.
 _SCHEDULES: dict[str, Callable[[float], float]] = {
@@ -49,7 +49,7 @@ def optimizer_class(optimizer: Any) -> type[Any] | None:
         return optimizer if isinstance(optimizer, type) else None
     classes = {name.lower(): each for name, each in vars(torch.optim).items() if _is_optimizer_class(each)}
     if optimizer.lower() not in classes:
-        hint = nearest(optimizer.lower(), classes) or "."
+        hint = did_you_mean(optimizer.lower(), classes) or "."
         raise RequestError(f"torch.optim has no optimizer {optimizer!r}{hint} For any other one, pass the object")
     kind: type[Any] = classes[optimizer.lower()]
     return kind

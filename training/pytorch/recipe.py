@@ -14,21 +14,21 @@ from paramserver.frameworks.pytorch.embeddings import sparse_weights
 from paramserver.frameworks.pytorch.layers import without_compiler
 from paramserver.frameworks.pytorch.loop.run import Run
 from paramserver.frameworks.pytorch.objective import Objective
-from paramserver.frameworks.settings import with_our_names
+from paramserver.frameworks.settings import with_canonical_names
 from paramserver.training.pytorch.loaders import Loader
 from paramserver.training.pytorch.optimizers import Scheduled, optimizer_class, options_of
 from paramserver.training.settings.keywords import Settings
-from paramserver.wire.errors import RequestError, nearest
+from paramserver.wire.errors import RequestError, did_you_mean
 from paramserver.wire.job.watched import Watched
 
 DEFAULT_EPOCHS = 10
 
-_OWN_LOOP = "write the loop yourself with paramserver.torch.join, see docs/pytorch.md"
+_CUSTOM_LOOP = "write the loop yourself with paramserver.torch.join, see docs/pytorch.md"
 #: What to do instead, for arguments that have one of these words in their name.
 _INSTEAD = {
     ("accumulation", "accumulate"): "multiply batch_size and shards by this number. The shards of a batch are computed "
     "one after the other, so they need no more memory",
-    ("ema", "swa", "average", "averaging"): f"for a moving average of the weights (EMA), {_OWN_LOOP}",
+    ("ema", "swa", "average", "averaging"): f"for a moving average of the weights (EMA), {_CUSTOM_LOOP}",
     ("groups",): "give the optimizer its groups, as in optimizer=torch.optim.AdamW([{'params': …, 'lr': …}, …])",
     ("start", "resume"): "training starts from the module's parameters, and run=… continues an interrupted call",
     ("scheduler", "final", "gamma"): "pass a scheduler of PyTorch as scheduler=…",
@@ -166,7 +166,7 @@ def divide_settings(
         RequestError: if one belongs to neither, or if the training needs the optimizer on the server.
     """
     # It refuses the settings of tables, and one setting under two names.
-    with_our_names(settings)
+    with_canonical_names(settings)
     given = {key: value for key, value in settings.items() if (key, value) not in (("mode", "sync"), ("privacy", None))}
     if tables := sparse_weights(without_compiler(module)):
         raise _on_server(f"{min(tables)} has sparse=True. Such an embedding table", given, " Or set sparse=False.")
@@ -198,10 +198,10 @@ def _unknown(key: str, given: Mapping[str, Any], kind: type[Any] | None, allowed
         if not {*words}.isdisjoint(key.split("_")):
             return RequestError(f"paramserver.torch.train has no argument {key!r}: {instead}")
     if key in (*Settings.__annotations__, "servers"):
-        return _on_server(key, given, f" Or {_OWN_LOOP}.")
+        return _on_server(key, given, f" Or {_CUSTOM_LOOP}.")
     return RequestError(
-        f"paramserver.torch.train has no argument {key!r}{nearest(key, allowed) or '.'} For anything that it lacks, "
-        f"{_OWN_LOOP}"
+        f"paramserver.torch.train has no argument {key!r}{did_you_mean(key, allowed) or '.'} For anything that it "
+        f"lacks, {_CUSTOM_LOOP}"
     )
 
 

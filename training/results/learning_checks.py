@@ -23,7 +23,7 @@ from paramserver.tabular.shards.scoring import features_of
 from paramserver.tabular.sparse import take_rows
 from paramserver.tabular.training_data import encoding_of
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ParamserverError, flag
+from paramserver.wire.errors import ParamserverError, how_to_set
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.labels import kind_of_labels
 
@@ -38,7 +38,7 @@ SMALL_VALUES = 1 << 21
 def not_converged(job: Job, status: Status) -> str:
     """Warn if the search for the minimum ended at its last step."""
     steps = min(status.clock, default=0)
-    if not job.optimizer.searches or status.cause != "steps":
+    if not job.optimizer.uses_line_search or status.cause != "steps":
         return ""
     return (
         f"lbfgs has not found the minimum after {steps} steps: set epochs={10 * steps}, or a higher penalty l2 "
@@ -59,7 +59,7 @@ def loss_has_risen(job: Job, stats: pb.DatasetStats, history: Sequence[Point]) -
     is_vague = job.task.start or len(history) < 2 * LAST
     if min(point.loss for point in last) <= first + abs(first) * bool(is_vague):
         return ""
-    scaling = "" if job.data.standardize or not stats.features else f", or set {flag('data.standardize', True)}"
+    scaling = "" if job.data.standardize or not stats.features else f", or set {how_to_set('data.standardize', True)}"
     return (
         f"the loss has risen from {first:.6g} to {last[-1].loss:.6g}: lower learning_rate="
         f"{job.optimizer.learning_rate:g}{scaling}"

@@ -43,7 +43,7 @@ from paramserver.tabular.sparse import Features, hashed
 from paramserver.tabular.training_data import encoding_of, predicts_classes, scaling_tensors
 from paramserver.training.directory.files import job_text
 from paramserver.training.directory.run_origin import ORIGIN, RunOrigin, own_record, write_origin
-from paramserver.training.directory.saved_run import model_so_far
+from paramserver.training.directory.saved_run import latest_model
 from paramserver.wire.errors import DataError, ModelError, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import KEY_VARIABLE
@@ -295,7 +295,7 @@ class TrainedModel:
     def _write(self, folder: Path) -> None:
         saved = self.saved
         if self.job.task.use not in BUILT_IN:
-            file = session_objects.write(folder, "model", self.model, with_own_modules=True)
+            file = session_objects.write(folder, "model", self.model, with_user_modules=True)
             # The file holds the object. The options are needed only if the model is loaded by passing its class.
             task = {"use": f"{file.name}:{type(self.model).__name__}", "options": self.job.task.options}
             saved = saved._replace(job=Job.from_dict(json.loads(self.job.to_json()) | {"task": task}))
@@ -413,7 +413,7 @@ def load(
     if server is not None:
         return _from_server(server, str(run), model, Access.if_named(base))
     folder = Path(run)
-    saved, steps = model_so_far(folder)
+    saved, steps = latest_model(folder)
     task = saved.job.task
     if model is not None:
         made = model(**task.options) if isinstance(model, type) else model

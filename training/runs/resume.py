@@ -74,7 +74,7 @@ def resume(
         if not count:
             with training.in_this_process(job) as client:
                 return training.run(client, show)
-        return training.here(count, show, restarts, transport, dashboard=dashboard)
+        return training.run_locally(count, show, restarts, transport, dashboard=dashboard)
 
 
 def _own_record(run: Path) -> Record:

@@ -54,7 +54,7 @@ def open_run(run: str | Path | Literal[False] | None, arguments: Arguments) -> I
         try:
             yield directory
         finally:
-            directory.accept_too(arguments.code_digests())
+            directory.record_trained_digests(arguments.code_digests())
 
 
 def finished_result(directory: RunDirectory | Unrecorded, arguments: Arguments) -> Result | None:

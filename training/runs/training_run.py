@@ -177,7 +177,7 @@ class TrainingRun:
                 "backup. A new run would draw new noise, and its ε would add to what this one has spent"
             )
 
-    def here(
+    def run_locally(
         self,
         workers: int,
         progress: Progress | None,

@@ -27,12 +27,12 @@ from paramserver.tabular.source import ArraySource
 from paramserver.training.directory.files import DATA_FOLDER
 from paramserver.training.results.result import Result
 from paramserver.training.results.trained_model import TrainedModel, write_saved
+from paramserver.training.settings.custom_code import name_for_remote_workers
 from paramserver.training.settings.digests import examples_digest, object_digest, table_digest
 from paramserver.training.settings.held_out import hold_out, rows_of
 from paramserver.training.settings.keywords import FAMILIAR_NAMES
-from paramserver.training.settings.own_code import name_for_others
 from paramserver.training.settings.private_calls import check_separate
-from paramserver.wire.errors import DataError, JobError, ModelError, nearest
+from paramserver.wire.errors import DataError, JobError, ModelError, did_you_mean
 from paramserver.wire.job.file_names import with_slashes
 from paramserver.wire.job.methods import METHODS
 from paramserver.wire.job.schema import Job
@@ -228,7 +228,7 @@ class Arguments:
                 names[section, key] = _written(folder, section, key, value)
         return self._with_names(names)
 
-    def for_others(self) -> Job:
+    def for_remote_workers(self) -> Job:
         """Return the job for workers on other machines, which can load code only from files.
 
         Raises:
@@ -244,7 +244,7 @@ class Arguments:
             )
         for (section, key), value in self._objects.items():
             if f"{section}.{key}" in METHODS:
-                names[section, key], options = name_for_others(value, self.base)
+                names[section, key], options = name_for_remote_workers(value, self.base)
                 if options:
                     raise JobError(f"a server creates {key} itself, without arguments: give the class, not an object")
             elif section == "data":
@@ -258,7 +258,7 @@ class Arguments:
                     "that all of them have, and give the name of the folder"
                 )
             else:
-                names[section, key], options = name_for_others(value, self.base)
+                names[section, key], options = name_for_remote_workers(value, self.base)
                 self._section("task").setdefault("options", options)
         return with_versions(self._with_names(names), self.access)
 
@@ -364,9 +364,9 @@ class Arguments:
             raise JobError(f"train() has no argument {key!r}: {FAMILIAR_NAMES[key]}")
         if key not in allowed:
             raise JobError(
-                f"train() has no argument {key!r}{nearest(key, [*self._model_options, *allowed]) or '.'} Besides its "
-                "own arguments, it takes the options of the model, and the keys of a job file, such as epochs, "
-                "batch_size and learning_rate"
+                f"train() has no argument {key!r}{did_you_mean(key, [*self._model_options, *allowed]) or '.'} "
+                "Besides its own arguments, it takes the options of the model, and the keys of a job file, such as "
+                "epochs, batch_size and learning_rate"
             )
         fields = Job.model_fields[allowed[key]].annotation.model_fields  # type: ignore[union-attr]
         # Column names can be numbers.

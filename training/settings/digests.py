@@ -166,8 +166,8 @@ def _function_parts(function: FunctionType) -> Iterator[Any]:
         yield function.__defaults__, function.__kwdefaults__, vars(function)
         for name, each in (*sorted(used.items()), *_imported_by(code, function.__globals__.get("__package__"))):
             # Only the names that the function uses: a module of settings may also hold the number of epochs.
-            is_own_module = isinstance(each, ModuleType) and not _is_installed(each.__name__)
-            yield name, {key: value for key, value in vars(each).items() if key in names} if is_own_module else each
+            is_user_module = isinstance(each, ModuleType) and not _is_installed(each.__name__)
+            yield name, {key: value for key, value in vars(each).items() if key in names} if is_user_module else each
     for cell in function.__closure__ or ():
         # A variable of the closure may have no value yet.
         with suppress(ValueError):

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 import numpy as np
 
 from paramserver.wire.errors import JobError, ModelError
-from paramserver.wire.job.section import is_own
+from paramserver.wire.job.section import is_custom
 from paramserver.wire.tensors.layout import Array, is_finite
 
 if TYPE_CHECKING:
@@ -123,10 +123,10 @@ BUILT_IN = Methods()
 Loader = Callable[["Job", str], Any]
 
 
-def own_methods(job: Job) -> dict[str, str]:
+def custom_methods(job: Job) -> dict[str, str]:
     """Return the names of the user's classes in a job, by key."""
     found = {key: attrgetter(key)(job) for key in METHODS}
-    return {key: name for key, name in found.items() if is_own(name)}
+    return {key: name for key, name in found.items() if is_custom(name)}
 
 
 def load_nothing(_job: Job, name: str) -> Any:
@@ -144,7 +144,7 @@ def resolve(job: Job, load: Loader, keys: Collection[str] = tuple(METHODS)) -> M
         JobError: if a class cannot be loaded, or lacks a method.
         ModelError: if a file is not the one that was submitted, or if a class cannot be created.
     """
-    names = {key: name for key, name in own_methods(job).items() if key in keys}
+    names = {key: name for key, name in custom_methods(job).items() if key in keys}
     return Methods(*(_instance(key, names[key], load(job, names[key])) if key in names else None for key in METHODS))
 
 
@@ -153,18 +153,18 @@ def _instance(key: str, name: str, loaded: Any) -> Any:
     if missing:
         kind = "class" if inspect.isclass(loaded) else "object"
         raise JobError(f"{key} = {name!r}: the {kind} has no method {missing[0]}(); see docs/extending.md")
-    with explained(f"{name}()"):
+    with method_errors(f"{name}()"):
         return loaded() if inspect.isclass(loaded) else loaded
 
 
-def lets_start(policy: Consistency, shard: int, clocks: Sequence[int], train: TrainSection) -> bool:
+def policy_allows_start(policy: Consistency, shard: int, clocks: Sequence[int], train: TrainSection) -> bool:
     """Ask a user's policy whether a shard may start, see `Consistency`."""
-    with explained(f"{train.mode}.may_start"):
+    with method_errors(f"{train.mode}.may_start"):
         return bool(policy.may_start(shard, np.array(clocks), generator(train.seed, shard, sum(clocks))))
 
 
 @contextmanager
-def explained(what: str) -> Iterator[None]:
+def method_errors(what: str) -> Iterator[None]:
     """Wrap any error from the block in one that names the user's method.
 
     Raises:
@@ -180,7 +180,7 @@ def explained(what: str) -> Iterator[None]:
         raise ModelError(f"{what} raised {type(error).__name__}: {error}{where}") from error
 
 
-def checked(found: Any, shape: tuple[int, ...], dtype: np.dtype[Any], what: str) -> Array:
+def checked_result(found: Any, shape: tuple[int, ...], dtype: np.dtype[Any], what: str) -> Array:
     """Check the result of a user's method, and return it as an array of this dtype.
 
     Raises:

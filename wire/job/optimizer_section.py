@@ -8,7 +8,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
-from paramserver.wire.job.section import OR_OWN, Section, is_own
+from paramserver.wire.job.section import OR_CUSTOM, Section, is_custom
 
 #: The options of each optimizer besides the learning rate, its schedule and clipping.
 OPTIMIZER_OPTIONS: dict[str, tuple[str, ...]] = {
@@ -58,7 +58,7 @@ class OptimizerSection(Section):
     """
 
     #: A built-in optimizer, or the name of a `methods.Optimizer`.
-    name: Annotated[Literal["sgd", "adam", "adamw", "adagrad", "rmsprop", "ftrl", "lbfgs"], *OR_OWN] = "sgd"
+    name: Annotated[Literal["sgd", "adam", "adamw", "adagrad", "rmsprop", "ftrl", "lbfgs"], *OR_CUSTOM] = "sgd"
     learning_rate: float = Field(default=0.1, gt=0)
     momentum: float = Field(default=0.0, ge=0, lt=1)
     nesterov: bool = False
@@ -111,11 +111,11 @@ class OptimizerSection(Section):
                 f"schedule = {self.schedule!r} with warmup_steps = {self.warmup_steps} has no meaning for"
                 " ftrl: its state holds terms of all steps at one learning rate; use 'constant' and 0"
             )
-        for key in ("learning_rate", "schedule", "warmup_steps", "clip_norm") if self.searches else ():
+        for key in ("learning_rate", "schedule", "warmup_steps", "clip_norm") if self.uses_line_search else ():
             value = getattr(self, key)
             if value != type(self).model_fields[key].default:
                 raise ValueError(f"{key} = {value} has no meaning for {self.name}, which finds the length of its steps")
-        if self.groups and (self.name in ("ftrl", "lbfgs") or is_own(self.name)):
+        if self.groups and (self.name in ("ftrl", "lbfgs") or is_custom(self.name)):
             # The client adds the group for these statistics.
             averages = any(group.average for group in self.groups)
             such = ", such as that for the running statistics of a batch normalisation," if averages else ""
@@ -127,6 +127,6 @@ class OptimizerSection(Section):
         return frozenset(name for name in tensors if (group := group_of(self.groups, name)) and group.average)
 
     @property
-    def searches(self) -> bool:
+    def uses_line_search(self) -> bool:
         """Whether the optimizer does a line search on the loss of all rows, and decides when training ends."""
         return self.name == "lbfgs"

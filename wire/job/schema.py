@@ -25,8 +25,8 @@ from paramserver.wire.errors import JobError
 from paramserver.wire.job.file_names import with_slashes
 from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.job.privacy import REQUIRED, SCORES_PRIVATE_ROWS, PrivacySection
-from paramserver.wire.job.schema_errors import explain_all
-from paramserver.wire.job.section import OR_OWN, FileName, Section, is_own
+from paramserver.wire.job.schema_errors import explain_faults
+from paramserver.wire.job.section import OR_CUSTOM, FileName, Section, is_custom
 from paramserver.wire.job.watched import Watched
 from paramserver.wire.statistics.labels import FEW_CATEGORIES, MAX_CATEGORIES, label_text
 
@@ -55,7 +55,7 @@ class TaskSection(Section):
 
     @field_validator("options")
     @classmethod
-    def _can_travel(cls, options: dict[str, Any]) -> dict[str, Any]:
+    def _serializable_options(cls, options: dict[str, Any]) -> dict[str, Any]:
         try:
             json.dumps(options, allow_nan=False, ensure_ascii=False).encode()
         except (TypeError, ValueError, RecursionError) as error:
@@ -161,7 +161,7 @@ class TrainSection(Section):
     """
 
     #: When a shard waits for others, or the name of a `methods.Consistency`.
-    mode: Annotated[Literal["sync", "async", "ssp"], *OR_OWN] = "sync"
+    mode: Annotated[Literal["sync", "async", "ssp"], *OR_CUSTOM] = "sync"
     #: sync: number of slowest shards that a round does not wait for.
     backup_workers: int = Field(default=0, ge=0)
     #: ssp: how many steps a shard may be ahead of the slowest.
@@ -172,7 +172,7 @@ class TrainSection(Section):
     staleness_scaling: bool = False
     reduce: Literal["mean", "sum"] = "mean"
     #: sync: how the gradients of a round are combined, or the name of a `methods.Aggregation`.
-    aggregate: Annotated[Literal["mean", "median", "trimmed_mean", "krum", "multi_krum"], *OR_OWN] = "mean"
+    aggregate: Annotated[Literal["mean", "median", "trimmed_mean", "krum", "multi_krum"], *OR_CUSTOM] = "mean"
     #: trimmed_mean: number of values to drop at each end of every coordinate.
     trim: int = Field(default=0, ge=0)
     #: krum, multi_krum: number of gradients in a round that may be hostile.
@@ -240,7 +240,7 @@ class TrainSection(Section):
     @property
     def compares_whole_gradients(self) -> bool:
         """Whether the aggregation needs all coordinates at once."""
-        return self.aggregate in ("krum", "multi_krum") or is_own(self.aggregate)
+        return self.aggregate in ("krum", "multi_krum") or is_custom(self.aggregate)
 
 
 class StopSection(Section):
@@ -290,7 +290,7 @@ class WireSection(Section):
     """Compression of float32 tensors in messages. The server always computes in float32."""
 
     #: Gradients, from workers to the server; or the name of a `methods.Compressor`.
-    push: Annotated[Literal["full", "bf16", "fp16", "int8", "int4"], *OR_OWN] = "full"
+    push: Annotated[Literal["full", "bf16", "fp16", "int8", "int4"], *OR_CUSTOM] = "full"
     #: Parameters, from the server to the workers. `int8` and `int4` round each update, and send only the change.
     pull: Literal["full", "bf16", "fp16", "int8", "int4"] = "full"
     #: With a user's compressor, the residual is sent in full every `exact_every` steps.
@@ -307,7 +307,7 @@ class WireSection(Section):
     @property
     def has_residual(self) -> bool:
         """Whether a push leaves a residual, which is added to the next push of the shard (error feedback)."""
-        return is_own(self.push)
+        return is_custom(self.push)
 
     @property
     def pulls_changes(self) -> bool:
@@ -453,7 +453,7 @@ class Job(Section):
 
     @model_validator(mode="after")
     def _search_fits(self) -> Self:
-        for key, needed in NEEDED_BY_SEARCH.items() if self.optimizer.searches else ():
+        for key, needed in NEEDED_BY_SEARCH.items() if self.optimizer.uses_line_search else ():
             value = attrgetter(key)(self)
             # The client fills in the batch size if the user has not set it.
             is_open = key == "data.batch_size" and "batch_size" not in self.data.model_fields_set
@@ -474,7 +474,7 @@ class Job(Section):
             (train.compares_whole_gradients, f"train.aggregate = {train.aggregate!r}", "'trimmed_mean'"),
             (train.clip_shard_norm, f"train.clip_shard_norm = {train.clip_shard_norm:g}", "optimizer.clip_norm"),
             (train.refuse_norm, f"train.refuse_norm = {train.refuse_norm:g}", "aggregate='trimmed_mean'"),
-            (is_own(name), f"optimizer.name = {name!r}", "'sgd'"),
+            (is_custom(name), f"optimizer.name = {name!r}", "'sgd'"),
             (self.wire.has_residual, f"wire.push = {push!r}", "'int8'"),
             # θ is then cut at other places than the blocks of a norm.
             (
@@ -496,7 +496,7 @@ class Job(Section):
         try:
             return cls.model_validate(sections)
         except ValidationError as error:
-            raise JobError(explain_all(error, cls, origin)) from None
+            raise JobError(explain_faults(error, cls, origin)) from None
 
     @classmethod
     def from_toml(cls, path: str | Path) -> Job:
@@ -557,7 +557,7 @@ def _check_private(job: Job) -> None:
     for key, is_wrong, reason in (
         *((key, attrgetter(key)(job) != value, reason) for key, (value, reason) in REQUIRED.items()),
         ("data.batch_of", counts_shards, "all rows must have the same chance to be in a batch"),
-        ("optimizer.name", job.optimizer.searches, "it needs the exact loss"),
+        ("optimizer.name", job.optimizer.uses_line_search, "it needs the exact loss"),
     ):
         if is_wrong:
             found = attrgetter(key)(job)

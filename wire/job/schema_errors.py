@@ -8,7 +8,7 @@ from typing import Any, get_args
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
-from paramserver.wire.errors import nearest
+from paramserver.wire.errors import did_you_mean
 
 #: What to do with a class or arrays that exist only in a Python session.
 NAME_A_CLASS = "save the class in a file, such as model.py, and name it as 'model.py:Name'"
@@ -40,18 +40,18 @@ _shown.maxstring = _shown.maxother = _shown.maxlong = 200
 _shown.maxlist = _shown.maxdict = 20
 
 
-def explain_all(error: ValidationError, job: type[BaseModel], origin: str) -> str:
+def explain_faults(error: ValidationError, job: type[BaseModel], origin: str) -> str:
     """Return a line for each of the first faults; `job` is the class of jobs, and `origin` starts every line."""
     count = error.error_count()
     if count > _MAX_DESCRIBED:
         return f"{origin}: {count} keys or values are wrong, too many to list"
-    lines = [explain(detail, job)[:_MAX_CHARACTERS] for detail in error.errors(include_url=False)[:MAX_EXPLAINED]]
+    lines = [explain_fault(detail, job)[:_MAX_CHARACTERS] for detail in error.errors(include_url=False)[:MAX_EXPLAINED]]
     if count > MAX_EXPLAINED:
         lines.append(f"{count - MAX_EXPLAINED} more keys or values are wrong")
     return "\n".join(f"{origin}: {line}" for line in lines)
 
 
-def explain(detail: ErrorDetails, job: type[BaseModel]) -> str:
+def explain_fault(detail: ErrorDetails, job: type[BaseModel]) -> str:
     """Return a message with the wrong key, its value and the allowed values; `job` is the class of jobs."""
     path = [str(part)[: _shown.maxstring] for part in detail["loc"]]
     key = ".".join(path)
@@ -66,7 +66,7 @@ def explain(detail: ErrorDetails, job: type[BaseModel]) -> str:
             homes = [name for name in _sections(job) if len(path) <= 2 and path[-1] in _keys_at([name], job)]
             if homes:
                 return f"unknown key {key!r}: {path[-1]!r} belongs in the section [{'] or ['.join(homes)}]"
-            return f"unknown key {key!r}{nearest(path[-1], allowed) or '.'} Allowed: {', '.join(sorted(allowed))}"
+            return f"unknown key {key!r}{did_you_mean(path[-1], allowed) or '.'} Allowed: {', '.join(sorted(allowed))}"
         case "missing":
             return f"{key!r} is missing"
         case "string_type" if key == "task.use" and is_object:
@@ -87,7 +87,7 @@ def explain(detail: ErrorDetails, job: type[BaseModel]) -> str:
                 f"your folder and set {key} = {example!r}{rate}"
             )
         case "literal_error":
-            hint = nearest(found[: _shown.maxstring], _literals(detail)) if isinstance(found, str) else ""
+            hint = did_you_mean(found[: _shown.maxstring], _literals(detail)) if isinstance(found, str) else ""
             return f"{key!r} is {_shown.repr(found)}{hint or '.'} Allowed: {detail.get('ctx', {}).get('expected', '')}"
         case "value_error":
             reason = detail["msg"].removeprefix("Value error, ")

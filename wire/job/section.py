@@ -10,18 +10,18 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, PlainSerializer, Wra
 from paramserver.wire.job.file_names import with_slashes, without_drive
 
 
-def is_own(name: str) -> bool:
+def is_custom(name: str) -> bool:
     """Return whether the value of a job key names a user's code rather than a built-in method or a file of data."""
     return ":" in without_drive(name)
 
 
-def _own_or_built_in(value: Any, check: Callable[[Any], Any]) -> Any:
-    return with_slashes(value) if isinstance(value, str) and is_own(value) else check(value)
+def _custom_or_built_in(value: Any, check: Callable[[Any], Any]) -> Any:
+    return with_slashes(value) if isinstance(value, str) and is_custom(value) else check(value)
 
 
 #: Lets a key that names a built-in method also accept a user's class, such as `mine.py:Median`.
 #: Not `str`: it runs signal handlers, and pydantic would turn their Ctrl-C or SIGTERM into an error of its own.
-OR_OWN = WrapValidator(_own_or_built_in), PlainSerializer(str.__str__, return_type=str)
+OR_CUSTOM = WrapValidator(_custom_or_built_in), PlainSerializer(str.__str__, return_type=str)
 
 #: A key that can name a file.
 FileName = Annotated[str, AfterValidator(with_slashes)]

@@ -13,7 +13,7 @@ import zlib
 from functools import lru_cache
 from typing import Literal, NamedTuple, cast, get_args
 
-from paramserver.wire.errors import RequestError, nearest
+from paramserver.wire.errors import RequestError, did_you_mean
 from paramserver.wire.security.certificates import SECRET_BYTES, Certificate, issue, read_issued
 
 Role = Literal["worker", "viewer", "member", "admin"]
@@ -62,7 +62,7 @@ def new_holder(name: str, role: str, number: int) -> Holder:
     if name == ROOT:
         raise RequestError(f"{ROOT} is the name of the server's own key: choose another name")
     if role not in ROLES:
-        raise RequestError(f"{role[:80]!r} is not a role{nearest(role, ROLES) or '.'} Allowed: {', '.join(ROLES)}")
+        raise RequestError(f"{role[:80]!r} is not a role{did_you_mean(role, ROLES) or '.'} Allowed: {', '.join(ROLES)}")
     return Holder(name, role, f"{number:016x}")
 
 

@@ -44,12 +44,12 @@ def labels_of(stats: pb.ShardStats | pb.DatasetStats) -> Sequence[int]:
     return stats.labels or range(stats.classes)
 
 
-def to_send(labels: Sequence[int]) -> Sequence[int]:
+def labels_field(labels: Sequence[int]) -> Sequence[int]:
     """Return the field `labels` of shard or dataset statistics: empty if they are 0, 1, 2, …"""
     return () if len(labels) > 0 and (labels[0], labels[-1]) == (0, len(labels) - 1) else labels
 
 
-def combined(shards: Iterable[Sequence[int]]) -> Sequence[int]:
+def merge_labels(shards: Iterable[Sequence[int]]) -> Sequence[int]:
     """Return the distinct labels of all shards; empty if a shard has no classes, or if there are too many."""
     found: set[int] = set()
     for labels in shards:
@@ -84,7 +84,7 @@ def class_numbers(y: NDArray[Any], labels: Sequence[int]) -> NDArray[np.int64]:
     return np.where(known[codes] == y, codes, -1).astype(np.int64)
 
 
-def listed(labels: Sequence[int] | Sequence[str]) -> str:
+def format_labels(labels: Sequence[int] | Sequence[str]) -> str:
     """Return labels as text, such as `0 to 9`, `2, 4` or `apple, pear`."""
     first, last = labels[0], labels[-1]
     if isinstance(first, int) and isinstance(last, int) and 1 < len(labels) == last - first + 1:

@@ -10,11 +10,11 @@ MAX_NOTES = 20
 MAX_WARNINGS, MAX_WARNING = 10, 500
 
 
-def left_out(missing: str, rows: int) -> str:
+def left_out_note(missing: str, rows: int) -> str:
     """Return the note on rows that this value of `data.missing` has left out."""
     return f"rows {'with an empty cell' if missing == 'drop' else 'without a label'} are left out ({rows} in all)"
 
 
-def kind_of(warning: str) -> str:
+def warning_pattern(warning: str) -> str:
     """Return the text with every number replaced by 0, since warnings often differ only in a value or a batch size."""
     return re.sub(r"\d+", "0", warning)

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, RequestError, TensorError
 from paramserver.wire.job.schema import Job
-from paramserver.wire.job.section import is_own
+from paramserver.wire.job.section import is_custom
 from paramserver.wire.tensors.layout import MAX_NAME, Array
 
 #: int64, of any shape; some functions require sorted unique keys.
@@ -107,7 +107,7 @@ def read_rows(
     return TableRows(np.frombuffer(payload, "<i8", count), rows, versions)
 
 
-def joined(parts: Sequence[TableRows]) -> TableRows:
+def concatenate_table_rows(parts: Sequence[TableRows]) -> TableRows:
     """Concatenate one or more parts of a table."""
     versions = [part.versions for part in parts if part.versions is not None]
     return TableRows(
@@ -153,7 +153,7 @@ def check_job(job: Job, tables: Iterable[str]) -> None:
         f"server.durability = {job.server.durability!r}": job.server.durability == "log",
         f"wire.push = {job.wire.push!r}, which uses error feedback": job.wire.has_residual,
         f"optimizer.name = {optimizer.name!r}, which needs whole tensors": (
-            optimizer.searches or is_own(optimizer.name)
+            optimizer.uses_line_search or is_custom(optimizer.name)
         ),
     }
     for what, found in wrong.items():

@@ -48,9 +48,9 @@ class Place(NamedTuple):
 ALONE = Place()
 
 
-def parts_of(layout: Layout, job: Job) -> list[Layout]:
+def partition_layouts(layout: Layout, job: Job) -> list[Layout]:
     """Return the parts of θ on the servers of a job. For L-BFGS, which needs all of θ, server 0 holds everything."""
-    if job.optimizer.searches:
+    if job.optimizer.uses_line_search:
         return [layout, *(_part(layout, layout.size, layout.size) for _ in range(1, job.server.partitions))]
     if job.wire.pulls_changes and job.server.partitions > 1:
         return _in_buckets(layout, job.server.partitions)

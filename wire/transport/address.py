@@ -27,7 +27,7 @@ Server = str | Callable[[], str]
 _PROBE_S = 1.0
 
 
-def fault_of(address: str, lowest_port: int = 1) -> str:
+def address_fault(address: str, lowest_port: int = 1) -> str:
     """Return what is wrong with an address; empty if it is `host:port`, `[ipv6]:port` or `unix:PATH`."""
     if address.startswith("unix:") and len(address) > len("unix:"):
         return "" if HAS_UNIX_SOCKETS else "this system has no Unix sockets; use 'host:port'"
@@ -47,12 +47,12 @@ def fault_of(address: str, lowest_port: int = 1) -> str:
 
 
 def check_address(address: str) -> str:
-    """Return the address if it is valid, see `fault_of`.
+    """Return the address if it is valid, see `address_fault`.
 
     Raises:
         RequestError: if it is not.
     """
-    if fault := fault_of(address):
+    if fault := address_fault(address):
         raise RequestError(f"address {address!r}: {fault}")
     return address
 
@@ -150,7 +150,7 @@ def check_name(address: str) -> None:
             raise Unreachable(f"no server answers at {address}: {_unknown(host, error)}") from None
 
 
-def reached_at(address: str) -> str:
+def address_for_clients(address: str) -> str:
     """Return the address that clients use for a server that listens at `address`, such as `0.0.0.0:50051`."""
     host, _, port = address.rpartition(":")
     return join_address(own_host(), port) if host in ("0.0.0.0", "[::]") else address

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import get_args
 
 from paramserver.wire.job.schema import Job
-from paramserver.wire.job.section import is_own
+from paramserver.wire.job.section import is_custom
 
 #: Rises whenever a worker that follows docs/wire-format.md would compute something else for the same job.
 #: tests/wire/test_protocol_version.py records what each version computes.
@@ -59,7 +59,7 @@ def _optional_keys(section: str) -> list[str]:
 
 
 def _feature(key: str, value: str) -> str:
-    return f"{key}={'own' if is_own(value) else value}" if key in _BY_VALUE else key
+    return f"{key}={'own' if is_custom(value) else value}" if key in _BY_VALUE else key
 
 
 def _features_of(section: str, name: str) -> list[str]:
@@ -77,10 +77,12 @@ _OPTIONAL = [(section, name) for section in _WITHOUT_FEATURE for name in _option
 FEATURES = (*(feature for key in _OPTIONAL for feature in _features_of(*key)), "privacy", TABLES)
 
 #: The features of `Worker`. The others are left out, since the user's loop would have to implement them.
-OF_OWN_LOOP = tuple(each for each in FEATURES if not each.startswith(("train.local_", "optimizer.", "privacy")))
+CUSTOM_LOOP_FEATURES = tuple(
+    each for each in FEATURES if not each.startswith(("train.local_", "optimizer.", "privacy"))
+)
 
 
-def needed(job: Job, has_tables: bool = False) -> list[str]:
+def required_features(job: Job, has_tables: bool = False) -> list[str]:
     """Return the features that a worker needs for a job."""
     given = job.non_defaults()
     features = [

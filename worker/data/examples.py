@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
-from paramserver.models.examples import Examples, as_given
+from paramserver.models.examples import Examples, load_unconverted
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
 from paramserver.models.model import Model, Params, call, initial_parameters
@@ -126,7 +126,7 @@ def open_examples(job: Job, name: str, model: Model, access: Access) -> Examples
         return None
     if not reads_examples(model):
         return None
-    data = as_given(name, access)
+    data = load_unconverted(name, access)
     if data is None or isinstance(data, Examples):
         return data
     examples: Examples = call(model, "examples", data)

@@ -14,7 +14,7 @@ from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.codecs import Origin, codec_named, covering, vector_codec
 from paramserver.wire.tensors.layout import GRID, Array, Layout, is_finite
-from paramserver.wire.tensors.partitions import parts_of
+from paramserver.wire.tensors.partitions import partition_layouts
 from paramserver.wire.tensors.sum_tree import Node, name_of
 from paramserver.worker.exchange.chunks import Chunk, Chunks, LazyChunks
 
@@ -36,7 +36,7 @@ class Encoder:
         self._sizes = sizes
         self._codec = codec_named(job.wire.push)
         self._vector_codec = vector_codec(job, methods, layout)
-        parts = parts_of(layout, job)
+        parts = partition_layouts(layout, job)
         #: For each server, its own range of the vector, and the enclosing range that it needs for decoding.
         self._own = [slice(part.start, part.start + part.size) for part in parts]
         self._covering = [covering(part, self._codec) for part in parts]

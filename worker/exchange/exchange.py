@@ -14,7 +14,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.codecs import chunk_elements, pull_codecs
 from paramserver.wire.tensors.embeddings import Keys, tables_from_proto
 from paramserver.wire.tensors.layout import GRID, Array, Layout, add_scaled, is_finite, pack
-from paramserver.wire.tensors.partitions import parts_of
+from paramserver.wire.tensors.partitions import partition_layouts
 from paramserver.wire.transport.shared_memory import SharedVector
 from paramserver.worker.compute import Gradient
 from paramserver.worker.exchange.buffers import Buffer, SendBuffers
@@ -56,7 +56,7 @@ class Exchange:
         #: The memory of `theta`, if it is a copy that computing processes read.
         self._shared_theta: SharedVector | None = None
         self._layout = layout = Layout.from_proto(described.tensors, job.train.dtype)
-        self._parts = parts_of(layout, job)
+        self._parts = partition_layouts(layout, job)
         self.tables = tables_from_proto(described.tables, (tensor.name for tensor in layout.tensors))
         #: Read-only views of the tensors of θ, in a local copy or in the server's memory.
         self.theta = layout.views(self._place_theta(described))
@@ -109,8 +109,9 @@ class Exchange:
 
     def _reads_all_servers(self, work: pb.Work) -> bool:
         kinds = {assignment.kind for assignment in work.assignments}
-        if self._job.optimizer.searches:
-            # The other servers hold nothing, and never reach the last version, which is validated. See `parts_of`.
+        if self._job.optimizer.uses_line_search:
+            # The other servers hold nothing, and never reach the last version, which is validated.
+            # See `partition_layouts`.
             return pb.Assignment.KIND_GRADIENT in kinds
         return not kinds <= {pb.Assignment.KIND_STATISTICS, pb.Assignment.KIND_INITIAL}
 
@@ -141,7 +142,7 @@ class Exchange:
         return self.theta | {name: wanted[name].spread(values) for name, values in rows.items()}, wanted
 
     @property
-    def receives_much(self) -> bool:
+    def receives_large_messages(self) -> bool:
         """Whether θ arrives in messages that may take a noticeable time."""
         return self._is_large and not all(self._shares)
 

@@ -10,7 +10,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import Table, TableRows, tables_to_proto, tensor_names, versions_name
 from paramserver.wire.tensors.layout import Array, Layout
-from paramserver.wire.tensors.partitions import partition_of, parts_of
+from paramserver.wire.tensors.partitions import partition_layouts, partition_of
 from paramserver.worker.exchange.chunks import Chunk, in_blocks
 from paramserver.worker.exchange.servers import Servers
 
@@ -25,7 +25,7 @@ async def send_initial(
         if keys in arrays
     ]
     layout = Layout.of(arrays, job.train.dtype)
-    first, *others = zip(servers, parts_of(layout, job), _count_rows(rows, len(servers)), strict=True)
+    first, *others = zip(servers, partition_layouts(layout, job), _count_rows(rows, len(servers)), strict=True)
     for server, part, count in (*others, first):
         for start, chunk in chunks_of(arrays, part, server.welcome.chunk_bytes):
             message = pb.Initial(shard=assignment.shard, term=assignment.term, offset=start)

@@ -10,7 +10,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import PeerGone, ProtocolError
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.exchange.server import OnMessage, Server
-from paramserver.worker.exchange.stream import Stream, prove
+from paramserver.worker.exchange.stream import Stream, read_server_probe
 
 T = TypeVar("T")
 
@@ -100,7 +100,7 @@ class Servers:
             return
         for server in reversed(self._all) if transport != "stream" else ():
             try:
-                proof = prove(server.welcome, server.stream.address)
+                proof = read_server_probe(server.welcome, server.stream.address)
             except ProtocolError as reason:
                 if transport == "shm":
                     raise ProtocolError(f"transport shm is impossible: {reason}; use auto") from None

@@ -363,7 +363,7 @@ class Stream:
         return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), details=details)
 
 
-def prove(welcome: pb.Welcome, address: str) -> bytes:
+def read_server_probe(welcome: pb.Welcome, address: str) -> bytes:
     """Return the content of a server's probe, which proves that this process can read its memory.
 
     Raises:

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.models.loading.error_text import explain, withheld
+from paramserver.models.loading.error_text import describe_error, withheld
 from paramserver.models.loading.user_code import only_the_main_thread_starts
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import errors
@@ -24,7 +24,7 @@ from paramserver.wire.system.signals import exit_now
 from paramserver.wire.tensors.layout import Array, pack
 from paramserver.worker import user_warnings
 from paramserver.worker.blas_threads import single_threaded_blas
-from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient, without_exit
+from paramserver.worker.compute import Gradient, GradientComputation, exit_as_model_error, shard_gradient
 from paramserver.worker.processes.calls import Call, Loader, Reply, Setup
 
 log = logging.getLogger(__name__)
@@ -54,7 +54,7 @@ class Callee:
                 stack.enter_context(withheld(self._setup.access.is_restricted))
                 return Reply(self._run(call, self._setup), None, user_warnings.take())
             except (Exception, SystemExit) as error:
-                return Reply(None, _for_the_worker(without_exit(error)), user_warnings.take())
+                return Reply(None, _portable_error(exit_as_model_error(error)), user_warnings.take())
 
     def _set_up(self, setup: Setup | None) -> None:
         if setup is not None:
@@ -98,13 +98,13 @@ def _packed_gradient(
     return replace(gradient, arrays={name: gradient.arrays[name] for name in computation.tables}, is_packed=True)
 
 
-def _for_the_worker(error: Exception) -> Exception:
+def _portable_error(error: Exception) -> Exception:
     """Return an error that the worker can load without the user's code."""
     if isinstance(error, ParamserverError):
         ours: type[Exception] = next(each for each in type(error).__mro__ if each.__module__ == errors.__name__)
         return ours(str(error))
     log.error("the model has failed", exc_info=error)
-    return ParamserverError(explain(error))
+    return ParamserverError(describe_error(error))
 
 
 def _serve(connection: Connection) -> None:

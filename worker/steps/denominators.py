@@ -25,7 +25,7 @@ CHECKED_STEPS = (0, 16)
 _CHECKED_SHARDS, _CHECKED_ROWS = 4, 64
 
 
-def inexact(reason: str) -> str:
+def inexact_loss_note(reason: str) -> str:
     """Return the note for a loss that depends on the number of shards."""
     return (
         f"{reason}, so a step may differ from the gradient of the whole batch: let the loss return "
@@ -44,7 +44,7 @@ def last_denominator(job: Job, model: FrameworkModel, samples: int) -> float | N
             stacklevel=1,
         )
     elif doubt and job.data.shards > 1:
-        warnings.warn(inexact(doubt), stacklevel=1)
+        warnings.warn(inexact_loss_note(doubt), stacklevel=1)
     return denominator if is_mean and denominator != samples else None
 
 
@@ -76,7 +76,7 @@ def check_additive(model: FrameworkModel, data: JobData, theta: Params, shard: i
     except Exception:
         # Training itself never sees these batches, so their errors must not end it.
         return
-    warnings.warn(inexact(NOT_ADDITIVE), stacklevel=1)
+    warnings.warn(inexact_loss_note(NOT_ADDITIVE), stacklevel=1)
 
 
 def is_additive(loss_of: Callable[[NDArray[np.int64]], tuple[float, float]], rows: NDArray[np.int64]) -> bool:

@@ -94,7 +94,7 @@ class OnlineLearning:
         batch = self.batch(shard, step)
         keys = keys_of(self._model, self._tables, batch)
         # Tables may share an array of keys.
-        found = {id(each): distinct(each) for each in keys.values()}
+        found = {id(each): unique_keys(each) for each in keys.values()}
         return IndexedBatch(
             batch,
             {name: found[id(each)][0] for name, each in keys.items()},
@@ -102,7 +102,7 @@ class OnlineLearning:
         )
 
 
-def distinct(keys: Keys) -> tuple[Keys, NDArray[np.int32]]:
+def unique_keys(keys: Keys) -> tuple[Keys, NDArray[np.int32]]:
     """Return the sorted unique keys, shape (n,), and the index of each key among them, in the shape of `keys`.
 
     This is several times as fast as `np.unique`, which sorts all keys.

@@ -13,7 +13,7 @@ from rich.console import Console
 from paramserver import Update
 from paramserver.client.cli.output import print_status
 from paramserver.client.connection.status import Status, WorkerStatus
-from paramserver.client.progress.live import LiveView, fitted, ranges, render
+from paramserver.client.progress.live import LiveView, fit_to_terminal, ranges, render
 from paramserver.client.progress.status import StepRate, activity, idle_workers, missing_workers, summary
 from paramserver.client.progress.terminal import PlainLines
 from paramserver.v1 import paramserver_pb2 as pb
@@ -159,14 +159,14 @@ def test_the_view_of_many_workers_fills_the_terminal_and_begins_with_the_slowest
     status.workers.append(late)
     status.waiting_for.extend(pb.Wait(since_s=1.0, reason="r") for _ in range(500))
     console = Console(file=io.StringIO(), width=80, height=height, force_terminal=True, color_system=None)
-    console.print(fitted(console, Status(status)))
+    console.print(fit_to_terminal(console, Status(status)))
     shown = console.file.getvalue().splitlines()  # type: ignore[attr-defined]
     assert height - 3 <= len(shown) < height
     headings = next(number for number, line in enumerate(shown) if line.startswith("worker"))
     assert shown[headings + 1].startswith("w1 ")
     workers = sum(line.startswith(("w0", "w1", "x")) for line in shown)
     assert f"… and {502 - workers} more" in [line.strip() for line in shown]
-    assert text_of(fitted(Console(file=io.StringIO()), Status(status))).count("waits for w1") == 501, (
+    assert text_of(fit_to_terminal(Console(file=io.StringIO()), Status(status))).count("waits for w1") == 501, (
         "a pipe gets them all"
     )
 

@@ -12,7 +12,7 @@ import paramserver as ps
 from paramserver.client.cli.app import main
 from paramserver.client.local.speed import SPEED_UP
 from paramserver.lab.planner import planning, trials
-from paramserver.lab.planner.recipes import changed
+from paramserver.lab.planner.recipes import with_changes
 from paramserver.lab.planner.trials import Trial
 
 JOB = """
@@ -65,7 +65,7 @@ def test_the_command_says_how_to_train_and_checks_it(job_file: Path, capsys: pyt
 
 
 def test_a_trial_shorter_than_a_step_still_measures_steps(job_file: Path) -> None:
-    job = changed(ps.Job.from_toml(job_file), {"train.steps": 10**6})
+    job = with_changes(ps.Job.from_toml(job_file), {"train.steps": 10**6})
     assert len(trials.with_workers(job, 1, seconds=1e-6).points) >= trials.FEW_STEPS
 
 
@@ -116,13 +116,13 @@ def test_machines_use_their_cores_and_a_server_each_if_the_job_allows_it(
         trials, "with_workers", lambda _job, workers, *_, **__: trial(8 if workers == 1 else 4 / SPEED_UP)
     )
     monkeypatch.setattr(trials, "simulated", lambda *_: [])
-    job = changed(ps.Job.from_toml(job_file), {"data.batch_size": 64, "data.batch_of": "step", **changes})
+    job = with_changes(ps.Job.from_toml(job_file), {"data.batch_size": 64, "data.batch_of": "step", **changes})
     plan = ps.plan(job, workers=4, network=ps.Network(bandwidth=1 << 24))
     assert plan.best.title == best
     processes = 2 * plan.best.workers
     assert plan.best.step_s == pytest.approx(8 / processes / SPEED_UP + 0.25 * models)
     assert command in str(plan)
-    assert changed(job, plan.best.shards).data.shards == processes
+    assert with_changes(job, plan.best.shards).data.shards == processes
 
 
 def test_a_busy_machine_is_reported(

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from paramserver import Job
-from paramserver.lab.planner.recipes import as_toml, changed, for_workers, with_batch, without_waiting
+from paramserver.lab.planner.recipes import as_toml, async_changes, for_workers, with_batch, with_changes
 
 
 def job(**sections: dict[str, Any]) -> Job:
@@ -17,9 +17,9 @@ def job(**sections: dict[str, Any]) -> Job:
 
 
 def test_async_divides_the_learning_rate_by_the_updates_of_a_step() -> None:
-    assert without_waiting(job()) == {"train.mode": "async", "optimizer.learning_rate": 0.025}
-    assert without_waiting(job(train={"reduce": "sum"})) == {"train.mode": "async"}
-    assert without_waiting(job(train={"aggregate": "median"})) == {}
+    assert async_changes(job()) == {"train.mode": "async", "optimizer.learning_rate": 0.025}
+    assert async_changes(job(train={"reduce": "sum"})) == {"train.mode": "async"}
+    assert async_changes(job(train={"aggregate": "median"})) == {}
 
 
 @pytest.mark.parametrize(("optimizer", "rate"), [("sgd", 0.2), ("adam", 0.141)])
@@ -37,7 +37,7 @@ def test_full_batches_and_local_steps_are_left_unchanged() -> None:
 @pytest.mark.parametrize("batch_of", ["shard", "step"])
 def test_more_shards_for_more_workers_keep_the_batch_of_a_step(batch_of: str) -> None:
     before = job(data={"batch_of": batch_of})
-    after = changed(before, for_workers(before, 8))
+    after = with_changes(before, for_workers(before, 8))
     assert after.data.shards == 8
     rows = [each.data.batch_size * (each.data.shards if batch_of == "shard" else 1) for each in (before, after)]
     assert rows[0] == rows[1]
@@ -45,5 +45,5 @@ def test_more_shards_for_more_workers_keep_the_batch_of_a_step(batch_of: str) ->
 
 
 def test_changes_are_shown_as_lines_of_the_job_file() -> None:
-    changes = without_waiting(job())
+    changes = async_changes(job())
     assert tomllib.loads(as_toml(changes)) == {"train": {"mode": "async"}, "optimizer": {"learning_rate": 0.025}}

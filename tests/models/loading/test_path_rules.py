@@ -8,10 +8,10 @@ from pathlib import Path, PurePosixPath, PureWindowsPath
 
 import pytest
 
-from paramserver.models.files.locations import in_order, parts_of
+from paramserver.models.files.locations import list_files, sorted_paths
 from paramserver.models.loading.access import ANY_FILE, Access, Trust
 from paramserver.models.loading.import_path import is_installed
-from paramserver.models.loading.path_rules import hazard, is_own_code, joined
+from paramserver.models.loading.path_rules import is_user_code, path_hazard, path_in_job
 from paramserver.models.loading.user_code import load_object
 from paramserver.tabular.readers.formats import open_source
 from paramserver.wire.errors import DataError, ModelError
@@ -45,24 +45,24 @@ OUTSIDE_BASE = [r"D:\Users\ann\work\net.py", r"\net.py", r"C:\Users\ann\work2\ne
 
 @pytest.mark.parametrize("name", ["net.py", r"a\b/net.py", r"c:\USERS\Ann\WORK\net.py", "..data/net.py", "lib/a~b.py"])
 def test_trusted_code_is_accepted_in_every_windows_path_spelling(name: str) -> None:
-    assert is_own_code(BASE / name, BASE)
+    assert is_user_code(BASE / name, BASE)
 
 
 @pytest.mark.parametrize("name", [*UNTRUSTED, *ALIASES, *OUTSIDE_BASE])
 def test_no_path_spelling_makes_untrusted_code_trusted_on_windows(name: str) -> None:
-    assert not is_own_code(BASE / name, BASE)
+    assert not is_user_code(BASE / name, BASE)
 
 
 @pytest.mark.parametrize("name", UNTRUSTED)
 def test_no_path_spelling_makes_untrusted_code_trusted_on_macos(name: str) -> None:
     base = PurePosixPath("/Users/ann/work")
-    assert not is_own_code(base / name, base)
+    assert not is_user_code(base / name, base)
 
 
 @pytest.mark.parametrize("name", ALIASES)
 def test_special_windows_names_are_ordinary_on_other_systems(name: str) -> None:
     base = PurePosixPath("/home/ann/work")
-    assert is_own_code(base / name, base)
+    assert is_user_code(base / name, base)
 
 
 @pytest.mark.parametrize(
@@ -83,19 +83,19 @@ def test_special_windows_names_are_ordinary_on_other_systems(name: str) -> None:
     ],
 )
 def test_some_windows_paths_are_refused_without_a_lookup(name: str, reason: str) -> None:
-    assert reason in hazard(joined(BASE, name), [BASE, PureWindowsPath(r"\\nas\data\sets")])
+    assert reason in path_hazard(path_in_job(BASE, name), [BASE, PureWindowsPath(r"\\nas\data\sets")])
 
 
 @pytest.mark.parametrize(
     "name", ["../x.csv", "data.py:load", "m:load", "console.csv", "//NAS/Data/sets/x.csv", "*.csv"]
 )
 def test_the_usual_names_of_data_are_looked_up(name: str) -> None:
-    assert not hazard(joined(BASE, name), [BASE, PureWindowsPath(r"\\nas\data\sets")])
+    assert not path_hazard(path_in_job(BASE, name), [BASE, PureWindowsPath(r"\\nas\data\sets")])
 
 
 def test_a_module_with_one_letter_is_not_a_drive() -> None:
-    assert str(joined(BASE, "m:load")) == rf"{BASE}\m:load"
-    assert str(joined(BASE, "m:/x.csv")) == r"m:\x.csv"
+    assert str(path_in_job(BASE, "m:load")) == rf"{BASE}\m:load"
+    assert str(path_in_job(BASE, "m:/x.csv")) == r"m:\x.csv"
 
 
 @pytest.mark.parametrize("folder", ["a/.hidden", "Site-Packages", "Node_Modules", "python/Lib"])
@@ -144,11 +144,11 @@ def test_a_drive_is_not_taken_for_a_module_or_a_url(tmp_path: Path) -> None:
 def test_the_parts_of_a_table_have_the_same_order_on_every_system() -> None:
     names = ["day=B/0.csv", "day=a/0.csv", "day=a-/0.csv"]
     for kind in (PurePosixPath, PureWindowsPath):
-        assert [each.as_posix() for each in in_order(map(kind, reversed(names)))] == names
+        assert [each.as_posix() for each in sorted_paths(map(kind, reversed(names)))] == names
 
 
 def test_spark_marker_files_in_subfolders_are_not_data(tmp_path: Path) -> None:
     (tmp_path / "day=mon").mkdir()
     for name in ("0.csv", "_SUCCESS"):
         (tmp_path / "day=mon" / name).touch()
-    assert parts_of(tmp_path) == [tmp_path / "day=mon/0.csv"]
+    assert list_files(tmp_path) == [tmp_path / "day=mon/0.csv"]

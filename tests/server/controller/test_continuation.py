@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from paramserver.models.loading.access import Access
-from paramserver.server.controller.continuation import continue_in, continued
+from paramserver.server.controller.continuation import continue_in, continued_snapshot
 from paramserver.server.controller.controller import Controller
 from paramserver.server.engine import events as ev
-from paramserver.server.storage.snapshot import Snapshot, named, parse
+from paramserver.server.storage.snapshot import Snapshot, parse, theta_by_name
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_format import SegmentName, commit_record, opening
 from paramserver.server.storage.wal_reader import acknowledged, policy_of
@@ -78,7 +78,7 @@ def outcome(snapshot: Snapshot) -> dict[str, Any]:
     assert p is not None
     assert state is not None
     assert history is not None
-    best = {} if p.best is None else named(p.layout, p.best.theta, p.best.tables)
+    best = {} if p.best is None else theta_by_name(p.layout, p.best.theta, p.best.tables)
     return {
         "end": (state.phase, state.version, state.total_steps, state.reason.split()[0].rstrip(":")),
         "theta": snapshot.theta_sha256,
@@ -99,7 +99,7 @@ def test_a_job_that_is_extended_at_any_step_ends_like_an_undisturbed_one(
     expected = outcome(trained(beginning(job)))
     for steps in range(1, STEPS):
         shorter = trained(beginning(job_of(name, steps)))
-        assert outcome(trained(continued(shorter, job))) == expected, steps
+        assert outcome(trained(continued_snapshot(shorter, job))) == expected, steps
 
 
 @pytest.mark.parametrize("name", JOBS)
@@ -107,8 +107,8 @@ def test_a_job_that_is_stopped_at_any_step_ends_like_an_undisturbed_one(name: st
     job = job_of(name, STEPS)
     expected = outcome(trained(beginning(job)))
     for version in range(STEPS + 1):
-        again = continued(trained(beginning(job), stop_at=version), job)
-        assert continued(again, job) is again
+        again = continued_snapshot(trained(beginning(job), stop_at=version), job)
+        assert continued_snapshot(again, job) is again
         assert outcome(trained(again)) == expected, version
 
 
@@ -116,7 +116,7 @@ def test_a_job_that_is_stopped_at_any_step_ends_like_an_undisturbed_one(name: st
 def test_a_job_that_has_ended_by_itself_stays_done(name: str) -> None:
     done = trained(beginning(job_of(name, STEPS)))
     assert done.version < STEPS
-    state = continued(done, job_of(name, 100)).engine
+    state = continued_snapshot(done, job_of(name, 100)).engine
     assert state is not None
     assert (state.phase, state.version, state.total_steps) == ("done", done.version, 100)
 
@@ -124,13 +124,13 @@ def test_a_job_that_has_ended_by_itself_stays_done(name: str) -> None:
 def test_a_shorter_job_is_refused_with_both_lengths() -> None:
     for snapshot in (beginning(job_of("adam", 5)), trained(beginning(job_of("adam", 5)))):
         with pytest.raises(RequestError, match=r"train\.steps = 4 is shorter than train\.steps = 5"):
-            continued(snapshot, job_of("adam", 4))
+            continued_snapshot(snapshot, job_of("adam", 4))
 
 
 def test_a_switched_policy_is_kept_when_the_job_is_extended() -> None:
     done = trained(beginning(job_of("adam", 3)))
     switched = replace(done, train=done.job.train.model_copy(update={"mode": "async"}))
-    run = Controller(continued(switched, job_of("adam", 6)), {}, time.monotonic, 0, load_nothing)
+    run = Controller(continued_snapshot(switched, job_of("adam", 6)), {}, time.monotonic, 0, load_nothing)
     assert (run.job.train.mode, run.job.train.steps, run.engine.total_steps) == ("async", 6, 6)
 
 
@@ -242,7 +242,7 @@ def test_several_servers_continue_as_one_does(
     before, _ = on_two_servers(monkeypatch, job, tmp_path)
     continue_in(tmp_path / "0", longer)
     found = on_two_servers(monkeypatch, longer, tmp_path)
-    alone = trained(continued(trained(beginning(job_of(name, 2, **more))), job_of(name, 3, **more)))
+    alone = trained(continued_snapshot(trained(beginning(job_of(name, 2, **more))), job_of(name, 3, **more)))
     assert vectors(*found) == vectors(alone)
     # The first steps were not trained again.
     assert before.history is not None

@@ -13,7 +13,7 @@ from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.codecs import chunk_elements
 from paramserver.wire.tensors.layout import GRID, Layout
-from paramserver.wire.tensors.partitions import parts_of
+from paramserver.wire.tensors.partitions import partition_layouts
 from paramserver.worker.exchange.compression import Encoder
 from tests.server.several_servers import train
 
@@ -59,7 +59,7 @@ def test_each_partition_decodes_its_part_as_a_single_server_would(wire: dict[str
         Encoder(make_job(wire), BUILT_IN, layout, [chunk]),
         Encoder(job, BUILT_IN, layout, [chunk] * partitions),
     )
-    decoders = [Decoder(job, BUILT_IN, part) for part in parts_of(layout, job)]
+    decoders = [Decoder(job, BUILT_IN, part) for part in partition_layouts(layout, job)]
     rng = np.random.default_rng(0)
     for step in range(4):
         gradient = rng.normal(size=layout.size).astype(np.float32)
@@ -68,7 +68,7 @@ def test_each_partition_decodes_its_part_as_a_single_server_would(wire: dict[str
         pieces = several.encode(found, (0, 1), step, in_place=True)
         assert found.tobytes() == expected.tobytes()
         read = []
-        for own, decoder, part in zip(pieces, decoders, parts_of(layout, job), strict=True):
+        for own, decoder, part in zip(pieces, decoders, partition_layouts(layout, job), strict=True):
             chunks = []
             for offset, piece in own:
                 values, finite = decoder.read(memoryview(piece.tobytes()), offset, step, chunk)

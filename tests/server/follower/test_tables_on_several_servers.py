@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from paramserver.models.loading.access import Access
 from paramserver.server.engine.stopping import StopRule
 from paramserver.server.partition.embeddings.tablestore import exact_sum_terms
-from paramserver.server.partition.export import Piece, merged
+from paramserver.server.partition.export import Piece, merge_pieces
 from paramserver.wire.job.schema import Job
 from tests.in_process import Training, at_once
 from tests.server.controller.test_tables_in_training import make_job
@@ -131,7 +131,7 @@ def test_the_pieces_of_several_servers_become_one_table(keys: set[int], servers:
     dealt = [[key for key in keys if key % servers == n] for n in range(servers)]
 
     async def collect() -> list[Piece]:
-        return [piece async for piece in merged([in_pieces(own, sizes) for own in dealt])]
+        return [piece async for piece in merge_pieces([in_pieces(own, sizes) for own in dealt])]
 
     pieces = asyncio.run(collect())
     assert np.concatenate([piece.keys for piece in pieces]).tolist() == sorted(keys)

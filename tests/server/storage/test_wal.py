@@ -21,7 +21,7 @@ import pytest
 import paramserver.server.storage.wal as log_module
 from paramserver.models.loading.access import Access
 from paramserver.server.controller.checkpointer import Checkpointer
-from paramserver.server.controller.recovery import replayed
+from paramserver.server.controller.recovery import replay_log
 from paramserver.server.engine.events import Apply, GradientHeader
 from paramserver.server.partition.store import Store
 from paramserver.server.partition.worker_session import Session
@@ -123,7 +123,7 @@ def recovered(folder: Path) -> Snapshot:
     with opened(folder) as directory:
         found = directory.take_newest()
         assert found is not None
-        return replayed(directory, found, load_nothing)
+        return replay_log(directory, found, load_nothing)
 
 
 def copy_at_once(folder: Path, copy: Path) -> None:

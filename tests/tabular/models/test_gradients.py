@@ -8,7 +8,7 @@ from scipy.sparse import csr_array
 
 from paramserver.models.batches import Batch, RowWeights
 from paramserver.models.loading.model_names import load_model
-from paramserver.models.model import initial_parameters, loss_and_gradient, metrics, takes_out
+from paramserver.models.model import has_out_parameter, initial_parameters, loss_and_gradient, metrics
 from paramserver.wire.errors import ModelError
 
 LABELS = {
@@ -100,7 +100,7 @@ def test_the_mean_of_partial_batches_weighted_by_size_equals_the_mean_of_the_who
 def test_a_gradient_written_to_given_arrays_is_bit_identical(use, options, labels, sparse):
     task, batch = load_model(use, options), make_batch(labels, np.float32, sparse)
     params = initial_parameters(task, np.random.default_rng(1), batch)
-    assert takes_out(task)
+    assert has_out_parameter(task)
     out = {name: np.full_like(value, np.nan) for name, value in params.items()}
     arrays = dict(out)
     expected, own = loss_and_gradient(task, params, batch)

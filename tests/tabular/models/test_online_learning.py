@@ -11,7 +11,7 @@ from scipy.sparse import csr_array
 from paramserver.models.batches import Batch, RowWeights
 from paramserver.models.embeddings import declared_tables, keys_of
 from paramserver.models.loading.model_names import load_model
-from paramserver.worker.steps.online_learning import distinct
+from paramserver.worker.steps.online_learning import unique_keys
 
 CASES: list[tuple[str, dict[str, Any], int]] = [
     ("sparse_logistic_regression", {}, 2),
@@ -45,7 +45,7 @@ def test_every_example_is_a_step_of_adagrad(use: str, options: dict[str, Any], c
     model: Any = load_model(use, options)
     batch, tables = make_batch(use, classes), declared_tables(model, learns=True)
     rng = np.random.default_rng(1)
-    found = {name: distinct(keys) for name, keys in keys_of(model, tables, batch).items()}
+    found = {name: unique_keys(keys) for name, keys in keys_of(model, tables, batch).items()}
     params = {name: np.array([1.0 if name == "deviation" else 0.3]) for name in model.init(rng, batch)}
     for name, (keys, _) in found.items():
         table = tables[name]

@@ -6,7 +6,7 @@ import pytest
 
 from paramserver.wire.job.file_names import is_url, path_in_url
 from paramserver.wire.job.schema import Job
-from paramserver.wire.job.section import is_own
+from paramserver.wire.job.section import is_custom
 
 
 def job_with(slash: str) -> dict[str, dict[str, str]]:
@@ -32,8 +32,8 @@ def test_a_backslash_that_separates_no_folders_is_kept(key: str, name: str) -> N
 
 
 def test_the_colon_of_a_drive_is_not_mistaken_for_code_or_a_url() -> None:
-    assert all(map(is_own, [r"C:\x\net.py:Net", "c:/net.py:Net", "m:Net"]))
-    assert not any(map(is_own, [r"C:\data.csv", "c:/data.csv"]))
+    assert all(map(is_custom, [r"C:\x\net.py:Net", "c:/net.py:Net", "m:Net"]))
+    assert not any(map(is_custom, [r"C:\data.csv", "c:/data.csv"]))
     assert is_url("s3://bucket/a.csv")
     assert not is_url("C://a.csv")
 

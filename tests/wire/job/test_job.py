@@ -193,8 +193,8 @@ def test_a_huge_invalid_value_gets_a_short_error_at_little_cost(tables: dict[str
         explained.append(detail)
         return explain(detail, job)
 
-    explain = job_faults.explain
-    monkeypatch.setattr(job_faults, "explain", count)
+    explain = job_faults.explain_fault
+    monkeypatch.setattr(job_faults, "explain_fault", count)
     with pytest.raises(JobError) as caught:
         Job.from_json(json.dumps(MINIMAL | tables))
     assert len(str(caught.value)) < 5_000

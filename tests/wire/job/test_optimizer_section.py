@@ -10,7 +10,7 @@ from pydantic import ValidationError
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.optimizer_section import OPTIMIZER_OPTIONS, OptimizerSection, TensorGroup
 from paramserver.wire.job.schema import Job
-from paramserver.wire.job.schema_errors import explain
+from paramserver.wire.job.schema_errors import explain_fault
 
 
 def refusal(**options: Any) -> str:
@@ -95,4 +95,4 @@ def test_lbfgs_refuses_options_that_prevent_an_exact_full_batch_loss(section: st
 def test_an_unknown_key_of_a_group_is_explained_without_a_job() -> None:
     with pytest.raises(ValidationError) as caught:
         TensorGroup.model_validate({"tensors": ["*"], "rate": 0.1})
-    assert explain(caught.value.errors()[0], TensorGroup).startswith("unknown key 'rate'")
+    assert explain_fault(caught.value.errors()[0], TensorGroup).startswith("unknown key 'rate'")

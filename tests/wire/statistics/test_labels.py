@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.statistics.labels import class_numbers, combined, common_type, distinct_labels, kind_of_labels
+from paramserver.wire.statistics.labels import class_numbers, common_type, distinct_labels, kind_of_labels, merge_labels
 
 
 @pytest.mark.parametrize(
@@ -41,8 +41,8 @@ def test_an_unknown_label_has_no_class_number() -> None:
 
 
 def test_too_many_combined_classes_give_no_classes() -> None:
-    assert len(combined([range(65536)])) == 65536
-    assert not combined([range(65536), range(-1, 5)])
+    assert len(merge_labels([range(65536)])) == 65536
+    assert not merge_labels([range(65536), range(-1, 5)])
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,13 @@ import pytest
 
 from paramserver import Client, Worker
 from paramserver.wire.errors import RequestError, Unreachable
-from paramserver.wire.transport.address import addresses_of, check_address, is_loopback, likely_cause, reached_at
+from paramserver.wire.transport.address import (
+    address_for_clients,
+    addresses_of,
+    check_address,
+    is_loopback,
+    likely_cause,
+)
 
 
 @pytest.mark.parametrize(
@@ -101,4 +107,4 @@ def test_a_server_advertises_its_only_address_or_else_its_name(
 
     monkeypatch.setattr(socket, "gethostname", lambda: "box")
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    assert reached_at("0.0.0.0:9") == reached_at("[::]:9") == advertised
+    assert address_for_clients("0.0.0.0:9") == address_for_clients("[::]:9") == advertised

@@ -12,7 +12,7 @@ import pytest
 from paramserver.wire.job import schema
 from paramserver.wire.job.schema import DataSection, Job
 from paramserver.wire.transport import features as module
-from paramserver.wire.transport.features import FEATURES, needed
+from paramserver.wire.transport.features import FEATURES, required_features
 
 DOCUMENT = (Path(__file__).parents[3] / "docs/wire-format-optional.md").read_text(encoding="utf-8")
 
@@ -42,8 +42,8 @@ def make_job(**tables: dict[str, Any]) -> Job:
 def test_a_job_requires_the_features_that_change_the_work_of_its_workers(
     tables: dict[str, Any], features: list[str]
 ) -> None:
-    assert needed(make_job(**tables)) == features
-    assert needed(make_job(**tables), has_tables=True) == [*features, "tables"]
+    assert required_features(make_job(**tables)) == features
+    assert required_features(make_job(**tables), has_tables=True) == [*features, "tables"]
 
 
 def test_a_new_key_is_a_feature_unless_it_is_listed(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,10 +12,10 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.codecs.bfloat16 import BFloat16
 from paramserver.wire.tensors.codecs.changes import Changes
 from paramserver.wire.tensors.codecs.codec import Codec, Origin
+from paramserver.wire.tensors.codecs.custom import CustomCompressor
 from paramserver.wire.tensors.codecs.float16 import Float16
 from paramserver.wire.tensors.codecs.int4 import Int4
 from paramserver.wire.tensors.codecs.int8 import Int8
-from paramserver.wire.tensors.codecs.own import OwnCompressor
 from paramserver.wire.tensors.layout import GRID, Array, Layout
 
 __all__ = [
@@ -44,9 +44,9 @@ def pull_codecs(job: Job, part: Layout) -> tuple[Codec | None, Changes | None]:
     return (None, Changes(job, part, codec)) if codec and job.wire.pulls_changes else (codec, None)
 
 
-def vector_codec(job: Job, methods: Methods, layout: Layout) -> OwnCompressor | None:
+def vector_codec(job: Job, methods: Methods, layout: Layout) -> CustomCompressor | None:
     """Return the codec that encodes the whole vector of a gradient at once; None if the job uses no such codec."""
-    return None if methods.compressor is None else OwnCompressor(layout, methods.compressor, job.wire.push)
+    return None if methods.compressor is None else CustomCompressor(layout, methods.compressor, job.wire.push)
 
 
 def covering(part: Layout, codec: Codec | None) -> slice:

@@ -6,17 +6,17 @@ import numpy as np
 
 from paramserver.server.partition.optimizers.optimizer import Array, Optimizer, State, StepInfo, state_with
 from paramserver.wire.job import methods
-from paramserver.wire.job.methods import Step, checked, explained, generator
+from paramserver.wire.job.methods import Step, checked_result, generator, method_errors
 
 
-def own_optimizer(method: methods.Optimizer, name: str) -> Optimizer:
+def custom_optimizer(method: methods.Optimizer, name: str) -> Optimizer:
     """Return the optimizer defined by a user's class."""
     what = f"{name}.update"
     init = state_with(**dict.fromkeys(getattr(method, "state", ()), 0))
 
     def update(theta: Array, gradient: Array, state: State, step: StepInfo, _scratch: Array) -> None:
         arrays = {key: array.copy() for key, array in state._asdict().items()}
-        with explained(what):
+        with method_errors(what):
             found = method.update(
                 theta.copy(),
                 gradient,
@@ -25,8 +25,10 @@ def own_optimizer(method: methods.Optimizer, name: str) -> Optimizer:
                 generator(step.seed, step.number),
             )
         # Check all values before changing θ or the state.
-        values = checked(found, theta.shape, theta.dtype, what)
-        kept = [checked(arrays.get(key), theta.shape, theta.dtype, f"{what}: state {key!r}") for key in state._fields]
+        values = checked_result(found, theta.shape, theta.dtype, what)
+        kept = [
+            checked_result(arrays.get(key), theta.shape, theta.dtype, f"{what}: state {key!r}") for key in state._fields
+        ]
         np.copyto(theta, values)
         for target, array in zip(state, kept, strict=True):
             np.copyto(target, array)

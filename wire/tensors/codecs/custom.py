@@ -5,12 +5,12 @@ from __future__ import annotations
 import numpy as np
 
 from paramserver.wire.errors import ModelError
-from paramserver.wire.job.methods import Compressor, checked, explained, generator
+from paramserver.wire.job.methods import Compressor, checked_result, generator, method_errors
 from paramserver.wire.tensors.codecs.codec import Origin
 from paramserver.wire.tensors.layout import Array, Layout
 
 
-class OwnCompressor:
+class CustomCompressor:
     """Encodes and decodes the whole flat vector of a layout.
 
     Both ends get the same random numbers, so randomly chosen positions need not be sent.
@@ -26,17 +26,17 @@ class OwnCompressor:
     def encode(self, flat: Array, origin: Origin) -> Array:
         """Return the encoded vector."""
         coded = self._encoded(flat.copy(), origin)
-        return checked(coded, (self.size,), coded.dtype, f"{self._name}.encode")
+        return checked_result(coded, (self.size,), coded.dtype, f"{self._name}.encode")
 
     def decode(self, coded: Array, out: Array, origin: Origin) -> None:
         """Decode a vector to `out`."""
         what = f"{self._name}.decode"
-        with explained(what):
+        with method_errors(what):
             found = self._method.decode(coded, self._count, _generator(origin))
-        out[:] = checked(found, out.shape, out.dtype, what)
+        out[:] = checked_result(found, out.shape, out.dtype, what)
 
     def _encoded(self, flat: Array, origin: Origin) -> Array:
-        with explained(f"{self._name}.encode"):
+        with method_errors(f"{self._name}.encode"):
             return np.asarray(self._method.encode(flat, _generator(origin)), np.float32).reshape(-1)
 
 

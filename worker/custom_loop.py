@@ -24,7 +24,7 @@ from paramserver.wire.job.states import to_word
 from paramserver.wire.system.sockets import new_event_loop
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server, addresses_of, check_addresses
-from paramserver.wire.transport.features import OF_OWN_LOOP
+from paramserver.wire.transport.features import CUSTOM_LOOP_FEATURES
 from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.identity import Identity, new_name
 from paramserver.worker.reconnect import work
@@ -160,7 +160,7 @@ class Worker:
         self._thread = threading.Thread(target=self._run, name="paramserver-worker", daemon=True)
         self._access = Access(Path(base or ".").resolve(), Trust.BASE)
         self._session: WorkerSession = WorkerSession(
-            Identity(name or new_name(), shards, acknowledge=True, features=OF_OWN_LOOP),
+            Identity(name or new_name(), shards, acknowledge=True, features=CUSTOM_LOOP_FEATURES),
             self._access,
             lambda *step: _listen_during(self._session, self._compute(*step)),
             self._events.put,

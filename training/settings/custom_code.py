@@ -15,7 +15,7 @@ from paramserver.wire.job.schema_errors import NAME_A_CLASS
 log = logging.getLogger(__name__)
 
 
-def name_for_others(model: Any, base: Path) -> tuple[str, dict[str, Any]]:
+def name_for_remote_workers(model: Any, base: Path) -> tuple[str, dict[str, Any]]:
     """Return `file.py:Name` relative to `base`, and the options that create the same model.
 
     Raises:
