@@ -1,4 +1,4 @@
-"""Checks that run in the Python of another system: `python checks.py NAME`, in a folder that also has small_models.py."""
+"""Checks that run in the Python of another system: `python checks.py NAME`, in a copy of this folder."""
 
 import os
 import sys
