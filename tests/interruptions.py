@@ -11,7 +11,7 @@ from typing import Any
 
 from paramserver.server.storage.run_state import stored_jobs
 from tests.processes import forked
-from tests.processes.cluster import elsewhere, until
+from tests.processes.cluster import subprocess_env, until
 
 #: Python code for the step of a model. Training is too slow to end while the file `slow` exists. After the
 #: interruption, the file `continued` exists, and computing the first step again is an error.
@@ -35,7 +35,7 @@ def interrupt_and_repeat(
     """
     (folder / "slow").touch()
     with (folder / "first.txt").open("wb") as said:
-        program = forked.Forked(command, cwd=folder, env=elsewhere() | dict(first), stdout=said, stderr=said)
+        program = forked.Forked(command, cwd=folder, env=subprocess_env() | dict(first), stdout=said, stderr=said)
     try:
         until(lambda: program.poll() is not None or saved_steps(folder / "run") > 2, "a snapshot", 90)
         program.send_signal(how)
@@ -46,7 +46,7 @@ def interrupt_and_repeat(
     assert status in (-how, 128 + how), (folder / "first.txt").read_text()
     (folder / "continued").touch()
     (folder / "slow").unlink()
-    again = subprocess.run(command, cwd=folder, env=elsewhere() | dict(second), capture_output=True, text=True)
+    again = subprocess.run(command, cwd=folder, env=subprocess_env() | dict(second), capture_output=True, text=True)
     assert again.returncode == 0, again.stderr
     assert "continuing the run in run at step" in again.stderr
     found: dict[str, Any] = json.loads((folder / "run/result.json").read_text())

@@ -18,7 +18,7 @@ from typing import Any
 from unittest.mock import patch
 
 from paramserver.wire.transport.address import split_address
-from tests.processes.cluster import Cluster, Control, elsewhere, until
+from tests.processes.cluster import Cluster, Control, subprocess_env, until
 from tests.processes.forked import Process
 
 FAULTS = ("slow-worker", "slow-link", "no-workers", "full-disk", "diverging-loss")
@@ -73,7 +73,7 @@ def _server_on_small_disk(cluster: Cluster, state: Path) -> Control:
     server = sys.executable, "-m", "paramserver.server", "--listen", "127.0.0.1:0", "--address-file", str(file)
     command = ["unshare", "-rm", "sh", "-c", mount, str(state), *server, "--state", str(state)]
     with (cluster.folder / "server.log").open("wb") as log:
-        cluster.processes.append(subprocess.Popen(command, env=elsewhere(), stdout=log, stderr=log))
+        cluster.processes.append(subprocess.Popen(command, env=subprocess_env(), stdout=log, stderr=log))
     until(file.exists, "the server's address")
     cluster.controls.append(Control(file.read_text(encoding="utf-8"), cluster.processes[-1]))
     return cluster.controls[-1]

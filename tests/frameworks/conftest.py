@@ -13,7 +13,7 @@ from tests.processes import forked
 
 @pytest.fixture(autouse=True)
 def _loaded_framework(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The forked processes of these tests need not import their framework."""
+    """Preload the framework, so that the forked processes of these tests need not import it."""
     monkeypatch.setattr(forked, "LIBRARIES", ("jax" if re.search("jax|flax", request.node.nodeid) else "torch",))
 
 

@@ -82,7 +82,7 @@ def test_only_a_gpu_changes_the_settings_of_pytorch() -> None:
     assert (torch.backends.cudnn.benchmark, os.environ["CUBLAS_WORKSPACE_CONFIG"]) == (False, ":4096:8")
 
 
-def test_modules_and_loops_ask_for_determinism_unless_local_steps_give_it_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_modules_and_loops_request_determinism_unless_they_use_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     import paramserver.torch
 
     asked: list[object] = []

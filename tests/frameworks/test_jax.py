@@ -1,4 +1,4 @@
-"""Functions of JAX learn what the framework's own loop learns."""
+"""JAX functions learn the same as in a plain JAX loop."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def loss(params: Any, x: Any, y: Any) -> Any:
 
 
 @pytest.mark.parametrize("workers", [0, 2])
-def test_fifty_steps_end_with_the_parameters_of_the_own_loop(workers: int) -> None:
+def test_fifty_steps_match_a_plain_loop(workers: int) -> None:
     how: dict[str, Any] = {
         "batch_size": 0,
         "shards": workers or 1,
@@ -51,7 +51,7 @@ def test_fifty_steps_end_with_the_parameters_of_the_own_loop(workers: int) -> No
     assert (result.predict(X) == np.asarray(scores(params, X).argmax(1))).mean() > 0.99
 
 
-def test_a_random_key_belongs_to_the_step() -> None:
+def test_the_random_key_depends_on_the_step_and_not_on_the_worker() -> None:
     def noisy(params: Any, x: Any, y: Any, key: Any) -> Any:
         return loss(params, x * jax.random.bernoulli(key, 0.7, x.shape), y)
 
@@ -60,8 +60,8 @@ def test_a_random_key_belongs_to_the_step() -> None:
 
 
 @pytest.mark.parametrize("labels", [[1, 2, 3], [-5, 20, 2**24 + 1]])
-def test_whole_number_labels_reach_the_loss_as_they_are(labels: list[int]) -> None:
-    # In the mean, so that the parameter shows which labels were seen.
+def test_integer_labels_reach_the_loss_unchanged(labels: list[int]) -> None:
+    # The labels enter the mean, so the parameter shows which labels were seen.
     def count(params: Any, x: Any, y: Any) -> Any:  # noqa: ARG001
         return params["w"] * (y == jax.numpy.array(labels * 4)).mean()
 
@@ -70,12 +70,12 @@ def test_whole_number_labels_reach_the_loss_as_they_are(labels: list[int]) -> No
     assert found["w"] == -1
 
 
-def test_whole_numbers_that_jax_would_cut_off_are_refused() -> None:
+def test_integers_that_jax_would_truncate_are_refused() -> None:
     with pytest.raises(ps.RequestError, match=r"300000000\d does not fit int32.* JAX_ENABLE_X64=1"):
         train(loss, PARAMS, (X, Y + 3_000_000_000), workers=0)
 
 
-def test_texts_are_predicted() -> None:
+def test_text_labels_are_predicted() -> None:
     names = np.array(["yes", "no"])[Y]
     _, result = train(
         loss,
@@ -90,7 +90,7 @@ def test_texts_are_predicted() -> None:
 
 
 @pytest.mark.parametrize("workers", [0, 2])
-def test_several_inputs_and_targets_reach_the_loss_as_they_are(workers: int) -> None:
+def test_several_inputs_and_targets_reach_the_loss_unchanged(workers: int) -> None:
     def joint(params: Any, x: Any, y: Any) -> Any:
         return loss(params, x["left"] + x["right"], y[0]) + ((y[1] - params["b"]) ** 2).mean()
 
@@ -101,7 +101,7 @@ def test_several_inputs_and_targets_reach_the_loss_as_they_are(workers: int) -> 
     assert found["b"].shape == (2,)
 
 
-def test_whole_numbers_cannot_be_trained() -> None:
+def test_integer_parameters_cannot_be_trained() -> None:
     with pytest.raises(ps.RequestError, match=r"'count' is int64, and cannot be trained"):
         train(loss, {"count": np.arange(3)}, (X, Y), workers=0)
 
@@ -130,7 +130,7 @@ def test_a_loss_that_states_its_denominator_gives_the_gradient_of_the_whole_batc
 
 @pytest.mark.filterwarnings("default:.*may differ")
 @pytest.mark.parametrize("is_weighted", [False, True])
-def test_only_a_loss_that_is_no_mean_over_rows_gets_a_note_even_with_dropout(is_weighted: bool) -> None:
+def test_only_a_loss_that_is_not_a_mean_over_rows_gets_a_note_even_with_dropout(is_weighted: bool) -> None:
     def dropped(w: Any, x: Any, weights: Any, key: Any) -> Any:
         return weighted(w, x * jax.random.bernoulli(key, 0.5, x.shape), weights if is_weighted else 0 * weights + 1)
 
@@ -138,7 +138,7 @@ def test_only_a_loss_that_is_no_mean_over_rows_gets_a_note_even_with_dropout(is_
     assert any('"denominator": count' in note for note in result.data.notes) == is_weighted
 
 
-def test_a_pair_is_not_taken_for_a_loss_and_its_denominator() -> None:
+def test_a_pair_is_not_mistaken_for_a_loss_and_its_denominator() -> None:
     with pytest.raises(ps.ParamserverError, match='a dict with "loss" and "denominator"'):
         train(lambda *arguments: (loss(*arguments), 0.5), PARAMS, (X, Y), **ONE_STEP)
 

@@ -16,7 +16,7 @@ RNG = np.random.default_rng(0)
 X, Y = RNG.normal(size=(60, 5)).astype(np.float32), RNG.normal(size=60).astype(np.float32)
 START = {"w": np.ones(5, np.float32)}
 #: All examples in every step, so that their order does not matter.
-WHOLE: dict[str, Any] = {"batch_size": 0, "shards": 1, "steps": 5, "workers": 0}
+FULL_BATCH: dict[str, Any] = {"batch_size": 0, "shards": 1, "steps": 5, "workers": 0}
 
 
 class GradientTransformation(NamedTuple):
@@ -31,8 +31,8 @@ def loss(params: Any, x: Any, y: Any) -> Any:
 
 
 @pytest.mark.parametrize(("settings", "b1", "decay"), [({}, 0.9, 1e-4), ({"b1": 0.5, "weight_decay": 0.1}, 0.5, 0.1)])
-def test_adamw_takes_the_steps_of_optax(settings: dict[str, float], b1: float, decay: float) -> None:
-    trained, _ = train(loss, START, (X, Y), optimizer="adamw", learning_rate=0.1, **settings, **WHOLE)
+def test_adamw_matches_optax(settings: dict[str, float], b1: float, decay: float) -> None:
+    trained, _ = train(loss, START, (X, Y), optimizer="adamw", learning_rate=0.1, **settings, **FULL_BATCH)
     w, mean, square = START["w"].astype(float), np.zeros(5), np.zeros(5)
     for step in range(1, 6):
         gradient = 2 * X.T @ (X @ w - Y) / len(Y)
@@ -51,7 +51,7 @@ def test_adamw_takes_the_steps_of_optax(settings: dict[str, float], b1: float, d
         ({"learning_rate": lambda step: 0.1 / step}, "learning_rate is a function, .* schedule='cosine'"),
     ],
 )
-def test_what_is_no_setting_is_refused_in_a_sentence(settings: dict[str, Any], message: str) -> None:
+def test_an_invalid_setting_is_refused_with_a_short_message(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(ps.RequestError, match=message) as raised:
-        train(loss, START, (X, Y), **settings, **WHOLE)
+        train(loss, START, (X, Y), **settings, **FULL_BATCH)
     assert "\n" not in str(raised.value)

@@ -29,7 +29,7 @@ def summed(model: TorchModule, rows: Any) -> Any:
 
 
 @pytest.mark.parametrize("penalty", ["none", "through the module", "by reference"])
-def test_the_sum_is_that_of_a_loop_over_single_examples(penalty: str) -> None:
+def test_the_gradient_sum_matches_a_loop_over_single_examples(penalty: str) -> None:
     net = nn.Sequential(nn.Linear(4, 4), nn.LayerNorm(4), nn.Linear(4, 4))
     weight = net[2].weight = net[0].weight
 
@@ -70,12 +70,12 @@ def test_a_module_learns_in_worker_processes(tmp_path: Any) -> None:
         (nn.Embedding(4, 2, sparse=True), LOSS, "privacy"),
     ],
 )
-def test_what_cannot_be_private_is_refused(net: Any, loss: Any, said: str) -> None:
+def test_modules_and_settings_that_cannot_be_private_are_refused(net: Any, loss: Any, said: str) -> None:
     with pytest.raises(ps.ParamserverError, match=said):
         train(net, loss, (X, Y), workers=0, **PRIVATE)
 
 
-def test_a_function_of_jax_learns() -> None:
+def test_a_jax_function_learns() -> None:
     pytest.importorskip("jax")
     from paramserver.jax import train as train_jax
 
@@ -102,7 +102,7 @@ def test_rows_that_are_used_twice_are_refused() -> None:
         train(nn.Linear(4, 2), LOSS, torch.utils.data.Subset(data, [0, 1, 0]), **PRIVATE)
 
 
-def test_repeats_are_found_however_the_dataset_was_put_together() -> None:
+def test_repeated_rows_are_found_however_the_dataset_was_composed() -> None:
     from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
 
     data, pairs = TensorDataset(X, Y), [*zip(X, Y, strict=True)]

@@ -1,6 +1,6 @@
-"""Ordinary projects train as in the framework's own loop, in fewer lines.
+"""Ordinary projects train as in the framework's native loop, in fewer lines.
 
-In `projects`, each has a script with `DistributedDataParallel` or a plain loop, and one with this package.
+Each folder in `projects` has a script with `DistributedDataParallel` or a plain loop, and one with this package.
 """
 
 from __future__ import annotations

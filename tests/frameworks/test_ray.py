@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.filterwarnings("default"), pytest.mark.timeout(300)]
 #: Ray notices a lost node after one second instead of fifteen. The delay of the first check lets a node start.
 HEALTH = {"health_check_period_ms": 500, "health_check_failure_threshold": 2}
 
-#: The built-in name would choose another problem than the subclass below, see the recipes.
+#: The built-in name would select a recipe, and so a different problem than the subclass below.
 FAST = "paramserver.tabular.models.linear:SoftmaxRegression"
 
 SLOW = """
@@ -43,7 +43,7 @@ def job(use: str) -> ps.Job:
     return ps.Job.from_dict(
         {
             "task": {"use": use},
-            # The defaults of a built-in model are others than those of an own one.
+            # A built-in model has different defaults than a custom one.
             "data": {"source": "builtin:digits/train", "shards": 4, "batch_size": 256, "standardize": True},
             "train": {"steps": 400},
             "optimizer": {"name": "sgd", "learning_rate": 0.3},
@@ -84,7 +84,7 @@ def nodes(code: Path) -> Iterator[dict[str, Callable[[], None]]]:
             cluster.shutdown()
 
 
-def test_ray_gets_the_bits_of_a_local_run_even_if_it_loses_nodes(
+def test_ray_matches_a_local_run_bit_for_bit_even_if_it_loses_nodes(
     nodes: dict[str, Callable[[], None]], code: Path, tmp_path: Path
 ) -> None:
     def lose_nodes(update: ps.Update) -> None:

@@ -1,4 +1,4 @@
-"""A PyTorch script with the optimizer on the server that is interrupted and started again continues its run."""
+"""An interrupted PyTorch script with the optimizer on the server resumes its run when it is started again."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from paramserver import RequestError
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
 from tests.interruptions import PACE, interrupt_and_repeat
 from tests.processes import forked
-from tests.processes.cluster import elsewhere
+from tests.processes.cluster import subprocess_env
 
 torch = pytest.importorskip("torch")
 
@@ -51,12 +51,12 @@ torch.save(net.state_dict(), "net.pt")
 def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("undisturbed")
     (folder / "train.py").write_text(SCRIPT)
-    forked.run([sys.executable, "train.py", "0"], cwd=folder, env=elsewhere(), check=True)
+    forked.run([sys.executable, "train.py", "0"], cwd=folder, env=subprocess_env(), check=True)
     return folder
 
 
 @pytest.mark.parametrize(("workers", "how"), [(0, signal.SIGTERM), (1, signal.SIGKILL)])
-def test_the_same_script_continues_to_the_same_bits(
+def test_the_same_script_resumes_with_identical_parameters(
     tmp_path: Path, undisturbed: Path, workers: int, how: signal.Signals
 ) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
@@ -77,7 +77,7 @@ X = torch.randn(64, 3, generator=torch.Generator().manual_seed(0))
 DATA = X, X.sum(dim=1, keepdim=True)
 
 
-def test_the_trained_module_continues_with_more_epochs_and_a_finished_run_fills_a_new_one(tmp_path: Path) -> None:
+def test_a_trained_module_continues_with_more_epochs_and_a_finished_run_loads_into_a_new_module(tmp_path: Path) -> None:
     expected, net, new = module(), module(), module()
     train(expected, torch.nn.MSELoss(), DATA, epochs=6, workers=0)
     for each, epochs in ((net, 3), (net, 6), (new, 6)):
@@ -88,7 +88,7 @@ def test_the_trained_module_continues_with_more_epochs_and_a_finished_run_fills_
         torch.testing.assert_close(each.state_dict(), expected.state_dict() | counter, rtol=0, atol=0)
 
 
-def test_other_layers_frozen_weights_losses_or_examples_are_another_job(tmp_path: Path) -> None:
+def test_changed_layers_frozen_weights_losses_or_examples_make_a_different_job(tmp_path: Path) -> None:
     train(module(), torch.nn.MSELoss(), DATA, epochs=1, workers=0, run=tmp_path)
     hooked = module()
     hooked[3].register_forward_hook(lambda _module, _inputs, output: -output)

@@ -1,4 +1,4 @@
-"""With the optimizer on the server, modules of PyTorch learn what the framework's own loop learns."""
+"""With the optimizer on the server, PyTorch modules learn the same as in a plain PyTorch loop."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def network(*extra: Any) -> Any:
     )
 
 
-def own_loop(module: Any, optimizer: Any, steps: int) -> None:
+def plain_loop(module: Any, optimizer: Any, steps: int) -> None:
     """Train on all examples in every step."""
     for _ in range(steps):
         optimizer.zero_grad()
@@ -62,26 +62,26 @@ def own_loop(module: Any, optimizer: Any, steps: int) -> None:
         optimizer.step()
 
 
-WHOLE: dict[str, Any] = {"batch_size": 0, "shards": 1, "steps": 50, "run": False}
-ONCE: dict[str, Any] = {"steps": 1}
+FULL_BATCH: dict[str, Any] = {"batch_size": 0, "shards": 1, "steps": 50, "run": False}
+ONE_STEP: dict[str, Any] = {"steps": 1}
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_fifty_steps_end_with_the_parameters_of_the_own_loop(workers: int) -> None:
+def test_fifty_steps_match_a_plain_loop(workers: int) -> None:
     ours, theirs = network(), network()
-    train(ours, LOSS, (IMAGES, LABELS), workers=workers, **WHOLE)
-    own_loop(theirs, torch.optim.Adam(theirs.parameters(), 0.001), 50)
+    train(ours, LOSS, (IMAGES, LABELS), workers=workers, **FULL_BATCH)
+    plain_loop(theirs, torch.optim.Adam(theirs.parameters(), 0.001), 50)
     for name, tensor in theirs.state_dict().items():
         torch.testing.assert_close(ours.state_dict()[name], tensor, rtol=1e-3, atol=2e-5)
 
 
-def test_running_statistics_and_frozen_parameters_are_those_of_the_own_loop() -> None:
+def test_running_statistics_and_frozen_parameters_match_a_plain_loop() -> None:
     ours, theirs = network(torch.nn.BatchNorm2d(6)), network(torch.nn.BatchNorm2d(6))
     for module in (ours, theirs):
         module[0].weight.requires_grad_(False)
-    result = train(ours, LOSS, (IMAGES, LABELS), workers=0, optimizer="sgd", learning_rate=0.05, **WHOLE)
+    result = train(ours, LOSS, (IMAGES, LABELS), workers=0, optimizer="sgd", learning_rate=0.05, **FULL_BATCH)
     assert {*result.theta} == {*theirs.state_dict()}
-    own_loop(theirs, torch.optim.SGD([p for p in theirs.parameters() if p.requires_grad], 0.05), 50)
+    plain_loop(theirs, torch.optim.SGD([p for p in theirs.parameters() if p.requires_grad], 0.05), 50)
     for name, tensor in theirs.state_dict().items():
         torch.testing.assert_close(ours.state_dict()[name], tensor, rtol=1e-3, atol=2e-5)
     theirs.eval()
@@ -94,9 +94,9 @@ def test_groups_have_their_own_rate_and_weight_decay() -> None:
     ours, theirs = network(), network()
     how = {"optimizer": "adamw", "learning_rate": 0.01, "weight_decay": 0.1}
     groups = [{"tensors": ["*.bias"], "weight_decay": 0.0}, {"tensors": ["3.*"], "learning_rate": 0.001}]
-    train(ours, LOSS, (IMAGES, LABELS), workers=0, groups=groups, **how, **WHOLE)
+    train(ours, LOSS, (IMAGES, LABELS), workers=0, groups=groups, **how, **FULL_BATCH)
     named = dict(theirs.named_parameters())
-    own_loop(
+    plain_loop(
         theirs,
         torch.optim.AdamW(
             [
@@ -114,24 +114,24 @@ def test_groups_have_their_own_rate_and_weight_decay() -> None:
 
 
 @pytest.mark.parametrize("processes", [{"workers": 0}, {"workers": 1, "servers": 2}], ids=["here", "two servers"])
-def test_clipping_is_that_of_the_own_loop_and_leaves_out_running_statistics(processes: dict[str, int]) -> None:
+def test_clipping_matches_a_plain_loop_and_excludes_running_statistics(processes: dict[str, int]) -> None:
     ours, theirs = network(torch.nn.BatchNorm2d(6)), network(torch.nn.BatchNorm2d(6))
     how: dict[str, Any] = {"optimizer": "sgd", "learning_rate": 0.1, "clip_norm": 0.05}
-    train(ours, LOSS, (IMAGES, LABELS), **processes, **how, **WHOLE)
+    train(ours, LOSS, (IMAGES, LABELS), **processes, **how, **FULL_BATCH)
     optimizer, norms = torch.optim.SGD(theirs.parameters(), 0.1), []
     optimizer.register_step_pre_hook(
         lambda *_: norms.append(torch.nn.utils.clip_grad_norm_(theirs.parameters(), 0.05).item())
     )
-    own_loop(theirs, optimizer, 50)
+    plain_loop(theirs, optimizer, 50)
     assert min(norms) > 0.05
     for name, tensor in theirs.state_dict().items():
         torch.testing.assert_close(ours.state_dict()[name], tensor, rtol=1e-3, atol=2e-5)
 
 
-def test_four_shards_learn_as_well_as_the_own_loop() -> None:
+def test_four_shards_learn_as_well_as_a_plain_loop() -> None:
     ours, theirs = network(torch.nn.BatchNorm2d(6)), network(torch.nn.BatchNorm2d(6))
     result = train(ours, LOSS, (IMAGES, LABELS), test=(IMAGES, LABELS), workers=0, batch_size=0, steps=100, run=False)
-    own_loop(theirs, torch.optim.Adam(theirs.parameters(), 0.001), 100)
+    plain_loop(theirs, torch.optim.Adam(theirs.parameters(), 0.001), 100)
     theirs.eval()
     with torch.no_grad():
         right = (theirs(torch.from_numpy(IMAGES)).argmax(1).numpy() == LABELS).mean()
@@ -139,7 +139,7 @@ def test_four_shards_learn_as_well_as_the_own_loop() -> None:
     assert result.metrics["test_accuracy"] == pytest.approx(right, abs=0.03)
 
 
-def test_objects_of_pytorch_that_the_server_cannot_use_are_refused_with_the_call_that_can() -> None:
+def test_pytorch_objects_that_the_server_cannot_use_are_refused_with_the_call_that_supports_them() -> None:
     module = network()
     optimizer = torch.optim.SGD(module.parameters(), 0.1)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
@@ -171,7 +171,7 @@ def test_the_workers_of_a_server_train_a_named_module_without_waiting_for_each_o
     assert (fetched(torch.from_numpy(IMAGES)).argmax(1).numpy() == LABELS).mean() > 0.8
 
 
-def test_dropout_and_augmentation_have_the_same_bits_in_any_process_whatever_dies(tmp_path: Path) -> None:
+def test_dropout_and_augmentation_are_bit_identical_in_any_process_despite_kills(tmp_path: Path) -> None:
     class Noisy(torch.utils.data.Dataset):  # type: ignore[misc]
         targets = LABELS
 
@@ -201,7 +201,7 @@ def test_dropout_and_augmentation_have_the_same_bits_in_any_process_whatever_die
     assert len({point.loss for point in here.history}) > 50
 
 
-def test_advice_and_settings_for_tables_are_not_for_datasets_and_ids() -> None:
+def test_advice_and_settings_for_tables_do_not_apply_to_datasets_and_ids() -> None:
     class Rows(torch.utils.data.Dataset):  # type: ignore[misc]
         targets = LABELS
 
@@ -268,7 +268,7 @@ class Examples(torch.utils.data.Dataset):  # type: ignore[misc]
 
 
 @pytest.mark.filterwarnings("ignore:.*has no parameter 'other'")
-def test_several_inputs_reach_the_module_as_it_takes_them(
+def test_several_inputs_reach_the_module_in_the_form_that_it_expects(
     either: Any,
 ) -> None:
     a, b, y = torch.randn(60, 4), torch.randn(60, 4), torch.arange(60) % 2
@@ -316,7 +316,7 @@ def test_a_batch_of_one_row_is_normalised_with_the_running_statistics() -> None:
     assert results[0].theta["1.running_mean"].any()
 
 
-def test_scores_are_those_of_the_evaluation_mode(
+def test_scores_are_computed_in_evaluation_mode(
     either: Any,
 ) -> None:
     module = network(torch.nn.BatchNorm2d(6), torch.nn.Dropout(0.5))
@@ -346,7 +346,7 @@ def test_a_share_of_the_rows_is_held_out(
     [[1, 2, 3], [2, 5, 9], [-100, 0, 1], [2**24 + 1, 2**53 + 1, 7], [[1, 2**24 + 1], [3, -4], [5, 6]]],
     ids=["from 1", "with holes", "negative", "large", "several"],
 )
-def test_whole_number_labels_reach_the_loss_as_they_are(labels: Any) -> None:
+def test_integer_labels_reach_the_loss_unchanged(labels: Any) -> None:
     seen: list[Any] = []
 
     def loss(output: Any, target: Any) -> Any:
@@ -354,12 +354,18 @@ def test_whole_number_labels_reach_the_loss_as_they_are(labels: Any) -> None:
         return output.square().mean()
 
     y = np.array(labels).repeat(4, axis=0)
-    train(torch.nn.Linear(3, 2), loss, (RNG.normal(size=(12, 3)), torch.from_numpy(y)), workers=0, **(WHOLE | ONCE))
+    train(
+        torch.nn.Linear(3, 2),
+        loss,
+        (RNG.normal(size=(12, 3)), torch.from_numpy(y)),
+        workers=0,
+        **(FULL_BATCH | ONE_STEP),
+    )
     assert seen[-1].dtype == torch.int64
     assert seen[-1].tolist() == y.tolist()
 
 
-def test_a_classifier_of_labels_with_holes_predicts_them_as_in_the_own_loop(
+def test_non_contiguous_class_labels_are_predicted_as_in_a_plain_loop(
     either: Any,
 ) -> None:
     y = np.array([2, 5, 9])[RNG.integers(0, 3, 300)]
@@ -367,7 +373,7 @@ def test_a_classifier_of_labels_with_holes_predicts_them_as_in_the_own_loop(
     torch.manual_seed(0)
     ours = torch.nn.Linear(12, 12)
     theirs = copy.deepcopy(ours)
-    result = either(ours, LOSS, (x, y), test=(x, y), workers=0, learning_rate=0.05, **WHOLE)
+    result = either(ours, LOSS, (x, y), test=(x, y), workers=0, learning_rate=0.05, **FULL_BATCH)
     optimizer = torch.optim.Adam(theirs.parameters(), 0.05)
     for _ in range(50):
         optimizer.zero_grad()
@@ -393,14 +399,14 @@ def test_counts_are_learnt_as_counts(
         test=(np.zeros((2, 3), np.float32), np.array([1, 999])),
         workers=0,
         learning_rate=0.1,
-        **(WHOLE | {"steps": 200}),
+        **(FULL_BATCH | {"steps": 200}),
     )
     # Without features, the most likely rate is the mean.
     assert np.exp(result.predict(np.zeros((1, 3)))) == pytest.approx(counts.mean(), rel=0.01)
     assert "test_rmse" in result.metrics
 
 
-def test_texts_are_class_numbers_in_alphabetical_order_and_are_predicted(
+def test_text_labels_are_numbered_alphabetically_and_predicted(
     either: Any,
 ) -> None:
     names = np.array(["pear", "apple", "fig"])
@@ -414,12 +420,12 @@ def test_texts_are_class_numbers_in_alphabetical_order_and_are_predicted(
 
     for y in (names[places], names[places].astype(object)):
         module = torch.nn.Linear(3, 3)
-        result = either(module, loss, (x, y), test=(x, y), workers=0, learning_rate=0.1, **WHOLE)
+        result = either(module, loss, (x, y), test=(x, y), workers=0, learning_rate=0.1, **FULL_BATCH)
         assert seen[0] == [sorted(names).index(name) for name in y]
         assert (result.predict(x) == y).mean() > 0.95
         assert result.metrics["test_accuracy"] > 0.95
     with pytest.raises(ps.RequestError, match="'apple', 'fig', 'pear', but 200 rows have others, such as 'plum'"):
-        either(module, LOSS, (x, y), test=(x, np.full(200, "plum")), workers=0, **WHOLE)
+        either(module, LOSS, (x, y), test=(x, np.full(200, "plum")), workers=0, **FULL_BATCH)
 
 
 def test_columns_of_values_keep_their_shape() -> None:
@@ -440,7 +446,7 @@ def test_the_precision_of_module_and_job_can_differ(dtype: str) -> None:
         assert (module.weight != before).all()
 
 
-def test_what_would_be_lost_is_refused_by_name() -> None:
+def test_anything_that_would_be_lost_is_refused_by_name() -> None:
     class Counting(torch.nn.Linear):
         def __init__(self) -> None:
             super().__init__(64, 2)
@@ -462,7 +468,7 @@ def test_what_would_be_lost_is_refused_by_name() -> None:
         train(module, None, (IMAGES, LABELS), workers=0)
 
 
-def test_several_gpus_are_taken_in_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_several_gpus_are_assigned_round_robin(monkeypatch: pytest.MonkeyPatch) -> None:
     from paramserver.frameworks.pytorch import layers
 
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
@@ -505,7 +511,7 @@ def test_a_job_averages_running_statistics_as_train_does(tmp_path: Path, capsys:
     data = f"def data():\n    return torch.load({str(tmp_path / 'data.pt')!r})\n"
     (tmp_path / "net.py").write_text(f"{NETWORK}\n\n{data}")
     torch.save((torch.from_numpy(IMAGES), torch.from_numpy(LABELS)), tmp_path / "data.pt")
-    # The group of the user matches the statistics too.
+    # The user's parameter group matches the statistics too.
     how: dict[str, Any] = {
         "optimizer": "adamw",
         "weight_decay": 0.1,

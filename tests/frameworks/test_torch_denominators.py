@@ -90,7 +90,7 @@ def test_embedding_tables_have_the_gradient_of_the_whole_batch() -> None:
     check_step(train, Tagger(sparse=True), LOSSES["ignored"], ids, labels, shards=16)
 
 
-def test_several_servers_and_workers_give_the_same_bits() -> None:
+def test_several_servers_and_workers_give_identical_parameters() -> None:
     data, loss = examples(0), nn.CrossEntropyLoss(WEIGHT)
     here = nn.Sequential(nn.Embedding(9, CLASSES), nn.Conv1d(TOKENS, CLASSES, 1), nn.BatchNorm1d(CLASSES))
     here.append(nn.Linear(CLASSES, TOKENS))

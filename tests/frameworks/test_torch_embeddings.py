@@ -1,4 +1,4 @@
-"""Embeddings with `sparse=True` learn what they learn in a loop of PyTorch, although workers get only some rows."""
+"""Embeddings with `sparse=True` learn the same as in a plain PyTorch loop, although workers get only some rows."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ RNG = np.random.default_rng(0)
 IDS = (200 * RNG.random((600, 4)) ** 3).astype(np.int64)
 VALUES = RNG.normal(size=600)
 LOSS = torch.nn.MSELoss()
-HOW: dict[str, Any] = {"batch_size": 20, "steps": 60, "dtype": "float64", "run": False}
+SETTINGS: dict[str, Any] = {"batch_size": 20, "steps": 60, "dtype": "float64", "run": False}
 
 
 class Rows(torch.nn.Module):  # type: ignore[misc]
@@ -50,7 +50,7 @@ def module(kind: Any = Rows, **options: Any) -> Any:
     return kind(**options).double()
 
 
-def own_loop(module: Any, batches: list[Any], optimizers: list[Any]) -> None:
+def plain_loop(module: Any, batches: list[Any], optimizers: list[Any]) -> None:
     for rows in batches:
         for optimizer in optimizers:
             optimizer.zero_grad()
@@ -60,7 +60,7 @@ def own_loop(module: Any, batches: list[Any], optimizers: list[Any]) -> None:
 
 
 @pytest.mark.parametrize("optimizer", ["adam", "sgd"])
-def test_rows_have_the_values_of_the_own_loop_even_if_they_are_rarely_looked_up(optimizer: str) -> None:
+def test_rows_match_a_plain_loop_even_if_they_are_rarely_looked_up(optimizer: str) -> None:
     ours, theirs, batches = module(), module(), []
 
     def loss(output: Any, rows: Any) -> Any:
@@ -69,23 +69,23 @@ def test_rows_have_the_values_of_the_own_loop_even_if_they_are_rarely_looked_up(
 
     # SparseAdam adds epsilon before it corrects the bias. With a small one, this makes no difference.
     how = {"learning_rate": 0.01} | ({"epsilon": 1e-16} if optimizer == "adam" else {})
-    train(ours, loss, (IDS, np.arange(600)), workers=0, shards=1, optimizer=optimizer, **how, **HOW)
+    train(ours, loss, (IDS, np.arange(600)), workers=0, shards=1, optimizer=optimizer, **how, **SETTINGS)
     of_tables = ("user", "word", "bag.")
     sparse = [weight for name, weight in theirs.named_parameters() if name.startswith(of_tables)]
     dense = [weight for name, weight in theirs.named_parameters() if not name.startswith(of_tables)]
     if optimizer == "adam":
-        own_loop(theirs, batches, [torch.optim.SparseAdam(sparse, 0.01, eps=1e-16), torch.optim.Adam(dense, 0.01)])
+        plain_loop(theirs, batches, [torch.optim.SparseAdam(sparse, 0.01, eps=1e-16), torch.optim.Adam(dense, 0.01)])
     else:
-        own_loop(theirs, batches, [torch.optim.SGD(theirs.parameters(), 0.01)])
+        plain_loop(theirs, batches, [torch.optim.SGD(theirs.parameters(), 0.01)])
     assert 1 in np.bincount(IDS.ravel())
     assert len(batches) == 60
     for name, tensor in theirs.state_dict().items():
         torch.testing.assert_close(ours.state_dict()[name], tensor, rtol=1e-5, atol=1e-7)
 
 
-def test_workers_have_the_same_bits_whatever_dies_and_the_module_comes_back_whole(tmp_path: Path) -> None:
+def test_kills_do_not_change_the_result_and_the_whole_module_is_returned(tmp_path: Path) -> None:
     here, there = module(), module()
-    how = HOW | {"shards": 2, "validation": (IDS[:50], VALUES[:50]), "test": (IDS, VALUES)}
+    how = SETTINGS | {"shards": 2, "validation": (IDS[:50], VALUES[:50]), "test": (IDS, VALUES)}
     expected = train(here, LOSS, (IDS, VALUES), workers=0, **how)
 
     def watch(update: ps.Update) -> None:
@@ -125,8 +125,10 @@ class Factors(torch.nn.Module):  # type: ignore[misc]
 
 def test_a_module_of_embeddings_alone_continues_from_an_earlier_run(tmp_path: Path) -> None:
     whole, halves = module(Factors), module(Factors)
-    train(whole, LOSS, (IDS, VALUES), workers=0, optimizer="sgd", **HOW | {"batch_size": 0, "shards": 1, "steps": 20})
-    how = HOW | {"batch_size": 0, "shards": 1, "steps": 10, "optimizer": "sgd"}
+    train(
+        whole, LOSS, (IDS, VALUES), workers=0, optimizer="sgd", **SETTINGS | {"batch_size": 0, "shards": 1, "steps": 20}
+    )
+    how = SETTINGS | {"batch_size": 0, "shards": 1, "steps": 10, "optimizer": "sgd"}
     train(halves, LOSS, (IDS, VALUES), workers=0, **how).save(tmp_path / "half")
     found = train(module(Factors), LOSS, (IDS, VALUES), workers=0, start=tmp_path / "half", **how)
     for name, tensor in whole.state_dict().items():
@@ -136,10 +138,10 @@ def test_a_module_of_embeddings_alone_continues_from_an_earlier_run(tmp_path: Pa
 def test_embeddings_can_have_their_own_learning_rate() -> None:
     ours, theirs = module(Factors), module(Factors)
     groups = [{"tensors": ["item.*"], "learning_rate": 0.5}]
-    how = HOW | {"batch_size": 0, "shards": 1, "steps": 10, "optimizer": "sgd", "learning_rate": 0.1}
+    how = SETTINGS | {"batch_size": 0, "shards": 1, "steps": 10, "optimizer": "sgd", "learning_rate": 0.1}
     train(ours, LOSS, (IDS, VALUES), workers=0, groups=groups, **how)
     own = [{"params": [theirs.user.weight]}, {"params": [theirs.item.weight], "lr": 0.5}]
-    own_loop(theirs, 10 * [slice(None)], [torch.optim.SGD(own, 0.1)])
+    plain_loop(theirs, 10 * [slice(None)], [torch.optim.SGD(own, 0.1)])
     for name, tensor in theirs.state_dict().items():
         torch.testing.assert_close(ours.state_dict()[name], tensor, rtol=1e-6, atol=1e-9)
 
@@ -161,16 +163,16 @@ class Nearest(Factors):
 
 
 @pytest.mark.parametrize("kind", [Tied, Nearest])
-def test_a_step_that_uses_rows_which_it_does_not_have_is_refused(kind: Any) -> None:
+def test_a_step_that_uses_rows_that_were_not_pulled_is_refused(kind: Any) -> None:
     with pytest.raises(ps.ParamserverError, match=r"uses rows of user\.weight or item\.weight .*sparse=False"):
-        train(module(kind), LOSS, (IDS, VALUES), workers=0, learning_rate=1.0, **HOW)
+        train(module(kind), LOSS, (IDS, VALUES), workers=0, learning_rate=1.0, **SETTINGS)
 
 
-def test_what_sparse_embeddings_cannot_have_is_named() -> None:
+def test_settings_that_sparse_embeddings_do_not_support_are_named() -> None:
     changing = torch.nn.Sequential(torch.nn.Embedding(200, 1, max_norm=1.0, sparse=True))
     with pytest.raises(ps.ParamserverError, match=r"0: max_norm = 1 .*sparse=True"):
-        train(changing, LOSS, (IDS, VALUES), workers=0, **HOW)
+        train(changing, LOSS, (IDS, VALUES), workers=0, **SETTINGS)
     with pytest.raises(ps.ParamserverError, match=r"table_max_rows cannot be combined with item\.weight"):
-        train(module(Factors), LOSS, (IDS, VALUES), workers=0, table_max_rows=100, **HOW)
+        train(module(Factors), LOSS, (IDS, VALUES), workers=0, table_max_rows=100, **SETTINGS)
     with pytest.raises(ps.ParamserverError, match="local_steps"):
-        train(module(Factors), LOSS, (IDS, VALUES), workers=0, local_steps=10, **HOW)
+        train(module(Factors), LOSS, (IDS, VALUES), workers=0, local_steps=10, **SETTINGS)

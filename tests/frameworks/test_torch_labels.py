@@ -1,4 +1,4 @@
-"""A module of PyTorch learns the labels that it was given, not their numbers among the labels that occur."""
+"""A PyTorch module learns the given labels, not their indices among the labels that occur."""
 
 from __future__ import annotations
 

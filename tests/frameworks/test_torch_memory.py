@@ -1,4 +1,4 @@
-"""A module as a model makes no copies of its tensors that it can do without, and still knows their initial values."""
+"""Training a module makes no unnecessary copies of its tensors, and still keeps their initial values."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def _imported() -> None:
     [({}, 2), ({"sparse": True}, 1), ({"frozen": True}, 0)],
     ids=["a gradient for each step", "one table for all steps", "nothing of frozen parameters"],
 )
-def test_a_worker_allocates_only(options: dict[str, bool], copies: int, tmp_path: Path) -> None:
+def test_a_worker_allocates_only_the_necessary_copies(options: dict[str, bool], copies: int, tmp_path: Path) -> None:
     module = build(**options)
     model = as_on_a_worker(module, tmp_path)
     assert copies_made_by(steps_of(model)) == copies

@@ -69,24 +69,24 @@ def test_optimizer_and_scheduler_are_called_as_in_a_plain_loop_and_in_lightning(
         optimizer = torch.optim.NAdam([{"params": module[0].parameters()}, {"params": module[2].parameters()}])
         return module, optimizer, lr_scheduler.OneCycleLR(optimizer, [0.1, 0.02], total_steps=20)
 
-    (ours, *own), (theirs, optimizer, scheduler) = objects(), objects()
-    result = train(ours, LOSS, LOADER, epochs=4, clip_norm=0.5, shards=4, **form(*own))
+    (ours, *our_optimizers), (theirs, optimizer, scheduler) = objects(), objects()
+    result = train(ours, LOSS, LOADER, epochs=4, clip_norm=0.5, shards=4, **form(*our_optimizers))
     plain_loop(theirs, [optimizer], *((scheduler.step, nothing) if interval == "step" else (nothing, scheduler.step)))
     torch.testing.assert_close(ours.state_dict(), theirs.state_dict())
-    assert (result.steps, result.data.notes, own[1].last_epoch) == (20, (), scheduler.last_epoch)
+    assert (result.steps, result.data.notes, our_optimizers[1].last_epoch) == (20, (), scheduler.last_epoch)
 
 
-def test_two_optimizers_and_a_scheduler_that_follows_the_validation_loss() -> None:
+def test_two_optimizers_and_a_plateau_scheduler_match_a_plain_loop() -> None:
     def objects() -> tuple[Any, Any, Any]:
         module = net()
         both = [torch.optim.SGD(module[0].parameters(), 0.1), torch.optim.Adam(module[2].parameters(), 0.05)]
         return module, both, lr_scheduler.ReduceLROnPlateau(both[1], patience=0, threshold=0.9, factor=0.5)
 
-    (ours, own, plateau), (theirs, optimizers, scheduler) = objects(), objects()
-    train(ours, LOSS, LOADER, optimizer=own, scheduler=plateau, validation=DATA, epochs=4, clip_norm=0.5)
+    (ours, our_optimizers, plateau), (theirs, optimizers, scheduler) = objects(), objects()
+    train(ours, LOSS, LOADER, optimizer=our_optimizers, scheduler=plateau, validation=DATA, epochs=4, clip_norm=0.5)
     plain_loop(theirs, optimizers, nothing, lambda: scheduler.step(LOSS(theirs(X), Y).item()))
     torch.testing.assert_close(ours.state_dict(), theirs.state_dict())
-    assert own[1].param_groups[0]["lr"] == 0.05 / 8
+    assert our_optimizers[1].param_groups[0]["lr"] == 0.05 / 8
 
 
 def test_lbfgs_evaluates_a_batch_several_times() -> None:
@@ -104,7 +104,7 @@ def test_lbfgs_evaluates_a_batch_several_times() -> None:
     torch.testing.assert_close(ours.state_dict(), theirs.state_dict())
 
 
-def test_a_schedule_by_name_has_its_rates_and_leaves_the_optimizer_as_it_was() -> None:
+def test_a_named_schedule_sets_the_rates_and_leaves_the_optimizer_unchanged() -> None:
     module = nn.Linear(1, 1, bias=False)
     nn.init.zeros_(module.weight)
     optimizer, weights = torch.optim.SGD(module.parameters(), 2.0), [0.0]
@@ -190,7 +190,7 @@ def test_notes_name_dropout_that_is_off_and_a_scheduler_that_counts_epochs() -> 
         ({"validation": DATA, "watch": "max f1"}, "no score 'f1', only loss, accuracy"),
     ],
 )
-def test_a_setting_that_cannot_be_followed_is_refused_with_the_way_on(settings: Any, message: str) -> None:
+def test_an_unsupported_setting_is_refused_with_a_remedy(settings: Any, message: str) -> None:
     with pytest.raises(ps.RequestError, match=message):
         train(net(), LOSS, DATA, **settings)
 
@@ -253,7 +253,7 @@ def trained(**settings: Any) -> ps.Result:
     return train(module, LOSS, DATA, validation=0.2, **how | settings)
 
 
-def test_workers_give_the_same_bits_although_one_and_the_server_are_killed(monkeypatch: Any, tmp_path: Path) -> None:
+def test_killing_a_worker_and_the_server_does_not_change_the_result(monkeypatch: Any, tmp_path: Path) -> None:
     started: list[Any] = []
     supervise = processes._supervise
     monkeypatch.setattr(processes, "_supervise", lambda *each: supervise(*started.extend(each) or each))
@@ -272,7 +272,7 @@ def test_workers_give_the_same_bits_although_one_and_the_server_are_killed(monke
     assert trained(workers=2, progress=disturb, run=tmp_path).theta_sha256 == trained(workers=0).theta_sha256
 
 
-def test_the_same_call_continues_its_run_and_another_one_is_refused(tmp_path: Path) -> None:
+def test_the_same_call_resumes_its_run_and_a_different_call_is_refused(tmp_path: Path) -> None:
     expected = trained(workers=0)
     trained(epochs=2, run=tmp_path)
     result = trained(run=tmp_path)

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from tests.platforms.other_system import OtherSystem
-from tests.processes.cluster import elsewhere
+from tests.processes.cluster import subprocess_env
 
 
 @pytest.fixture
 def macos(tmp_path: Path) -> OtherSystem:
-    path = elsewhere(str(Path(__file__).with_name("like_macos")))["PYTHONPATH"]
+    path = subprocess_env(str(Path(__file__).with_name("like_macos")))["PYTHONPATH"]
     return OtherSystem([sys.executable], {"PYTHONPATH": path}, tmp_path)
 
 

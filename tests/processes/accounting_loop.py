@@ -1,7 +1,7 @@
-"""A loop of one's own that pushes integers which it makes up, and writes down what the server acknowledged.
+"""A custom training loop that pushes random integers and records which pushes the server acknowledged.
 
-python accounting_loop.py ADDRESSES NAME JOURNAL. As `accounting_worker.py`, by the worker library: for any number of
-servers, and with shared memory. As often as not it waits until a push is acknowledged.
+Usage: python accounting_loop.py ADDRESSES NAME JOURNAL. Like `accounting_worker.py`, but uses the worker library, so it
+works with any number of servers and with shared memory. It waits for about half of the acknowledgements.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ class Sums:
         return {"sum": np.zeros(SHARDS * STEPS)}
 
     def loss_and_grad(self, _params: dict[str, Any], _batch: Any) -> tuple[float, dict[str, Any]]:
-        """Not asked for."""
+        """Never called."""
         raise AssertionError("the loop computes")
 
 
 def rows() -> tuple[Any, Any]:
-    """Return the data: as good as none."""
+    """Return placeholder data."""
     return np.zeros((4 * SHARDS, 1)), np.zeros(4 * SHARDS)
 
 
@@ -50,7 +50,7 @@ def main(addresses: str, name: str, path: str) -> None:
             try:
                 step.push({"sum": gradient}, loss=1.0, samples=1)
             except ParamserverError:
-                # Its work was given up: the connection has broken.
+                # The connection broke, so the step was abandoned.
                 continue
             if chance.random() < 0.5 and step.wait():
                 journal.write("acked", step.shard, step.number, value)

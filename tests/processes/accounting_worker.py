@@ -1,9 +1,9 @@
-"""A worker process that pushes integers which it makes up, and writes down what the server acknowledged.
+"""A worker process that pushes random integers and records which pushes the server acknowledged.
 
-python accounting_worker.py ADDRESS NAME JOURNAL. Every push of (shard, step) carries one integer of its own, at the
-element of that shard and step. `sent` is in the journal before the push leaves, `acked` once the server has
-acknowledged it. Before it asks for more it waits for that as often as not: so it is ahead of the server's disk now and
-then, and as a rule knows what counts when somebody is killed.
+Usage: python accounting_worker.py ADDRESS NAME JOURNAL. Every push of (shard, step) carries a unique integer in the
+element for that shard and step. The journal gets `sent` before the push is sent, and `acked` after the server has
+acknowledged it. The worker waits for about half of the acknowledgements before it pulls again. It is therefore
+sometimes ahead of the server's disk, but usually knows which pushes count when a process is killed.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ METHOD = "/paramserver.v1.TrainingService/Train"
 
 
 class Journal:
-    """Lines that outlive `kill -9`."""
+    """A file of lines that survives `kill -9`."""
 
     def __init__(self, path: str) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)

@@ -1,4 +1,4 @@
-"""Real server and worker processes for tests, and a client made of nothing but the generated stubs."""
+"""Real server and worker processes for tests, and a client that uses only the generated stubs."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ def until(condition: Callable[[], Any], what: str, deadline_s: float = DEADLINE_
     return found
 
 
-def elsewhere(*roots: str) -> dict[str, str]:
-    """Return the environment for a process that begins in another folder, with more roots of packages."""
+def subprocess_env(*roots: str) -> dict[str, str]:
+    """Return the environment for a process that starts in another folder, with extra entries on its import path."""
     found = [*filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep)), *roots]
     return os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, found))}
 
@@ -71,7 +71,7 @@ class Cluster:
         self.processes: list[Process] = []
         self.addresses: list[str] = []
         self.controls: list[Control] = []
-        #: Folders of packages of another version, for the processes that start from now on.
+        #: Package folders of another version, used by the processes that start from now on.
         self.version: list[str] = []
         self.gate = Gate(folder)
         self._reserved: list[socket.socket] = []
@@ -82,7 +82,7 @@ class Cluster:
         return int(self._reserved[-1].getsockname()[1])
 
     def start(self, part: str, *arguments: str) -> Process:
-        """Start what `python -m paramserver.PART` would, its output in a file."""
+        """Start the equivalent of `python -m paramserver.PART`, with its output in a file."""
         if self.version:
             return self.popen("-m", f"paramserver.{part}", *arguments)
         return self._start(Forked, part, "-P", "-m", f"paramserver.{part}", *arguments)
@@ -92,7 +92,7 @@ class Cluster:
         return self._start(subprocess.Popen, "python", *arguments)
 
     def _start(self, how: type[Process], name: str, *arguments: str) -> Process:
-        environment = elsewhere(str(Path(__file__).parents[2]))
+        environment = subprocess_env(str(Path(__file__).parents[2]))
         environment["PYTHONPATH"] = os.pathsep.join([*self.version, environment["PYTHONPATH"]])
         with self._log(name).open("wb") as log:
             process = how([sys.executable, *arguments], cwd=self.folder, env=environment, stdout=log, stderr=log)
@@ -126,10 +126,10 @@ class Cluster:
         return started
 
     def run(self, part: str, *arguments: str) -> tuple[int, str]:
-        """Run `python -m paramserver.PART` to its end; return its exit status and what it said."""
+        """Run `python -m paramserver.PART` to completion; return its exit status and its output."""
         command, path = [sys.executable, "-m", f"paramserver.{part}", *arguments], self._log(part)
         with path.open("wb") as log:
-            process = Forked(command, cwd=self.folder, env=elsewhere(), stdout=log, stderr=log)
+            process = Forked(command, cwd=self.folder, env=subprocess_env(), stdout=log, stderr=log)
         self.processes.append(process)
         return process.wait(DEADLINE_S), path.read_text(encoding="utf-8")
 
@@ -137,11 +137,11 @@ class Cluster:
         return self.folder / f"{len(self.processes)}-{part}.log"
 
     def logs(self) -> str:
-        """Return what all processes said."""
+        """Return the output of all processes."""
         return "\n".join(f"--- {path.name}\n{path.read_text()}" for path in sorted(self.folder.glob("*.log")))
 
     def end(self) -> None:
-        """Stop everything, and check that it went quietly and left nothing."""
+        """Stop all processes, and check that they ended cleanly and left nothing behind."""
         for control in self.controls:
             control.close()
         running = [process for process in self.processes if process.poll() is None]
@@ -165,7 +165,7 @@ class Cluster:
 
 
 def listens(address: str) -> bool:
-    """Say whether anybody accepts connections at host:port."""
+    """Return whether host:port accepts connections."""
     if address.startswith("unix:"):
         return Path(address.removeprefix("unix:")).exists()
     host, port = address.rsplit(":", 1)
@@ -180,7 +180,7 @@ class Control:
     def __init__(self, address: str, process: Process) -> None:
         self.address = address
         self.process = process
-        # Else it would go on with the connection to a server that was killed, as gRPC keeps one for each address.
+        # gRPC keeps one connection per address, and would otherwise reuse the one to a killed server.
         self.channel = open_channel(address, [("grpc.use_local_subchannel_pool", 1)])
         self.stub = rpc.ControlServiceStub(self.channel)  # type: ignore[no-untyped-call]
         #: The version of θ as it was last returned.
@@ -210,7 +210,7 @@ class Control:
         until(lambda: set(names) <= {w.name for w in self.status().workers}, f"{names} to join")
 
     def when_open(self) -> None:
-        """Wait until all partitions are there."""
+        """Wait until all partitions are connected."""
         until(lambda: all(p.ready for p in self.status().partitions), "all partitions")
 
     def watch(self) -> Iterator[Status]:
@@ -236,8 +236,8 @@ class Control:
         self._has_result = True
         return last
 
-    def finish_at_last(self) -> Status:
-        """Wait for the end of a job that outlives its server, and return the last status."""
+    def finish_across_restarts(self) -> Status:
+        """Wait for the end of a job across server restarts, and return the last status."""
 
         def ended() -> Status | None:
             with contextlib.suppress(grpc.RpcError):
@@ -270,5 +270,5 @@ class Control:
         return tensors
 
     def bits(self) -> bytes:
-        """Return the parameters as bytes, to be compared whole."""
+        """Return the parameters as bytes, for an exact comparison."""
         return b"".join(tensor.tobytes() for tensor in self.theta().values())

@@ -1,4 +1,4 @@
-"""Every test with processes ends them and checks that none, and no port, is left."""
+"""The fixture that ends the processes of a test, and checks that no process or port is left."""
 
 from __future__ import annotations
 

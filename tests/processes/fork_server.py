@@ -29,7 +29,7 @@ def serve(connection: socket.socket) -> list[str]:
         os.waitpid(between, 0)
         for stream in streams:
             os.close(stream)
-    # The process in between ends at once, so that the requester adopts the new one.
+    # The intermediate process exits at once, so that the requester adopts the new one.
     between = os.getpid()
     if os.fork():
         os._exit(0)
@@ -44,7 +44,7 @@ def serve(connection: socket.socket) -> list[str]:
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
         os.close(stream)
-    # A new interpreter would have random numbers of its own. The module `random` sees to that itself.
+    # A new interpreter would have a fresh random state. The `random` module reseeds itself after a fork.
     if "numpy.random" in sys.modules:
         sys.modules["numpy.random"].seed()
     if "torch" in sys.modules:

@@ -37,7 +37,7 @@ LIBRARIES: tuple[str, ...] = ()
 _TLS = "cryptography.x509", "paramserver.wire.transport.encrypted"
 _SERVER = "paramserver.server.app", *_TLS
 _WORKER = "paramserver.worker.reconnect", "paramserver.tabular.shards.dataset", "numpy.ma", "numpy.random", *_TLS
-#: What is imported before the fork, by the module that runs; for any other program, `_CLIENT`.
+#: The modules to import before the fork, keyed by the module that runs. Other programs get `_CLIENT`.
 _MODULES = {
     "paramserver.server": _SERVER,
     "paramserver.client.local.server": _SERVER,
@@ -89,7 +89,7 @@ class _ForkServer:
         self._process.wait()
 
 
-#: By what their processes inherit; the one that was used last comes last.
+#: Fork servers, keyed by what their processes inherit. The most recently used one comes last.
 _servers: dict[str, _ForkServer] = {}
 atexit.register(lambda: [server.close() for server in _servers.values()])
 
@@ -127,7 +127,7 @@ def _fork_or_execute(process: Process, command: Any, *others: Any) -> None:
     inherited = repr((modules, sorted(early.items()), os.sched_getaffinity(0), Path("/proc/self/limits").read_text()))
     if inherited not in _servers and len(_servers) == _MAX_SERVERS:
         _servers.pop(next(iter(_servers))).close()
-    # It is put back only after it has answered, so that no later request gets the answer to an interrupted one.
+    # The server is put back only after it has replied, so that no later request gets the reply to an interrupted one.
     server = _servers.pop(inherited, None) or _ForkServer(modules, early)
     request = [*map(str, command[1:])], os.path.abspath(given["cwd"] or "."), environment, given["start_new_session"]
     ends = [given[name] for name in ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")]

@@ -1,4 +1,4 @@
-"""Keeps a job of other processes from running ahead of its test, however busy the machine is."""
+"""Keeps a job in other processes from running ahead of its test, however busy the machine is."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Gate:
 
 
 def slow_model(step_s: float) -> str:
-    """Return a file with the linear regression `Slow`, whose gradients take this long and obey its folder's gate."""
+    """Return a file with the linear regression `Slow`, whose gradients take this long and wait for the gate."""
     return f"""
 import time
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A TCP proxy between workers and a server, which forgets connections and damages what passes."""
+"""A TCP proxy between workers and a server that can silently drop connections and corrupt packets."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ HOST, SERVER = "127.0.0.2", "127.0.0.1"
 
 @dataclass
 class _Link:
-    """A connection of a worker, and the one to the server that belongs to it."""
+    """A worker's connection to the proxy, and the matching connection to the server."""
 
     worker: socket.socket
     server: socket.socket
@@ -30,7 +30,8 @@ class Proxy:
         #: All bytes that have passed on the data port.
         self.seen = bytearray()
         self._links: list[_Link] = []
-        #: The next fault: "change" or "lose", whether it hits what the server receives, and whether on a data channel.
+        #: The next fault: "change" or "lose", whether it hits traffic to the server, and whether it hits a data
+        #: channel.
         self._fault: tuple[str, bool, bool] | None = None
         self._listeners = [socket.create_server((HOST, port)) for port in (grpc_port, data_port)]
         self._threads: list[threading.Thread] = []
@@ -51,7 +52,7 @@ class Proxy:
 
     @property
     def data_channels(self) -> int:
-        """How many data channels there have been."""
+        """The number of data channels so far."""
         return sum(link.carries_tensors for link in self._links)
 
     def forget(self, carries_tensors: bool) -> None:
@@ -65,7 +66,7 @@ class Proxy:
 
     @property
     def is_about_to_damage(self) -> bool:
-        """Whether no packet has come that the requested fault concerns."""
+        """Whether the requested fault is still waiting for a matching packet."""
         return self._fault is not None
 
     def _start(self, work: object, *arguments: object) -> None:

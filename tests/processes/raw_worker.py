@@ -1,4 +1,4 @@
-"""A worker written from the .proto alone: plain stubs, no code of the worker or of our framing."""
+"""A worker written from the .proto alone. It uses plain stubs and none of our worker or framing code."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class RawWorker:
         self._call = self._channel.stream_stream(METHOD)(iter(self._outgoing.get, None), timeout=DEADLINE_S)
         self.theta: dict[int, bytes] = {}
         self.chunk_bytes = 0
-        #: Of the job that the server told of last; the first pull for it has to name it.
+        #: The id of the job that the server announced last. The first pull for that job must name it.
         self.job_id = ""
         if join is None:
             self.send(join=pb.Join(protocol=PROTOCOL, worker=name))
@@ -60,7 +60,7 @@ class RawWorker:
         return message
 
     def until(self, kind: str) -> pb.TrainResponse:
-        """Return the next message of this kind, passing over others."""
+        """Return the next message of this kind, skipping others."""
         return next(message for message in self.messages() if message.WhichOneof("kind") == kind)
 
     def status_code(self) -> tuple[grpc.StatusCode, str]:
@@ -87,7 +87,7 @@ class RawWorker:
         raise AssertionError("the stream ended")
 
     def shard_stats(self, shards: int) -> pb.Work:
-        """Answer what was pulled with shard statistics, one after the other, and return the work that follows."""
+        """Reply to each request for shard statistics, and return the work that follows."""
         for _ in range(shards):
             work, _ = self.work()
             (a,) = work.assignments

@@ -1,7 +1,7 @@
-"""Exact accounting in async mode: θ is the sum of exactly the acknowledged gradients, whoever is killed when.
+"""Exact accounting in async mode: θ is the sum of exactly the acknowledged gradients, whichever process is killed.
 
-Gradients are integers in float64, so that sums are exact, and every attempt at a step has an integer of its own:
-θ itself tells which attempt was counted, and whether it was counted once.
+Gradients are integers in float64, so sums are exact. Every attempt at a step has a unique integer, so θ shows which
+attempt was counted and whether it was counted once.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def tables(durability: str) -> dict[str, Any]:
 
 
 class Accountants:
-    """The worker processes, and what they wrote down."""
+    """The worker processes and their journals."""
 
     def __init__(self, cluster: Cluster, addresses: str, script: str = "accounting_worker.py") -> None:
         self._cluster, self._addresses, self._script = cluster, addresses, script
@@ -56,13 +56,13 @@ class Accountants:
         return self._cluster.folder / "journal.txt"
 
     def check(self, theta: Array) -> None:
-        """Hold θ against what was sent and acknowledged."""
+        """Check θ against the pushes that were sent and acknowledged."""
         sent, acked = self.said()
         assert theta.shape == (SHARDS * STEPS,)
         for shard in range(SHARDS):
             for step in range(STEPS):
                 counted = -int(theta[shard * STEPS + step])
-                # One attempt, and only one: two would add up to a number that nobody sent.
+                # Exactly one attempt counts. Two would add up to a number that no worker sent.
                 assert counted in sent[shard, step], (shard, step)
                 assert acked[shard, step] <= {counted}, (shard, step)
 
@@ -72,12 +72,12 @@ class Accountants:
         self.processes[name] = self._start(name)
 
     def end(self) -> None:
-        """End all of them; one that came back after the end of the job would wait for the next."""
+        """Stop all workers. One that restarted after the end of the job would wait for the next job."""
         for process in self.processes.values():
             kill(process)
 
     def said(self) -> tuple[dict[tuple[int, int], set[int]], dict[tuple[int, int], set[int]]]:
-        """Return by shard and step what was sent and what was acknowledged."""
+        """Return the sent and the acknowledged values, by shard and step."""
         sent: dict[tuple[int, int], set[int]] = defaultdict(set)
         acked: dict[tuple[int, int], set[int]] = defaultdict(set)
         for line in self._journal.read_text().splitlines():
@@ -115,7 +115,7 @@ def test_theta_is_the_sum_of_exactly_what_was_acknowledged(cluster: Cluster, see
     workers.check(theta)
     _, acked = workers.said()
     assert sum(map(len, acked.values())) >= SHARDS * STEPS - 2 * SHARDS * KILLS
-    # What a client was given stays.
+    # Values that a client has already seen are never lost.
     final = nonzero(theta)
     for earlier in pulled:
         assert earlier.items() <= final.items()
@@ -125,7 +125,9 @@ def test_theta_is_the_sum_of_exactly_what_was_acknowledged(cluster: Cluster, see
 
 @pytest.mark.parametrize("count", [1, 2, 3])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_so_it_is_over_several_servers_and_by_the_worker_library(cluster: Cluster, seed: int, count: int) -> None:
+def test_accounting_is_exact_with_several_servers_and_the_worker_library(
+    cluster: Cluster, seed: int, count: int
+) -> None:
     chance = random.Random(3 * seed + count)
     servers = Servers(cluster, count, keep=True)
     coordinator = servers.coordinator
@@ -135,7 +137,7 @@ def test_so_it_is_over_several_servers_and_by_the_worker_library(cluster: Cluste
     job["server"]["partitions"] = count
     cluster.gate.hold(STEPS - 1)
     coordinator.submit(job, "j")
-    # Before that nothing was promised, and the job might begin anew.
+    # Before that point nothing is guaranteed, and the job might restart from scratch.
     coordinator.when(lambda s: "snapshot of version" in s.durability)
     pulled: list[dict[int, float]] = []
     victims: list[int | str] = [*range(count), *workers.processes, count - 1]
@@ -152,7 +154,7 @@ def test_so_it_is_over_several_servers_and_by_the_worker_library(cluster: Cluste
             cluster.gate.hold(STEPS)
         else:
             workers.replace(victim)
-    last = servers.coordinator.finish_at_last()
+    last = servers.coordinator.finish_across_restarts()
     assert (last.state, last.version) == ("done", SHARDS * STEPS), last.reason
     workers.end()
     with Client(servers.coordinator.address) as client:
@@ -160,7 +162,7 @@ def test_so_it_is_over_several_servers_and_by_the_worker_library(cluster: Cluste
     workers.check(theta)
     _, acked = workers.said()
     assert sum(map(len, acked.values())) >= SHARDS * STEPS / 8
-    # What a client was given stays.
+    # Values that a client has already seen are never lost.
     assert pulled
     final = nonzero(theta)
     for earlier in pulled:
@@ -169,8 +171,8 @@ def test_so_it_is_over_several_servers_and_by_the_worker_library(cluster: Cluste
     assert "begins anew" not in cluster.logs()
 
 
-def test_the_accounting_can_fail(cluster: Cluster) -> None:
-    """Snapshots alone lose what was acknowledged after the last one; the same check says so."""
+def test_the_accounting_check_detects_lost_gradients(cluster: Cluster) -> None:
+    """With snapshots alone, pushes acknowledged after the last snapshot are lost, and the check detects it."""
     job = tables("snapshot")
     job["server"]["snapshot_every_s"] = 3600.0
     control = start(cluster)

@@ -1,4 +1,4 @@
-"""Restarts, the user's methods and earlier jobs work alike on one server and on several."""
+"""Restarts, custom methods and earlier jobs work the same on one server and on several."""
 
 from __future__ import annotations
 
@@ -53,10 +53,10 @@ def test_a_killed_server_continues_with_a_custom_mode(cluster: Cluster, count: i
 def test_an_error_in_a_custom_mode_fails_the_job_and_names_its_line(cluster: Cluster, count: int) -> None:
     servers = start(cluster, count)
     servers.coordinator.submit(partitioned(slow_job(cluster, train__mode="methods.py:Faulty"), count))
-    last = servers.coordinator.finish_at_last()
+    last = servers.coordinator.finish_across_restarts()
     assert (last.state, last.failure) == ("failed", "model")
     assert last.reason == "methods.py:Faulty.may_start raised ZeroDivisionError: division by zero (line 8)"
-    # The server logs the user's traceback, which the fixture would take for a fault.
+    # The server logs the user's traceback, which the fixture would treat as a failure.
     for process in cluster.processes:
         process.kill()
         process.wait()

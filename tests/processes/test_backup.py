@@ -25,7 +25,7 @@ STEPS = 70
 def back_up(folder: Path, recipe: str, servers: Servers, target: Path) -> bool:
     """Run a recipe, and move its result to `target` as one `state-N` for each server. Return whether it succeeded."""
     pids = " ".join(str(control.process.pid) for control in servers.controls)
-    # A shorter pause makes room for more backups.
+    # A shorter pause allows more backups.
     script = recipe.replace("sleep 1", "sleep 0.02").replace("state/", "state-0/")
     done = subprocess.run(
         ["sh", "-c", script], cwd=folder, env=os.environ | {"PIDS": pids}, capture_output=True, check=False
@@ -90,7 +90,7 @@ def test_every_backup_taken_during_training_can_be_restored(
             shutil.copytree(backup / state.name, state)
         for partition in reversed(range(count)):
             servers.start(partition)
-        # The worker is still that of the lost servers, and the second backup repeats the lease terms of the first.
-        last = servers.coordinator.finish_at_last()
+        # The worker still dates from the lost servers, and the second backup repeats the lease terms of the first.
+        last = servers.coordinator.finish_across_restarts()
         assert (last.state, set(last.clock)) == ("done", {STEPS})
         assert expected is None or servers.coordinator.bits() == expected

@@ -1,4 +1,4 @@
-"""`paramserver train --server` as a process: its terminal closes, and its user comes back later."""
+"""`paramserver train --server` as a process whose terminal closes and whose user reconnects later."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from tests.interruptions import PACE
 from tests.processes import forked
-from tests.processes.cluster import DEADLINE_S, Cluster, elsewhere, until
+from tests.processes.cluster import DEADLINE_S, Cluster, subprocess_env, until
 
 STEPS = 400
 
@@ -43,7 +43,7 @@ def other_job() -> dict[str, Any]:
     return {"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear"}, "train": {"steps": 3}}
 
 
-def found(run: Path) -> dict[str, Any]:
+def read_result(run: Path) -> dict[str, Any]:
     result: dict[str, Any] = json.loads((run / "result.json").read_text())
     return result
 
@@ -52,7 +52,7 @@ def has_begun(run: Path) -> bool:
     return (run / "history.jsonl").exists() and (run / "history.jsonl").stat().st_size > 0
 
 
-def test_a_client_that_comes_back_after_other_jobs_gets_its_result_and_trains_nothing(cluster: Cluster) -> None:
+def test_a_client_that_reconnects_after_other_jobs_gets_its_result_without_training_again(cluster: Cluster) -> None:
     write_job(cluster)
     state = ("--state", str(cluster.folder / "state"))
     control = cluster.server("127.0.0.1:0", *state)
@@ -68,7 +68,7 @@ def test_a_client_that_comes_back_after_other_jobs_gets_its_result_and_trains_no
     client.send_signal(signal.SIGHUP)
     assert client.wait(DEADLINE_S) == 128 + signal.SIGHUP
     (cluster.folder / "slow").unlink()
-    assert found(run)["status"] == "interrupted"
+    assert read_result(run)["status"] == "interrupted"
     assert control.finish().state == "done"
     for _ in range(2):
         control.train(other_job())
@@ -79,22 +79,22 @@ def test_a_client_that_comes_back_after_other_jobs_gets_its_result_and_trains_no
 
     status, said = cluster.run("client.cli", *command, "--run", "run")
     assert status == 0, said
-    assert found(run)["theta_sha256"] == found(cluster.folder / "undisturbed")["theta_sha256"]
-    assert found(run)["steps"] == len((run / "history.jsonl").read_text().splitlines()) == STEPS
+    assert read_result(run)["theta_sha256"] == read_result(cluster.folder / "undisturbed")["theta_sha256"]
+    assert read_result(run)["steps"] == len((run / "history.jsonl").read_text().splitlines()) == STEPS
     assert control.status().job_id == before
 
-    # The files of an earlier server process serve as well.
+    # The files of an earlier server process work too.
     control.process.terminate()
     assert control.process.wait(DEADLINE_S) == 0
     (run / "result.json").unlink()
     (run / "theta.npz").unlink()
     control = cluster.server(control.address, *state)
     assert cluster.run("client.cli", *command, "--run", "run")[0] == 0
-    assert found(run)["theta_sha256"] == found(cluster.folder / "undisturbed")["theta_sha256"]
+    assert read_result(run)["theta_sha256"] == read_result(cluster.folder / "undisturbed")["theta_sha256"]
     assert control.status().job_id == before
 
 
-def test_a_job_of_which_nothing_is_left_starts_from_the_beginning_and_says_so(cluster: Cluster) -> None:
+def test_a_job_without_saved_state_starts_from_scratch_and_says_so(cluster: Cluster) -> None:
     write_job(cluster, durability="none")
     control = cluster.server()
     cluster.workers(control, "w")
@@ -111,20 +111,20 @@ def test_a_job_of_which_nothing_is_left_starts_from_the_beginning_and_says_so(cl
     status, said = cluster.run("client.cli", *command, "--run", "run")
     assert status == 0, said
     assert "does not have the job, and run has no snapshot, so the run starts from the beginning" in said
-    assert found(run)["steps"] == len((run / "history.jsonl").read_text().splitlines()) == STEPS
+    assert read_result(run)["steps"] == len((run / "history.jsonl").read_text().splitlines()) == STEPS
 
 
 @pytest.mark.parametrize("is_local", [False, True])
-def test_programs_that_were_started_to_outlive_their_terminal_do(cluster: Cluster, is_local: bool) -> None:
+def test_programs_started_with_nohup_survive_their_terminal(cluster: Cluster, is_local: bool) -> None:
     write_job(cluster)
     (cluster.folder / "slow").touch()
 
     def start(*command: str) -> subprocess.Popen[bytes]:
-        # As `nohup` does for SIGHUP, and a shell script for SIGINT of what runs in the background.
+        # Ignore SIGHUP as `nohup` does, and SIGINT as a shell script does for background jobs.
         ignoring = ["sh", "-c", "trap '' HUP INT; exec \"$@\"", "sh", sys.executable, "-m", "paramserver.client.cli"]
         with (cluster.folder / f"{len(cluster.processes)}-{command[0]}.log").open("wb") as log:
             process = subprocess.Popen(
-                [*ignoring, *command], cwd=cluster.folder, env=elsewhere(), stdout=log, stderr=log
+                [*ignoring, *command], cwd=cluster.folder, env=subprocess_env(), stdout=log, stderr=log
             )
         cluster.processes.append(process)
         return process
@@ -146,12 +146,12 @@ def test_programs_that_were_started_to_outlive_their_terminal_do(cluster: Cluste
             process.send_signal(number)
     (cluster.folder / "slow").unlink()
     assert client.wait(DEADLINE_S) == 0, cluster.logs()
-    assert found(cluster.folder / "run")["status"] == "done"
+    assert read_result(cluster.folder / "run")["status"] == "done"
     assert [process.poll() for process in stay] == [None] * len(stay)
 
 
 #: Sends itself SIGHUP at the moment when gRPC has begun a call, but not yet started the thread that serves it.
-UNLUCKY = """
+SIGNAL_INSIDE_GRPC = """
 import signal, sys
 from paramserver.client.cli.app import main
 
@@ -164,9 +164,19 @@ main()
 """
 
 
-def test_a_client_ends_though_the_signal_comes_inside_grpc(cluster: Cluster) -> None:
+def test_a_client_exits_even_if_the_signal_arrives_inside_grpc(cluster: Cluster) -> None:
     write_job(cluster)
-    command = [sys.executable, "-c", UNLUCKY, "train", "job.toml", "--server", cluster.server().address, "--run", "run"]
-    ended = forked.run(command, cwd=cluster.folder, env=elsewhere(), capture_output=True, timeout=DEADLINE_S)
+    command = [
+        sys.executable,
+        "-c",
+        SIGNAL_INSIDE_GRPC,
+        "train",
+        "job.toml",
+        "--server",
+        cluster.server().address,
+        "--run",
+        "run",
+    ]
+    ended = forked.run(command, cwd=cluster.folder, env=subprocess_env(), capture_output=True, timeout=DEADLINE_S)
     assert ended.returncode == 128 + signal.SIGHUP, ended.stderr
-    assert found(cluster.folder / "run")["status"] == "interrupted"
+    assert read_result(cluster.folder / "run")["status"] == "interrupted"

@@ -1,4 +1,4 @@
-"""`paramserver work --processes N` gives the bits of a single process, also if its processes are killed."""
+"""`paramserver work --processes N` matches a single process bit for bit, even if its processes are killed."""
 
 from __future__ import annotations
 
@@ -144,7 +144,9 @@ def assert_as_in_process(cluster: Cluster, control: Control, tables: dict[str, A
     ],
     ids=["odd shards", "codecs", "single gradients", "tables"],
 )
-def test_the_bits_are_those_of_one_process(cluster: Cluster, control: Control, changes: dict[str, Any]) -> None:
+def test_several_computing_processes_match_one_process_bit_for_bit(
+    cluster: Cluster, control: Control, changes: dict[str, Any]
+) -> None:
     assert_as_in_process(cluster, control, job(train__steps=12, optimizer__learning_rate=0.001, **changes))
 
 
@@ -187,7 +189,7 @@ def test_in_async_the_processes_share_a_pull(control: Control) -> None:
 )
 def test_a_faulty_model_fails_the_job_and_the_next_job_runs(control: Control, model: str, reason: str) -> None:
     control.submit(job(task__use=f"models.py:{model}"))
-    status = control.finish_at_last()
+    status = control.finish_across_restarts()
     assert status.state == "failed"
     assert reason in status.reason
     assert "secret" not in status.reason

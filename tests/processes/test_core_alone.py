@@ -1,4 +1,4 @@
-"""Server and worker train a model that reads its own examples, though they cannot import the packages above them."""
+"""Server and worker train a model that reads its own examples, even if only the core packages can be imported."""
 
 from __future__ import annotations
 

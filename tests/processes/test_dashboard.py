@@ -58,7 +58,7 @@ def test_an_overview_has_only_what_was_asked_for(cluster: Cluster) -> None:
     assert [each.step for each in timeline.validations] == [*range(4, 101, 4)]
 
 
-def test_the_poller_survives_a_server_that_comes_and_goes(cluster: Cluster) -> None:
+def test_the_poller_survives_server_restarts(cluster: Cluster) -> None:
     file = cluster.folder / "moving"
     poller = Poller(f"@{file}", timeout_s=1)
 

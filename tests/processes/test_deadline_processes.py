@@ -1,4 +1,4 @@
-"""How soon trouble with a real worker is noticed, what is said of it, and what it costs the server."""
+"""How soon a faulty worker is detected, how it is reported, and what it costs the server."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.processes.cluster import Cluster, Control, until
 from tests.processes.raw_worker import RawWorker
 from tests.processes.test_training_processes import data, job
 
-#: Steps of 25 ms, which run beside the event loop; a process for which there is a file computes for ever.
+#: Steps take 25 ms and run outside the event loop. A process computes forever if its marker file exists.
 STEADY = """
 import os, time
 from pathlib import Path
@@ -43,11 +43,11 @@ class Wide:
         return 1.0, {"a": np.ones(1_000_000, np.float32)}
 """
 
-#: How late a busy machine may be.
+#: Allowance for delays on a busy machine.
 SLACK_S = 1.0
 
 
-def steady(cluster: Cluster, **changes: Any) -> dict[str, Any]:
+def steady_job(cluster: Cluster, **changes: Any) -> dict[str, Any]:
     data(cluster.folder)
     (cluster.folder / "steady.py").write_text(STEADY, encoding="utf-8")
     return job(**{"task__use": "steady.py:Steady", "server__lease_s": 60.0, "train__steps": 10**6, **changes})
@@ -66,11 +66,11 @@ def seconds_until(control: Control, who: set[str]) -> float:
 def test_a_local_worker_that_is_killed_is_noticed_without_waiting_for_heartbeats(cluster: Cluster) -> None:
     control = cluster.server()
     victim, _ = cluster.workers(control, "w0", "w1")
-    control.submit(steady(cluster, server__balance="processes"))
+    control.submit(steady_job(cluster, server__balance="processes"))
     control.when(lambda status: status.version > 3 and holders(status) == {"w0", "w1"})
     victim.kill()
     victim.wait()
-    # A worker that is only silent would still be among the workers when its shards move.
+    # A worker that is merely silent would still be listed when its shards move.
     status = control.when(lambda status: holders(status) == {"w1"})
     (left,) = status.left
     assert (left.name, left.state) == ("w0", "died")
@@ -81,8 +81,8 @@ def test_a_frozen_worker_is_noticed_after_three_heartbeats_that_fit_its_steps(cl
     control = cluster.server()
     frozen, _ = cluster.workers(control, "w0", "w1")
     # Otherwise it may be overtaken as a slow worker before its heartbeats are missed.
-    control.submit(steady(cluster, server__balance="processes"))
-    # The pace is measured every second and told with the next work; a lease would last a minute.
+    control.submit(steady_job(cluster, server__balance="processes"))
+    # The pace is measured every second and sent with the next work. A lease would last a minute.
     control.when(lambda status: status.seconds > 2.5)
     os.kill(frozen.pid, signal.SIGSTOP)
     status = control.when(lambda status: any(w.then == "its lease ends if it stays silent" for w in status.waiting_for))
@@ -94,24 +94,24 @@ def test_a_frozen_worker_is_noticed_after_three_heartbeats_that_fit_its_steps(cl
     assert seconds_until(control, {"w1"}) < 1.5 + SLACK_S
     assert {w.name: w.state for w in control.status().workers} == {"w0": "silent", "w1": "ready"}
     os.kill(frozen.pid, signal.SIGCONT)
-    # Another worker had the shard, and may have been through with the step.
-    # A sum of which only a part was counted is refused as stale.
+    # Another worker took over the shard and may have finished the step. A sum that was partly counted is refused as
+    # stale.
     control.when(lambda status: any(status.rejected[code] for code in ("fenced", "duplicate", "stale")))
     # Shards move back one at a time, each under a new term, until both workers hold one subtree.
     began = time.monotonic()
     halves = ["w0", "w0", "w1", "w1"]
     control.when(lambda status: [shard.worker for shard in status.shards] in (halves, halves[::-1]))
     assert time.monotonic() - began < 10
-    # Honest workers in their ordinary course are never taken for silent.
+    # Healthy workers are never mistaken for silent ones.
     epochs = {s.term for s in control.status().shards}
     version = control.status().version
     control.when(lambda status: status.version > version + 40)
     assert {s.term for s in control.status().shards} == epochs
 
 
-def test_a_worker_that_computes_for_ever_is_replaced_and_the_bits_stay(cluster: Cluster) -> None:
+def test_a_stuck_worker_is_replaced_and_the_result_is_unchanged(cluster: Cluster) -> None:
     # Otherwise it may be overtaken as a slow worker before it counts as stuck.
-    tables = steady(cluster, server__stuck_s=0.5, server__balance="processes", train__steps=60)
+    tables = steady_job(cluster, server__stuck_s=0.5, server__balance="processes", train__steps=60)
     control = cluster.server()
     cluster.workers(control, "alone")
     control.train(tables | {"task": {"use": "linear_regression"}})
@@ -142,8 +142,8 @@ def rss_mb(pid: int) -> float:
     return int(fields[0]) / 1000
 
 
-def test_workers_that_read_nothing_cost_the_server_no_memory_and_hold_nobody_up(cluster: Cluster) -> None:
-    """One is stopped, one asks again and again and never reads; θ is 4 MB, over the stream."""
+def test_workers_that_never_read_cost_the_server_no_memory_and_block_no_other_worker(cluster: Cluster) -> None:
+    """One worker is stopped, and another keeps pulling but never reads. θ is 4 MB and is sent over the stream."""
     data(cluster.folder)
     (cluster.folder / "wide.py").write_text(WIDE, encoding="utf-8")
     control = cluster.server()
@@ -172,7 +172,7 @@ def test_workers_that_read_nothing_cost_the_server_no_memory_and_hold_nobody_up(
         control.when(lambda status, v=version + more: status.version > v)
         peak = max(peak, rss_mb(control.process.pid))
     assert "deaf" not in {w.name for w in control.status().workers}, "its stream was ended"
-    # The answers that may wait for it, one for the stopped worker, and what a round needs.
+    # The replies queued for the worker that never reads, one for the stopped worker, and the buffers of a round.
     assert peak - before < 8 * 4.0 + 10, f"{before:.0f} MB before, {peak:.0f} MB then"
     deaf.close()
     os.kill(workers[0].pid, signal.SIGCONT)
@@ -190,7 +190,7 @@ def other_descriptors(pid: int) -> int:
     return len(os.listdir(f"/proc/{pid}/fd")) - len(segments_of(pid))
 
 
-def test_workers_that_share_memory_and_are_killed_leave_nothing(cluster: Cluster) -> None:
+def test_killed_workers_leak_no_shared_memory(cluster: Cluster) -> None:
     """`make leaks` does the same with 200 kills."""
     data(cluster.folder)
     control = cluster.server()
@@ -204,7 +204,7 @@ def test_workers_that_share_memory_and_are_killed_leave_nothing(cluster: Cluster
         worker = cluster.worker(control, f"w{number}")
         pushed = {f"w{number}": True, "stays": True}
         control.when(lambda status, p=pushed: {w.name: w.pushes > 0 for w in status.workers} == p)
-        # Only a file with a name could outlive them. Other tests have such files too, so the folder tells nothing.
+        # Only a named file could outlive them. Other tests create such files too, so listing the folder proves nothing.
         for pid in (server, worker.pid):
             assert "/dev/shm" not in Path(f"/proc/{pid}/maps").read_text(encoding="utf-8")
         worker.kill()
@@ -212,15 +212,15 @@ def test_workers_that_share_memory_and_are_killed_leave_nothing(cluster: Cluster
         control.when(lambda status: holders(status) == {"stays"})
     version = control.status().version
     control.when(lambda status: status.version > version + 10)
-    # The one that stays has needed more slots, since it sent several sums in some rounds.
+    # The surviving worker needed more slots, since it sent several sums in some rounds.
     until(lambda: segments_of(server) <= segments | segments_of(stays.pid), "the server to unmap what the dead shared")
     until(lambda: other_descriptors(server) <= descriptors, "the server to close the descriptors of the dead")
 
 
-def test_a_second_worker_of_the_same_name_is_refused_and_the_first_works_on(cluster: Cluster) -> None:
+def test_a_second_worker_with_the_same_name_is_refused_and_the_first_continues(cluster: Cluster) -> None:
     control = cluster.server()
     (first,) = cluster.workers(control, "twin")
-    control.submit(steady(cluster))
+    control.submit(steady_job(cluster))
     control.when(lambda status: status.version > 3)
     epochs = {s.term for s in control.status().shards}
     status, said = cluster.run(
@@ -230,7 +230,7 @@ def test_a_second_worker_of_the_same_name_is_refused_and_the_first_works_on(clus
     assert f"worker name 'twin' is taken by process {first.pid}" in said
     assert "give every worker its own name" in said
     assert {s.term for s in control.status().shards} == epochs, "the first was not disturbed"
-    # When the first is dead its name is free at once, also for a process that has been waiting for it.
+    # Once the first worker is dead, its name is free, also for a process that has been waiting for it.
     second = cluster.worker(control, "twin")
     until(lambda: "is taken" in cluster.logs().rsplit("worker.log", 1)[1], "the second to be refused")
     first.kill()
@@ -238,8 +238,8 @@ def test_a_second_worker_of_the_same_name_is_refused_and_the_first_works_on(clus
     control.when(lambda status: {w.pid for w in status.workers} == {second.pid})
 
 
-def test_shards_of_every_size_and_more_workers_than_shards_end_with_the_same_bits(cluster: Cluster) -> None:
-    """13 rows in 5 shards of 3 or 2, batches of 2, one term and a half; from none to seven workers and back."""
+def test_uneven_shards_and_more_workers_than_shards_give_identical_parameters(cluster: Cluster) -> None:
+    """13 rows in 5 shards of 3 or 2 rows, in batches of 2. The number of workers goes from zero to seven and back."""
     rng = np.random.default_rng(3)
     np.savez(cluster.folder / "data.npz", x=rng.standard_normal((13, 2)), y=rng.standard_normal(13))
     (cluster.folder / "steady.py").write_text(STEADY, encoding="utf-8")

@@ -1,4 +1,4 @@
-"""What runs is what was submitted: workers train the present version of a file, or refuse it by name."""
+"""Workers train the submitted version of a file, or refuse the job and name the file."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ class Model:
 
 
 def write(path: Path, loss: float) -> None:
-    """Write a version of the file that only its content tells from another."""
+    """Write a version of the file that differs from the others only in its content."""
     path.parent.mkdir(exist_ok=True)
     path.write_text(MODEL.replace("LOSS", str(loss)))
     os.utime(path, (1, 1))
 
 
-def test_a_worker_that_stays_trains_the_edited_file(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_running_worker_trains_the_edited_file(cluster: Cluster, tmp_path: Path) -> None:
     control = cluster.server()
     cluster.workers(control, "w")
     for loss in (1.0, 2.0):
@@ -44,7 +44,7 @@ def test_a_worker_that_stays_trains_the_edited_file(cluster: Cluster, tmp_path: 
         )
 
 
-def test_a_worker_with_another_version_takes_no_part(
+def test_a_worker_with_another_file_version_does_not_take_part(
     cluster: Cluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     for name, loss in (("mine", 1.0), ("same", 1.0), ("other", 7.0)):
@@ -67,7 +67,9 @@ def test_a_worker_with_another_version_takes_no_part(
     assert "worker other takes no part in job" in cluster.logs()
 
 
-def test_workers_with_other_data_are_told_apart_though_the_client_has_none(cluster: Cluster, tmp_path: Path) -> None:
+def test_workers_with_different_data_are_detected_even_if_the_client_has_no_data(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     control = cluster.server()
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
@@ -128,7 +130,9 @@ def test_a_notebook_trains_the_edited_file(tmp_path: Path, workers: int) -> None
         assert result.loss == loss
 
 
-def test_worker_processes_train_the_class_that_the_program_has(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_processes_train_the_version_of_the_class_that_the_program_has_loaded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     write(tmp_path / "imported_by_program.py", 1.0)
     monkeypatch.syspath_prepend(tmp_path)
     from imported_by_program import Model  # type: ignore[import-not-found]

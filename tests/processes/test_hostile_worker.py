@@ -1,4 +1,4 @@
-"""A worker that lies, against a real server: refused before θ changes, and the honest ones get the right bits."""
+"""A real server refuses a hostile worker before θ changes, and honest workers still get the exact result."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def job(**train: Any) -> dict[str, Any]:
 
 
 @pytest.fixture(scope="module")
-def survivor(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Control]:
-    """The one server that all of this happens to."""
+def shared_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Control]:
+    """The server that all tests of this module share."""
     cluster = Cluster(tmp_path_factory.mktemp("hostile"))
     control = cluster.server()
     yield control
@@ -43,14 +43,14 @@ def survivor(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Control]:
 
 
 @pytest.fixture
-def control(survivor: Control) -> Iterator[Control]:
-    """The server between two tests: nobody joined, no job running."""
-    yield survivor
-    if survivor.running():
-        survivor.stub.Stop(pb.StopRequest(), timeout=10)
+def control(shared_server: Control) -> Iterator[Control]:
+    """The shared server, with no workers and no running job."""
+    yield shared_server
+    if shared_server.running():
+        shared_server.stub.Stop(pb.StopRequest(), timeout=10)
 
 
-def gone(control: Control) -> None:
+def wait_for_no_workers(control: Control) -> None:
     until(lambda: not control.status().workers, "the workers to be gone")
 
 
@@ -66,11 +66,11 @@ def join(control: Control) -> Iterator[Callable[[str], RawWorker]]:
     yield connect
     for worker in workers:
         worker.close()
-    gone(control)
+    wait_for_no_workers(control)
 
 
 def start(control: Control, join: Callable[[str], RawWorker], **train: Any) -> tuple[RawWorker, pb.Work]:
-    """Submit a job and bring it to its first round, by one worker that holds both shards."""
+    """Submit a job and advance it to its first round with one worker that holds both shards."""
     worker = join("raw")
     control.submit(job(**train))
     worker.expect("job")
@@ -84,8 +84,8 @@ def gradient(shard: int, step: int, size: int = SIZE) -> Array:
     return np.linspace(0.1, 1.7, size) * (shard + 1) / (step + 3)
 
 
-def honest(worker: RawWorker, control: Control, work: pb.Work, expect: Array) -> None:
-    """Finish the job from the first round on and compare θ with what the rounds must have made of it."""
+def finish_honestly(worker: RawWorker, control: Control, work: pb.Work, expect: Array) -> None:
+    """Finish the job from the first round with honest pushes, and compare θ with the expected value."""
     while True:
         for which, a in enumerate(work.assignments):
             worker.push(work, which, gradient(a.shard, a.step, expect.size), pull=which == len(work.assignments) - 1)
@@ -105,10 +105,10 @@ def flat(theta: dict[str, Array]) -> Array:
 
 def test_a_worker_written_from_the_proto_alone_trains(control: Control, join: Callable[[str], RawWorker]) -> None:
     worker, work = start(control, join)
-    honest(worker, control, work, flat(THETA))
+    finish_honestly(worker, control, work, flat(THETA))
 
 
-#: Under what a lie is counted, if not as malformed.
+#: The rejection code of each invalid push that does not count as malformed.
 COUNTED_AS = {
     "nan": "not_finite",
     "inf": "not_finite",
@@ -119,7 +119,7 @@ COUNTED_AS = {
     "shard that does not exist": "unknown_shard",
 }
 
-LIES: dict[str, tuple[dict[str, Any], Array, list[str]]] = {
+INVALID_PUSHES: dict[str, tuple[dict[str, Any], Array, list[str]]] = {
     "nan": ({}, np.array([1.0, 2.0, 3.0, math.nan]), ["tensor 'b' holds nan at element 0"]),
     "inf": ({}, np.array([1.0, -math.inf, 3.0, 4.0]), ["tensor 'w' holds -inf at element 1"]),
     "too short": ({}, np.ones(SIZE - 1), ["3 values", "4 values at offset 0 are expected"]),
@@ -137,11 +137,11 @@ LIES: dict[str, tuple[dict[str, Any], Array, list[str]]] = {
 }
 
 
-@pytest.mark.parametrize("lie", LIES)
-def test_a_lie_is_refused_by_name_and_leaves_no_trace(
+@pytest.mark.parametrize("lie", INVALID_PUSHES)
+def test_an_invalid_push_is_refused_with_a_reason_and_changes_nothing(
     control: Control, join: Callable[[str], RawWorker], lie: str
 ) -> None:
-    change, values, said = LIES[lie]
+    change, values, said = INVALID_PUSHES[lie]
     worker, work = start(control, join)
     before = control.bits()
     a = work.assignments[0]
@@ -160,10 +160,10 @@ def test_a_lie_is_refused_by_name_and_leaves_no_trace(
     assert (list(status.clock), status.rejected, status.workers[0].reasons) == ([0, 0], counted, counted)
     worker.pull(held=0)
     work, _ = worker.work()
-    honest(worker, control, work, flat(THETA))
+    finish_honestly(worker, control, work, flat(THETA))
 
 
-def test_gradients_beyond_the_norm_bound_are_refused_and_in_the_end_their_worker(
+def test_gradients_beyond_the_norm_bound_are_refused_and_eventually_so_is_their_worker(
     control: Control, join: Callable[[str], RawWorker]
 ) -> None:
     """The bound is on the mean over 10 examples: sums of norm 20 are within it, and of norm 20.1 are not."""
@@ -196,7 +196,7 @@ def test_gradients_beyond_the_norm_bound_are_refused_and_in_the_end_their_worker
     assert control.status().rejected == {"norm": 2}
 
 
-def test_gradients_in_one_message_count_one_by_one(control: Control, join: Callable[[str], RawWorker]) -> None:
+def test_gradients_in_one_message_are_counted_separately(control: Control, join: Callable[[str], RawWorker]) -> None:
     worker, work = start(control, join)
     worker.push_together(work, [gradient(0, 0), np.full(SIZE, math.nan)])
     refusal = worker.expect("refusal").refusal
@@ -236,7 +236,7 @@ def test_two_gradients_of_one_shard_in_one_message_end_the_stream(
     assert list(control.status().clock) == [0, 0]
 
 
-def test_a_push_for_a_step_twice_is_applied_once_and_answered_the_same(
+def test_a_duplicate_push_is_applied_once_and_gets_the_same_reply(
     control: Control, join: Callable[[str], RawWorker]
 ) -> None:
     worker, work = start(control, join)
@@ -272,7 +272,7 @@ def test_a_push_ahead_of_the_barrier_is_refused(control: Control, join: Callable
 
 def test_a_worker_whose_shard_was_taken_over_is_fenced(control: Control, join: Callable[[str], RawWorker]) -> None:
     zombie, old = start(control, join)
-    # The same name on a new stream: everything of the old stream is void, and the old stream ends.
+    # The same name joins on a new stream. The old stream ends, and everything sent on it is void.
     heir = join("raw")
     assert zombie.status_code()[0] is grpc.StatusCode.UNAVAILABLE
     heir.expect("job")
@@ -283,11 +283,11 @@ def test_a_worker_whose_shard_was_taken_over_is_fenced(control: Control, join: C
     refusal = heir.expect("refusal").refusal
     assert refusal.code == pb.Refusal.CODE_FENCED
     assert f"term {work.assignments[0].term} belongs to raw" in refusal.reason
-    honest(heir, control, work, flat(THETA))
+    finish_honestly(heir, control, work, flat(THETA))
 
 
-def test_half_a_push_of_a_worker_that_died_does_not_count(control: Control, join: Callable[[str], RawWorker]) -> None:
-    """θ of three chunks; in async mode nothing of a broken push may be left over."""
+def test_a_partial_push_of_a_dead_worker_does_not_count(control: Control, join: Callable[[str], RawWorker]) -> None:
+    """θ has three chunks. In async mode, no part of an interrupted push may be applied."""
     size = 600_000
     worker = join("raw")
     control.submit(job(mode="async", steps=1) | {"data": {"source": "nowhere", "shards": 1}})
@@ -298,7 +298,7 @@ def test_half_a_push_of_a_worker_that_died_does_not_count(control: Control, join
     worker.send(np.full(worker.chunk_bytes // 8, 9.0).tobytes(), push=push)
     until(lambda: control.status().bytes_received >= worker.chunk_bytes, "the first chunk to arrive")
     worker.close()
-    gone(control)
+    wait_for_no_workers(control)
     heir = join("heir")
     heir.expect("job")
     heir.pull()
@@ -310,7 +310,7 @@ def test_half_a_push_of_a_worker_that_died_does_not_count(control: Control, join
 
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("lie", ["nan in the last chunk", "last chunk too short", "offset skipped"])
-def test_chunks_before_a_lie_are_taken_back(
+def test_chunks_before_an_invalid_chunk_are_rolled_back(
     control: Control, join: Callable[[str], RawWorker], lie: str, mode: str
 ) -> None:
     size = 600_000
@@ -342,7 +342,7 @@ def test_chunks_before_a_lie_are_taken_back(
     assert control.bits() == expect.tobytes()
 
 
-def test_chunks_that_come_twice_count_once(control: Control, join: Callable[[str], RawWorker]) -> None:
+def test_duplicate_chunks_count_once(control: Control, join: Callable[[str], RawWorker]) -> None:
     size = 600_000
     worker = join("raw")
     control.submit(job(steps=2) | {"data": {"source": "nowhere", "shards": 1}})
@@ -365,7 +365,7 @@ def test_chunks_that_come_twice_count_once(control: Control, join: Callable[[str
     assert control.bits() == expect.tobytes()
 
 
-def test_the_numbers_of_a_push_are_those_of_its_first_chunk(control: Control, join: Callable[[str], RawWorker]) -> None:
+def test_the_metadata_of_a_push_comes_from_its_first_chunk(control: Control, join: Callable[[str], RawWorker]) -> None:
     size = 600_000
     worker = join("raw")
     control.submit(job(steps=1, reduce="mean") | {"data": {"source": "nowhere", "shards": 1}})
@@ -411,7 +411,9 @@ def test_a_wrong_first_message_ends_the_stream_with_the_reason(
 
 
 @pytest.mark.parametrize(("protocol", "older"), [(PROTOCOL - 1, "worker"), (PROTOCOL + 1, "server")])
-def test_a_worker_of_another_protocol_version_is_refused_by_name(cluster: Cluster, protocol: int, older: str) -> None:
+def test_a_worker_of_another_protocol_version_is_refused_with_a_reason(
+    cluster: Cluster, protocol: int, older: str
+) -> None:
     control = cluster.server()
     message = pb.TrainRequest(join=pb.Join(protocol=protocol, worker="lab-7")).SerializeToString()
     for _ in range(2):
@@ -429,7 +431,7 @@ def test_a_worker_of_another_protocol_version_is_refused_by_name(cluster: Cluste
 
 
 @pytest.mark.parametrize("data", [b"", b"\x0a\x02\x08\x01", b"\x7a\xff\xff\xff\xff\xff\x7f", b"\x13\x14\xff" * 9])
-def test_garbage_in_mid_job_ends_only_its_own_stream(
+def test_garbage_during_a_job_ends_only_the_stream_that_sent_it(
     control: Control, join: Callable[[str], RawWorker], data: bytes
 ) -> None:
     honest_worker, work = start(control, join)
@@ -438,12 +440,10 @@ def test_garbage_in_mid_job_ends_only_its_own_stream(
     liar.send_bytes(data)
     code, details = liar.status_code()
     assert code is grpc.StatusCode.FAILED_PRECONDITION, details
-    honest(honest_worker, control, work, flat(THETA))
+    finish_honestly(honest_worker, control, work, flat(THETA))
 
 
-def test_a_shard_stats_that_was_not_asked_for_changes_nothing(
-    control: Control, join: Callable[[str], RawWorker]
-) -> None:
+def test_unrequested_shard_statistics_change_nothing(control: Control, join: Callable[[str], RawWorker]) -> None:
     worker, liar = join("honest"), join("liar")
     control.submit(job())
     liar.expect("job")
@@ -451,7 +451,7 @@ def test_a_shard_stats_that_was_not_asked_for_changes_nothing(
     worker.pull()
     work, _ = worker.work()
     (a,) = work.assignments
-    # The liar says how the other's shard looks, and how one looks that does not exist.
+    # The hostile worker sends statistics for another worker's shard and for a shard that does not exist.
     for shard in (a.shard, 77):
         liar.send(shard_stats=pb.ShardStats(shard=shard, term=a.term, rows=7, features=1))
         assert liar.expect("refusal").refusal.shard == shard
@@ -467,7 +467,7 @@ def test_a_shard_stats_that_was_not_asked_for_changes_nothing(
     assert (stats.rows, stats.features, stats.classes) == (20, 3, 2)
 
 
-def test_shard_statss_that_add_up_to_more_than_a_number_holds_do_not_hang_the_job(
+def test_shard_statistics_whose_sum_overflows_do_not_hang_the_job(
     control: Control, join: Callable[[str], RawWorker]
 ) -> None:
     worker = join("raw")
@@ -483,7 +483,7 @@ def test_shard_statss_that_add_up_to_more_than_a_number_holds_do_not_hang_the_jo
     assert control.status().state == "statistics"
 
 
-LYING_LAYOUTS: dict[str, tuple[list[pb.Tensor], int, str]] = {
+INVALID_LAYOUTS: dict[str, tuple[list[pb.Tensor], int, str]] = {
     "no tensors": ([], 1, "no elements"),
     "twice": ([pb.Tensor(name="w", shape=[1])] * 2, 2, "'w' is declared twice"),
     "no name": ([pb.Tensor(shape=[1])], 1, "0 characters"),
@@ -499,11 +499,11 @@ LYING_LAYOUTS: dict[str, tuple[list[pb.Tensor], int, str]] = {
 }
 
 
-@pytest.mark.parametrize("lie", LYING_LAYOUTS)
-def test_initial_parameters_that_lie_fail_the_worker_with_the_reason(
+@pytest.mark.parametrize("lie", INVALID_LAYOUTS)
+def test_invalid_initial_parameters_fail_the_worker_with_a_reason(
     control: Control, join: Callable[[str], RawWorker], lie: str
 ) -> None:
-    tensors, count, said = LYING_LAYOUTS[lie]
+    tensors, count, said = INVALID_LAYOUTS[lie]
     worker = join("raw")
     control.submit(job())
     worker.expect("job")
@@ -516,41 +516,39 @@ def test_initial_parameters_that_lie_fail_the_worker_with_the_reason(
     assert ended.status == pb.JOB_STATE_FAILED
     assert "worker raw" in ended.reason
     assert said in ended.reason
-    # The server goes on.
+    # The server keeps running.
     control.submit(job())
     worker.expect("job")
     work, _ = worker.begin(2, THETA)
-    honest(worker, control, work, flat(THETA))
+    finish_honestly(worker, control, work, flat(THETA))
 
 
-def test_what_a_worker_still_sends_for_the_job_before_is_not_taken_for_the_next(
+def test_late_messages_for_the_previous_job_do_not_count_for_the_next(
     control: Control, join: Callable[[str], RawWorker]
 ) -> None:
     worker, old = start(control, join)
     control.stub.Stop(pb.StopRequest(), timeout=10)
     control.submit(job(seed=1))
-    # The worker was computing, and has not heard of any of this.
+    # The worker was computing and has not seen the change of job.
     worker.push(old, 0, gradient(0, 0))
     worker.push(old, 1, gradient(1, 0), pull=True)
-    # All of it is passed over, the pull too: nothing counts until a pull names the new job.
+    # The server ignores all of it, including the pull. Nothing counts until a pull names the new job.
     kinds = [worker.receive().WhichOneof("kind") for _ in range(2)]
     assert kinds == ["ended", "job"]
     worker.pull()
-    # One pull, one answer: a second would have everything computed twice from here on.
+    # One pull gets one reply. With a second reply, everything would be computed twice from here on.
     work = worker.shard_stats(2)
     assert [a.kind for a in work.assignments] == [pb.Assignment.KIND_INITIAL]
 
 
-def test_silence_is_noticed_again_after_everybody_was_silent(
-    control: Control, join: Callable[[str], RawWorker]
-) -> None:
-    """As when the server itself, or the whole machine, stood still for longer than a lease."""
+def test_leases_still_expire_after_all_workers_were_silent(control: Control, join: Callable[[str], RawWorker]) -> None:
+    """This happens when the server or the whole machine is paused for longer than a lease."""
     join("a")
     worker = join("b")
     control.submit(job() | {"server": {"lease_s": 0.2}})
 
     def woken() -> Status | None:
-        # The lease may end again before the next look, so b keeps sending.
+        # The lease may expire again before the next status, so b keeps sending.
         worker.send(heartbeat=pb.Heartbeat())
         status = control.status()
         return status if {w.state for w in status.workers} != {"silent"} else None
@@ -569,7 +567,7 @@ def rejected(control: Control, text: str) -> str:
     return str(caught.value.details())
 
 
-def test_a_wrong_job_is_refused_at_submission_and_nothing_is_started(control: Control) -> None:
+def test_an_invalid_job_is_refused_at_submission_and_nothing_is_started(control: Control) -> None:
     tables = job()
     assert "'float16'" in rejected(control, json.dumps(tables | {"train": {"dtype": "float16"}}))
     assert "did you mean 'shards'?" in rejected(control, json.dumps(tables | {"data": {"source": "a", "shard": 1}}))

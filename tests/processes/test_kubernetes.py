@@ -1,4 +1,4 @@
-"""The example for Kubernetes: the commands of its pods, as processes of this machine, train the job.
+"""The Kubernetes example trains its job when the commands of its pods run as local processes.
 
 `make kubernetes` tests the example on a cluster.
 """

@@ -1,4 +1,4 @@
-"""Processes of neighbouring versions train together, in whichever order they are upgraded."""
+"""Processes of adjacent versions train together, in whichever order they are upgraded."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ print(client.submit(ps.Job.from_dict(json.loads(sys.argv[2])), "j"))
 
 
 def next_version(folder: Path) -> list[str]:
-    """Make a copy of the package with one more key of the job and one more field of the messages."""
+    """Make a copy of the package with an extra job key and an extra message field."""
     shutil.copytree(ROOT / "src/paramserver", folder / "paramserver", ignore=shutil.ignore_patterns("__pycache__"))
     job = folder / "paramserver/wire/job/schema.py"
     text = job.read_text(encoding="utf-8")
@@ -71,7 +71,7 @@ def test_nothing_is_lost_whichever_process_is_upgraded_first(cluster: Cluster, t
     with ps.Client(control.address) as client:
         assert ps.Job.from_json(client.status().job_json).server.durability == "log"
         assert next(iter(client.watch())).total_steps == STEPS
-    # The upgrade is taken back.
+    # The upgrade is rolled back.
     control.when(lambda s: s.version > 120)
     kill(control.process)
     control = start(cluster, control.address)

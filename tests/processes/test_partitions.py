@@ -1,4 +1,4 @@
-"""θ cut over several servers: the bits of a single one, whoever is killed when."""
+"""θ partitioned over several servers matches a single server bit for bit, whichever process is killed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.processes.test_training_processes import data, job
 
 
 class Servers:
-    """K servers that share θ; every one can be killed and started again where it was."""
+    """K servers that share θ. Each can be killed and restarted at the same address."""
 
     def __init__(self, cluster: Cluster, count: int, keep: bool = False, arguments: Sequence[str] = ()) -> None:
         self.cluster = cluster
@@ -90,7 +90,7 @@ def slow_job(cluster: Cluster, **changes: Any) -> dict[str, Any]:
 
 
 def undisturbed(cluster: Cluster, tables: dict[str, Any]) -> bytes:
-    """Return the bits of one server and one worker to which nothing happens."""
+    """Return the parameter bytes of a fault-free run with one server and one worker."""
     control = cluster.server()
     (worker,) = cluster.workers(control, "alone")
     control.train(tables)
@@ -102,7 +102,7 @@ def undisturbed(cluster: Cluster, tables: dict[str, Any]) -> bytes:
 
 
 def has_snapshot(coordinator: Control) -> bool:
-    """Take a snapshot on all servers, if all are there."""
+    """Take a snapshot on all servers, if all are connected."""
     try:
         with Client(coordinator.address) as client:
             return client.checkpoint().version > 0
@@ -110,7 +110,7 @@ def has_snapshot(coordinator: Control) -> bool:
         return False
 
 
-def test_servers_and_workers_that_are_killed_end_with_the_same_bits(cluster: Cluster) -> None:
+def test_killing_servers_and_workers_does_not_change_the_result(cluster: Cluster) -> None:
     tables = slow_job(cluster)
     expected = undisturbed(cluster, tables)
     servers = Servers(cluster, 3, keep=True)
@@ -129,7 +129,7 @@ def test_servers_and_workers_that_are_killed_end_with_the_same_bits(cluster: Clu
             workers[victim].wait()
             workers[victim] = servers.worker(victim)
     cluster.gate.open()
-    last = servers.coordinator.finish_at_last()
+    last = servers.coordinator.finish_across_restarts()
     assert (last.state, last.version) == ("done", STEPS), last.reason
     with Client(servers.coordinator.address) as client:
         theta, _ = client.pull()
@@ -159,22 +159,22 @@ def test_a_backup_worker_a_switched_policy_and_a_stop_reach_all_servers(cluster:
         after, version = client.pull()
         assert version == stopped
         until(lambda: [p.version for p in client.status().partitions] == [stopped, stopped], "the second server")
-        # What was said to be saved is there after both have been killed.
+        # The state that was reported as saved survives the kill of both servers.
         servers.kill(0)
         servers.kill(1)
-        again, version = until(lambda: quietly(client.pull), "θ after the restart")
+        again, version = until(lambda: try_pull(client.pull), "θ after the restart")
     assert version == stopped
     assert all(np.array_equal(after[name], again[name]) for name in after)
 
 
-def quietly(pull: Any) -> Any:
+def try_pull(pull: Any) -> Any:
     try:
         return pull()
     except ParamserverError:
         return None
 
 
-def test_messages_between_servers_and_to_workers_go_beside_grpc(cluster: Cluster) -> None:
+def test_messages_between_servers_and_to_workers_use_data_channels(cluster: Cluster) -> None:
     servers = Servers(cluster, 2)
     servers.workers("streaming", transport="stream")
     servers.workers("old", transport="grpc")
@@ -186,14 +186,14 @@ def test_messages_between_servers_and_to_workers_go_beside_grpc(cluster: Cluster
         assert said.count(f"messages for {control.address} use port") == 1
 
 
-def test_a_job_of_which_nothing_is_kept_fails_with_a_server(cluster: Cluster) -> None:
+def test_a_job_without_snapshots_fails_when_a_server_dies(cluster: Cluster) -> None:
     tables = slow_job(cluster, train__steps=10**6)
     servers = Servers(cluster, 2)
     servers.workers("a")
     servers.coordinator.submit(partitioned(tables, 2))
     servers.coordinator.when(lambda s: s.version >= 10)
     servers.kill(1)
-    last = servers.coordinator.finish_at_last()
+    last = servers.coordinator.finish_across_restarts()
     assert last.state == "failed"
     assert f"no server answers at {servers.controls[1].address}" in last.reason
     assert "nothing of the job is kept" in last.reason
@@ -201,7 +201,7 @@ def test_a_job_of_which_nothing_is_kept_fails_with_a_server(cluster: Cluster) ->
     assert servers.coordinator.train(partitioned({**tables, "train": {"steps": 3}}, 2)).version == 3
 
 
-def test_whoever_takes_a_server_for_another_is_told(cluster: Cluster) -> None:
+def test_a_worker_that_expects_another_partition_is_refused(cluster: Cluster) -> None:
     data(cluster.folder)
     servers = Servers(cluster, 2)
     first, second = servers.controls
@@ -232,23 +232,23 @@ def test_whoever_takes_a_server_for_another_is_told(cluster: Cluster) -> None:
     assert (status, "--peers: 0 addresses" in said) == (2, True)
 
 
-def begun_by_hand(cluster: Cluster, name: str) -> tuple[Servers, ByHand, pb.Work]:
-    """Return two servers, a worker that has brought both the first θ, (1, 2, 3, 4), and its first gradient's work."""
+def start_with_manual_worker(cluster: Cluster, name: str) -> tuple[Servers, ManualWorker, pb.Work]:
+    """Return two servers, a worker that has sent both the initial θ, (1, 2, 3, 4), and its first work."""
     servers = Servers(cluster, 2)
     tables = partitioned(job(data__shards=1, data__batch_size=0, train__steps=2, train__dtype="float64"), 2)
-    worker = ByHand(servers, name)
+    worker = ManualWorker(servers, name)
     servers.coordinator.submit(tables)
     return servers, worker, worker.begin(np.array([1.0, 2.0, 3.0, 4.0]))
 
 
 def test_a_worker_that_died_between_two_pushes_has_not_contributed(cluster: Cluster) -> None:
-    """By hand: one server has a gradient and the other has not, then another worker brings it to both."""
-    servers, dying, work = begun_by_hand(cluster, "dying")
+    """One server has received a gradient and the other has not. Then another worker pushes it to both."""
+    servers, dying, work = start_with_manual_worker(cluster, "dying")
     dying.push(1, work, np.array([30.0, 40.0]))
     servers.coordinator.when(lambda s: s.partitions[1].bytes_received > 0)
     dying.close()
     servers.coordinator.when(lambda s: not s.workers)
-    heir = ByHand(servers, "heir")
+    heir = ManualWorker(servers, "heir")
     heir.main.pull()
     work, values = heir.main.work()
     assert np.frombuffer(values).tolist() == [1.0, 2.0]
@@ -265,8 +265,8 @@ def test_a_worker_that_died_between_two_pushes_has_not_contributed(cluster: Clus
     heir.close()
 
 
-def test_a_push_may_ask_for_the_next_version_and_nothing_else_happens_if_there_is_none(cluster: Cluster) -> None:
-    _, worker, work = begun_by_hand(cluster, "w")
+def test_a_push_may_request_the_next_version_and_has_no_other_effect_if_there_is_none(cluster: Cluster) -> None:
+    _, worker, work = start_with_manual_worker(cluster, "w")
     assert work.in_step
     assert worker.fetch(work, number=1).tolist() == [3.0, 4.0]
     (a,) = work.assignments
@@ -286,7 +286,7 @@ def test_a_push_may_ask_for_the_next_version_and_nothing_else_happens_if_there_i
     worker.close()
 
 
-class ByHand:
+class ManualWorker:
     """A worker of two servers, driven message by message."""
 
     def __init__(self, servers: Servers, name: str) -> None:

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.skipif(
 WARNING = "workers compute differently"
 
 
-def test_two_kernels_in_one_job_give_one_warning_and_a_note_in_the_result(
+def test_two_different_kernels_in_one_job_give_one_warning_and_a_note_in_the_result(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     data(cluster.folder)
@@ -43,7 +43,7 @@ def test_two_kernels_in_one_job_give_one_warning_and_a_note_in_the_result(
 
     with caplog.at_level(logging.WARNING):
         result = train("sync", "sync")
-        # Its bits depend on timing anyway.
+        # The result of this job depends on timing anyway.
         unpromised = train("async", "async")
     assert (result.status, len(result.platforms)) == ("done", 2)
     assert all(word in result.unrepeatable for word in (WARNING, "old has", "new has", "Nehalem"))

@@ -1,4 +1,4 @@
-"""Every policy and way of going together by real processes, over both transports."""
+"""Every consistency policy with real processes, over both transports."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ def assert_solved(theta: dict[str, Array], atol: float = 1e-3) -> None:
 
 
 def start_workers(cluster: Cluster, control: Control, count: int) -> list[Any]:
-    """Start workers of which every second shares memory with the server."""
+    """Start workers. Every second one shares memory with the server."""
     transports = ("auto", "stream")
     processes = [cluster.worker(control, f"w{n}", "--transport", transports[n % 2]) for n in range(count)]
     control.joined(*(f"w{number}" for number in range(count)))
     return processes
 
 
-def test_a_backup_worker_goes_on_without_a_frozen_worker_and_the_late_one_finds_its_way_back(cluster: Cluster) -> None:
+def test_a_backup_worker_replaces_a_frozen_worker_which_rejoins_later(cluster: Cluster) -> None:
     control = cluster.server()
     workers = start_workers(cluster, control, SHARDS)
     cluster.gate.hold(100)
@@ -68,7 +68,7 @@ def test_a_backup_worker_goes_on_without_a_frozen_worker_and_the_late_one_finds_
     assert_solved(control.theta())
 
 
-def test_what_bounds_and_softens_delays_reaches_the_solution(cluster: Cluster) -> None:
+def test_ssp_with_max_delay_and_staleness_scaling_reaches_the_solution(cluster: Cluster) -> None:
     train = {"mode": "ssp", "staleness": 2, "max_delay": 5, "staleness_scaling": True}
     control = cluster.server()
     start_workers(cluster, control, 2)

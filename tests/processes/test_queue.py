@@ -1,4 +1,4 @@
-"""Several people share a server: their jobs run in order, also over a crash, and each gets their own model."""
+"""Several users share a server. Their jobs run in order, even across a crash, and each user gets their own model."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.processes.test_training_processes import FEATURES, data
 
 STEPS = 30
 
-#: After ten gradients, it waits while the file `hold` exists.
+#: After ten gradients, the model waits while the file `hold` exists.
 MODEL = """
 import pathlib, time
 import numpy as np
@@ -109,7 +109,7 @@ def is_held(client: ps.Client) -> bool:
     return client.status().version == 5
 
 
-def test_jobs_submitted_at_once_end_in_order_over_a_crash_and_each_owner_gets_their_model(team: Team) -> None:
+def test_simultaneous_jobs_finish_in_order_across_a_crash_and_each_owner_gets_their_model(team: Team) -> None:
     server, rates = team.serve(), {"alice": 0.01, "bob": 0.02, "carol": 0.03}
     team.cluster.workers(server, "w")
     keys, submitting = {name: add(server, name, "member") for name in rates}, []
@@ -227,7 +227,7 @@ def test_a_colleagues_job_is_stopped_only_by_name_and_continues_after_the_waitin
     assert re.search(r"job first \(\w+\) has started at version 5\n", team.cluster.logs())
 
 
-def test_ctrl_c_takes_a_waiting_job_out_of_the_queue_and_the_same_command_submits_it_again(team: Team) -> None:
+def test_ctrl_c_removes_a_waiting_job_from_the_queue_and_the_same_command_submits_it_again(team: Team) -> None:
     team.cluster.workers(team.serve(), "w")
     command = ["train", str(team.job_file(0.02)), "--run", "run", "--name", "mine"]
     with ps.Client(team.address, DEADLINE_S) as client:

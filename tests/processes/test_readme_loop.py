@@ -26,5 +26,5 @@ def test_the_loop_ends_with_its_job(cluster: Cluster) -> None:
     assert last.loss == pytest.approx(0.01, rel=0.3)
     assert loop.wait(DEADLINE_S) == 0
     assert last.reason in cluster.logs()
-    # What the page says.
+    # The values that the page states.
     assert f"prints `{last.reason}`" in text

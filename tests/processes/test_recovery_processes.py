@@ -1,4 +1,4 @@
-"""A server that is killed and started again with its state directory: the same bits, and nobody has to help."""
+"""A killed server that restarts with its state directory recovers by itself and gives identical parameters."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def saved_version(status: Status) -> int:
 
 
 def undisturbed(cluster: Cluster, tables: dict[str, Any]) -> bytes:
-    """Return the bits of the run in which nothing happens, by one worker, from a server that keeps nothing."""
+    """Return the parameter bytes of a fault-free run with one worker and a server without a state directory."""
     control = cluster.server()
     (worker,) = cluster.workers(control, "alone")
     control.train(tables)
@@ -61,7 +61,7 @@ def undisturbed(cluster: Cluster, tables: dict[str, Any]) -> bytes:
     return bits
 
 
-def test_a_server_that_is_killed_again_and_again_ends_with_the_same_bits(cluster: Cluster) -> None:
+def test_a_server_that_is_killed_repeatedly_ends_with_identical_parameters(cluster: Cluster) -> None:
     tables = slow_job(cluster)
     expected = undisturbed(cluster, tables)
     control = start(cluster)
@@ -74,14 +74,14 @@ def test_a_server_that_is_killed_again_and_again_ends_with_the_same_bits(cluster
             control.when(lambda s: saved_version(s) > 40)
         kill(control.process)
         control = start(cluster, control.address)
-    # It went on, not began anew: what was saved is still there.
+    # The job resumed instead of starting over, so the saved state is still there.
     assert control.status().version > 40
     cluster.gate.open()
     assert control.finish().state == "done"
     assert control.bits() == expected
 
 
-def test_servers_and_workers_that_are_killed_at_random_end_with_the_same_bits(cluster: Cluster) -> None:
+def test_random_kills_of_servers_and_workers_do_not_change_the_result(cluster: Cluster) -> None:
     tables = slow_job(cluster, server__lease_s=1.0)
     expected = undisturbed(cluster, tables)
     chance = random.Random(5)
@@ -103,7 +103,7 @@ def test_servers_and_workers_that_are_killed_at_random_end_with_the_same_bits(cl
     assert control.bits() == expected
 
 
-def test_async_goes_on_and_counts_every_step_once(cluster: Cluster) -> None:
+def test_async_resumes_after_a_restart_and_counts_every_step_once(cluster: Cluster) -> None:
     tables = slow_job(cluster, train__mode="async")
     control = start(cluster)
     cluster.workers(control, "w0", "w1")
@@ -119,7 +119,7 @@ def test_async_goes_on_and_counts_every_step_once(cluster: Cluster) -> None:
     assert sum(last.staleness.values()) == 4 * STEPS
 
 
-def test_a_switched_policy_outlives_the_server_and_the_job_is_still_the_one_submitted(cluster: Cluster) -> None:
+def test_a_switched_policy_survives_a_restart_and_the_job_still_matches_its_submission(cluster: Cluster) -> None:
     tables = slow_job(cluster, server__snapshot_every_s=3600.0)
     control = start(cluster)
     cluster.workers(control, "w0")
@@ -138,7 +138,7 @@ def test_a_switched_policy_outlives_the_server_and_the_job_is_still_the_one_subm
     assert control.finish().state == "done"
 
 
-def test_lease_epochs_only_rise_over_restarts(cluster: Cluster) -> None:
+def test_lease_epochs_only_increase_across_restarts(cluster: Cluster) -> None:
     tables = slow_job(cluster, train__steps=100_000)
     control = start(cluster)
     cluster.workers(control, "w0")
@@ -165,12 +165,12 @@ def test_a_finished_job_is_still_there_after_a_restart(cluster: Cluster) -> None
     assert (status.loss, status.samples, list(status.clock)) == (last.loss, last.samples, list(last.clock))
     assert status.seconds == pytest.approx(last.seconds, abs=0.05)
     assert control.bits() == theta
-    # And the next job begins from nothing.
+    # The next job starts from scratch.
     control.train(job(train__steps=3))
     assert control.status().version == 3
 
 
-def test_a_watcher_sees_every_point_once_and_the_true_end(cluster: Cluster) -> None:
+def test_a_watcher_sees_every_point_once_and_the_final_state(cluster: Cluster) -> None:
     tables = slow_job(cluster)
     control = start(cluster)
     cluster.workers(control, "w0", "w1")
@@ -200,7 +200,7 @@ def newest(cluster: Cluster) -> Path:
     return max((cluster.folder / "state").glob("*.safetensors"))
 
 
-def test_a_checkpoint_is_on_the_disk_when_the_client_is_told(cluster: Cluster) -> None:
+def test_a_checkpoint_is_on_disk_before_it_is_acknowledged(cluster: Cluster) -> None:
     tables = slow_job(cluster, train__steps=10**6, server__snapshot_every_s=3600.0)
     control = start(cluster)
     cluster.workers(control, "w0")
@@ -217,7 +217,7 @@ def test_a_checkpoint_is_on_the_disk_when_the_client_is_told(cluster: Cluster) -
     assert control.status().version >= found.version > 20
 
 
-def test_a_server_that_is_told_to_stop_loses_nothing(cluster: Cluster) -> None:
+def test_a_graceful_shutdown_loses_nothing(cluster: Cluster) -> None:
     tables = slow_job(cluster, train__mode="async", server__snapshot_every_s=3600.0)
     control = start(cluster)
     cluster.workers(control, "w0")
@@ -228,7 +228,7 @@ def test_a_server_that_is_told_to_stop_loses_nothing(cluster: Cluster) -> None:
     assert start(cluster, control.address).status().version >= version
 
 
-def test_without_a_state_directory_the_server_says_that_nothing_is_kept(cluster: Cluster) -> None:
+def test_without_a_state_directory_the_server_says_that_nothing_is_saved(cluster: Cluster) -> None:
     control = cluster.server()
     control.submit(slow_job(cluster))
     assert "--state" in control.status().durability
@@ -237,7 +237,7 @@ def test_without_a_state_directory_the_server_says_that_nothing_is_kept(cluster:
         client.checkpoint()
 
 
-def test_a_job_of_durability_none_is_not_kept_and_says_so(cluster: Cluster) -> None:
+def test_a_job_with_durability_none_is_not_saved_and_says_so(cluster: Cluster) -> None:
     control = start(cluster)
     control.submit(slow_job(cluster, server__durability="none"))
     assert "as the job asks" in control.status().durability
@@ -252,14 +252,14 @@ def test_a_second_server_on_the_same_directory_is_refused(cluster: Cluster) -> N
     assert "another server uses it" in said
 
 
-def test_a_full_disk_does_not_end_training_and_is_told(cluster: Cluster) -> None:
+def test_a_full_disk_is_reported_and_does_not_end_training(cluster: Cluster) -> None:
     tables = slow_job(cluster)
     control = start(cluster)
     cluster.workers(control, "w0")
     cluster.gate.hold(40)
     control.submit(tables, "j")
     control.when(lambda s: s.version > 10)
-    # No file of the server may grow any more: what a full disk looks like, without filling one.
+    # Simulate a full disk: no file of the server may grow any more.
     resource_limit(control.process.pid, 100)
     cluster.gate.hold(STEPS - 1)
     status = control.when(lambda s: "failed" in s.durability)

@@ -1,4 +1,4 @@
-"""A run continues on another number of servers, with real processes that are killed."""
+"""A run resumes on a different number of servers after its processes were killed."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ import paramserver as ps
 from paramserver.server.storage.run_state import newest_snapshots, stored_partitions
 from paramserver.wire.errors import JobError, StateError
 from tests.processes import forked
-from tests.processes.cluster import DEADLINE_S, Cluster, elsewhere, until
+from tests.processes.cluster import DEADLINE_S, Cluster, subprocess_env, until
 from tests.processes.test_partitions import Servers
 
 STEPS = 300
 
-#: It is slow while the file `slow` exists, and fails at a step before the one in the file `first`.
+#: The model is slow while the file `slow` exists, and fails at any step before the one in the file `first`.
 MODEL = """
 import pathlib, time
 import numpy as np
@@ -50,7 +50,7 @@ class Model:
         return float(np.mean(error**2)), {"w": 2 * error @ batch.x / batch.n, "bias": 2 * error[:, None] / batch.n}
 """
 
-#: The write-ahead log takes no embedding tables.
+#: The write-ahead log does not support embedding tables.
 DENSE = """
 class Dense(Model):
     def tables(self):
@@ -118,11 +118,11 @@ def kill_with_children(program: subprocess.Popen[bytes]) -> None:
 
 
 def train_and_kill(folder: Path, servers: int, is_logged: bool) -> None:
-    """Train some more steps on this many servers, and note in the file `first` which ones must not be lost."""
+    """Train more steps on this many servers, and record in the file `first` which steps must not be lost."""
     before = reported_steps(folder)
     command = [sys.executable, "-m", "paramserver.client.cli", *TRAIN, "--workers", "1", "--servers", str(servers)]
     with (folder / "said.txt").open("wb") as said:
-        program = forked.Forked(command, cwd=folder, env=elsewhere(), stdout=said, stderr=said)
+        program = forked.Forked(command, cwd=folder, env=subprocess_env(), stdout=said, stderr=said)
 
     def has_trained() -> bool:
         assert program.poll() is None, (folder / "said.txt").read_text()
@@ -139,7 +139,9 @@ def train_and_kill(folder: Path, servers: int, is_logged: bool) -> None:
 
 
 @pytest.mark.parametrize("text", [SYNC, pytest.param(LOGGED, marks=pytest.mark.long)], ids=["sync", "log"])
-def test_a_killed_run_continues_on_other_numbers_of_servers_with_the_same_bits(tmp_path: Path, text: str) -> None:
+def test_a_killed_run_resumes_on_a_different_number_of_servers_with_identical_parameters(
+    tmp_path: Path, text: str
+) -> None:
     job = write_project(tmp_path, text)
     undisturbed = ps.train(job, workers=0)
     (tmp_path / "slow").touch()
@@ -154,7 +156,7 @@ def test_a_killed_run_continues_on_other_numbers_of_servers_with_the_same_bits(t
     assert not [*(tmp_path / "run").glob(".state*"), *(tmp_path / "run/state").glob("server-*")]
 
 
-def test_running_servers_of_another_number_get_the_copy_of_the_client(cluster: Cluster) -> None:
+def test_a_different_number_of_running_servers_resumes_from_the_clients_snapshot_copy(cluster: Cluster) -> None:
     folder = cluster.folder
     undisturbed = ps.train(write_project(folder, SYNC), workers=0)
     (folder / "slow").touch()
@@ -178,7 +180,7 @@ def files_in(folder: Path) -> dict[Path, bytes]:
     return {file: file.read_bytes() for file in folder.rglob("*.safetensors")}
 
 
-def test_a_part_of_the_state_is_refused_and_nothing_is_deleted(cluster: Cluster) -> None:
+def test_incomplete_state_is_refused_and_nothing_is_deleted(cluster: Cluster) -> None:
     folder, state = cluster.folder, cluster.folder / "run/state"
     job = write_project(folder, SYNC)
     settings = {"steps": 5, "workers": 1, "run": folder / "run"}
@@ -196,7 +198,7 @@ def test_a_part_of_the_state_is_refused_and_nothing_is_deleted(cluster: Cluster)
 
 
 @pytest.mark.parametrize("optimizer", [pytest.param("lbfgs", marks=pytest.mark.long), "adam"])
-def test_a_finished_run_becomes_longer_on_another_number_of_servers(tmp_path: Path, optimizer: str) -> None:
+def test_a_finished_run_is_extended_on_a_different_number_of_servers(tmp_path: Path, optimizer: str) -> None:
     """Its last validation was an extra one, which the longer job must undo on every server."""
     x = np.random.default_rng(0).normal(size=(100, 5)) * [1, 2, 4, 8, 16]
     data = x, np.sin(x).sum(axis=1)

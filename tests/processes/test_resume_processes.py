@@ -82,7 +82,7 @@ def pushes(client: Client) -> int:
 
 
 @pytest.mark.parametrize(("count", "lost"), [(1, [0]), (2, [0]), (2, [1]), (2, [0, 1])])
-def test_a_job_ends_with_the_same_bits_after_servers_are_lost_with_their_disks(
+def test_the_result_is_identical_after_servers_are_lost_with_their_disks(
     cluster: Cluster, count: int, lost: list[int]
 ) -> None:
     folder, state, servers = cluster.folder, cluster.folder / "copy", Servers(cluster, count, keep=True)
@@ -110,7 +110,7 @@ def test_a_job_ends_with_the_same_bits_after_servers_are_lost_with_their_disks(
 
 
 @pytest.mark.parametrize(("count", "keep"), [(1, False), (1, True), (2, False), (2, True)])
-def test_a_job_continues_after_a_stop_and_whenever_it_is_made_longer(cluster: Cluster, count: int, keep: bool) -> None:
+def test_a_job_resumes_after_a_stop_and_after_every_extension(cluster: Cluster, count: int, keep: bool) -> None:
     folder, servers = cluster.folder, Servers(cluster, count, keep)
     servers.workers("a", "b")
     job, longer, longest = (job_of(folder, steps, count) for steps in (100, 110, 120))
@@ -180,7 +180,7 @@ def test_an_earlier_job_continues_when_the_server_is_free(cluster: Cluster) -> N
 
 @pytest.mark.parametrize("count", [1, 2])
 @pytest.mark.parametrize("optimizer", ["adam", "lbfgs"])
-def test_servers_start_from_the_last_copy(cluster: Cluster, count: int, optimizer: str) -> None:
+def test_servers_start_from_the_last_snapshot_copy(cluster: Cluster, count: int, optimizer: str) -> None:
     folder, state, servers = cluster.folder, cluster.folder / "copy", Servers(cluster, count)
     servers.workers("a")
     job = job_of(folder, 2, count, optimizer={"name": optimizer}, data={"batch_size": 0})
@@ -196,7 +196,7 @@ def test_servers_start_from_the_last_copy(cluster: Cluster, count: int, optimize
         assert finish(client) == expected
 
 
-def test_the_snapshot_of_a_private_job_is_not_given_out_but_can_be_uploaded(
+def test_the_snapshot_of_a_private_job_cannot_be_downloaded_but_can_be_uploaded(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     folder, servers = cluster.folder, Servers(cluster, 1, keep=True)
@@ -228,7 +228,7 @@ def test_a_private_run_that_moved_to_a_server_does_not_continue_from_its_outdate
         ps.train("linear_regression", "builtin:linear", steps=7, workers=0, **given)
 
 
-def test_a_copy_that_cannot_be_written_warns_once(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_snapshot_copy_that_cannot_be_written_warns_once(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     folder, servers = cluster.folder, Servers(cluster, 1)
     servers.workers("a")
     job = job_of(folder, 8)

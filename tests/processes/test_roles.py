@@ -30,7 +30,7 @@ from paramserver.wire.security.named_keys import ROLES, new_named_key, read_name
 from paramserver.wire.tensors.layout import Layout
 from paramserver.wire.transport.grpc_channels import open_channel
 from tests.processes.cluster import DEADLINE_S, Cluster, Control, until
-from tests.processes.test_strangers import MARKED
+from tests.processes.test_authentication import MARKED
 from tests.processes.test_training_processes import data, job
 
 METHODS = [
@@ -151,7 +151,7 @@ def test_an_rpc_that_is_missing_from_the_table_is_refused_even_to_the_servers_ke
 
 
 @pytest.mark.parametrize(("transport", "count"), [("auto", 1), ("grpc", 1), ("stream", 2)])
-def test_a_revoked_worker_is_disconnected_and_the_job_ends_with_the_same_bits(
+def test_a_revoked_worker_is_disconnected_and_the_result_is_unchanged(
     cluster: Cluster, transport: str, count: int
 ) -> None:
     data(cluster.folder)
@@ -200,9 +200,9 @@ def test_revoking_ends_the_open_streams_of_that_key_and_of_no_other(cluster: Clu
         assert list(streams[1])[-1].status.state == pb.JOB_STATE_STOPPED
 
 
-def test_a_revoked_key_gets_no_more_of_a_pull_that_it_has_begun(cluster: Cluster) -> None:
+def test_revoking_a_key_aborts_its_running_pull(cluster: Cluster) -> None:
     data(cluster.folder)
-    # Much more than gRPC and TCP buffer.
+    # Much more than gRPC and TCP can buffer.
     (cluster.folder / "wide.py").write_text(MARKED.replace("50_000", "12_000_000"), encoding="utf-8")
     (control,) = start_servers(cluster, 1)
     cluster.workers(control, "w")
@@ -261,7 +261,7 @@ def test_a_wrong_role_is_not_retried_and_is_logged_once(cluster: Cluster) -> Non
     assert cluster.logs().count("was refused: the key screen has the role viewer, but Stop") == 1
 
 
-def test_keys_and_revocations_survive_a_kill_and_a_name_can_be_given_out_again(cluster: Cluster) -> None:
+def test_keys_and_revocations_survive_a_kill_and_a_name_can_be_reused(cluster: Cluster) -> None:
     (control,) = start_servers(cluster, 1)
 
     def key(*arguments: str) -> tuple[int, str]:
@@ -286,14 +286,14 @@ def test_keys_and_revocations_survive_a_kill_and_a_name_can_be_given_out_again(c
     assert status_with(add(control, "alice", "member"), control.address)[0] is grpc.StatusCode.OK
     assert "was revoked" in status_with(old, control.address)[1]
 
-    # Another server with the same key of its own knows nothing of revocations.
+    # Another server with the same server key does not know about the revocations.
     other = cluster.server()
     assert "is not in the list of this server" in status_with(old, other.address)[1]
     with pytest.raises(grpc.RpcError, match="--state DIR"):
         add(other, "alice", "member")
 
 
-def test_named_keys_end_with_the_servers_old_key(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_named_keys_become_invalid_with_the_servers_old_key(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(keys.KEY_VARIABLE)
     monkeypatch.setenv(keys.FILE_VARIABLE, str(cluster.folder / "key"))
     (control,) = start_servers(cluster, 1)
@@ -325,7 +325,7 @@ def test_forged_keys_are_refused(cluster: Cluster) -> None:
         with pytest.raises(RequestError, match="is incomplete or was changed"):
             read_named_key(changed, "")
 
-    # A forger does not use that check, and knows the subject of another valid key.
+    # A forger skips that check, and knows the subject of another valid key.
     server_key = keys.own_key()
     assert server_key is not None
     own, authority = certificates.issue(server_key, str(key.holder), key.secret)
@@ -336,7 +336,7 @@ def test_forged_keys_are_refused(cluster: Cluster) -> None:
     ]
     self_made = read_named_key(new_named_key(os.urandom(32), carol.holder), "").certificate
     forgeries += [self_made, certificates.certificate_for(key.secret)]
-    # The holder acts as an authority below the real one.
+    # The key holder acts as an intermediate certificate authority.
     second = certificates._private_key(os.urandom(32), certificates._OF_HOLDER)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(certificates, "_AUTHORITY", str(key.holder))
@@ -374,7 +374,7 @@ def test_a_user_with_only_a_named_key_can_sign_and_run_local_servers(cluster: Cl
         assert keys.is_signed("model", signature)
         with LocalCluster(workers=1) as local, Client(local.address, DEADLINE_S) as client:
             assert client.status().state == "idle"
-        # An empty key asks for the user's, as `paramserver launch` does.
+        # An empty key selects the user's key, as in `paramserver launch`.
         with (
             Launcher([sys.executable], 0, cluster.folder / "run", key="") as launcher,
             Client(launcher.address, DEADLINE_S) as client,

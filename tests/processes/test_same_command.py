@@ -1,4 +1,4 @@
-"""However a run was started and however it was interrupted, the same command continues it to the same bits."""
+"""However a run was started or interrupted, the same command resumes it and gives identical parameters."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL], ids=lambda how: how.name)
 @pytest.mark.parametrize("way", ["in process", "workers", "command", "server", "paramserver run"])
-def test_the_same_command_continues_to_the_same_bits(
+def test_the_same_command_resumes_with_identical_parameters(
     cluster: Cluster, undisturbed: str, way: str, how: signal.Signals
 ) -> None:
     folder = cluster.folder
@@ -93,7 +93,7 @@ def test_the_same_command_continues_to_the_same_bits(
 
 
 @pytest.mark.parametrize("client_dies", [False, True])
-def test_a_server_that_is_lost_with_its_disk_gets_the_copy_of_the_client(
+def test_a_server_that_lost_its_disk_resumes_from_the_clients_snapshot_copy(
     cluster: Cluster, undisturbed: str, client_dies: bool
 ) -> None:
     folder = cluster.folder

@@ -45,7 +45,7 @@ def test_health_check_and_reflection_answer(cluster: Cluster) -> None:
 
 
 def test_a_peer_may_ping_as_often_as_it_likes(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Workers ping every ten seconds, and may have nothing else to say or hear for hours."""
+    """Workers ping every ten seconds, and may have no other traffic for hours."""
     monkeypatch.setenv(KEY_VARIABLE, INSECURE)
     ping, settings, goaway = 6, 4, 7
     host, port = cluster.server().address.rsplit(":", 1)
@@ -62,7 +62,7 @@ def test_a_peer_may_ping_as_often_as_it_likes(cluster: Cluster, monkeypatch: pyt
 
 
 def frame(kind: int, payload: bytes = b"") -> bytes:
-    """Return an HTTP/2 frame of the whole connection."""
+    """Return a connection-level HTTP/2 frame."""
     return len(payload).to_bytes(3, "big") + bytes([kind, 0]) + bytes(4) + payload
 
 
@@ -83,7 +83,7 @@ def test_a_port_in_use_ends_with_status_2_says_so_and_leaves_nothing(cluster: Cl
         ("127.0.0.1:99999", "the port must be a number from 0 to 65535"),
     ],
 )
-def test_an_address_that_is_none_ends_with_status_2(cluster: Cluster, address: str, why: str) -> None:
+def test_an_invalid_address_ends_with_status_2(cluster: Cluster, address: str, why: str) -> None:
     status, said = cluster.run("server", "--listen", address)
     assert status == 2
     assert f"error: cannot listen on {address}: {why}" in said
@@ -101,7 +101,9 @@ def test_a_worker_without_a_server_ends_with_status_3_within_its_deadline(cluste
 
 
 @pytest.mark.parametrize("shards", ["x", "-1", "pinned:", "1,,2"])
-def test_a_wrong_shard_list_is_refused_with_what_is_allowed(shards: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_shard_list_is_refused_with_the_allowed_forms(
+    shards: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(SystemExit) as caught:
         main([f"--shards={shards}"])
     assert caught.value.code == 2
@@ -111,7 +113,7 @@ def test_a_wrong_shard_list_is_refused_with_what_is_allowed(shards: str, capsys:
 @pytest.mark.parametrize(
     ("text", "accepts", "pinned"), [("auto", (), ()), ("0,2", (0, 2), ()), ("pinned:3,1", (3, 1), (3, 1))]
 )
-def test_a_shard_list_says_what_can_be_read_and_what_must_not_move(
+def test_a_shard_list_sets_the_accepted_and_the_pinned_shards(
     text: str, accepts: tuple[int, ...], pinned: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: list[Identity] = []
@@ -125,7 +127,7 @@ def test_a_shard_list_says_what_can_be_read_and_what_must_not_move(
     assert [(identity.accepts, identity.pinned) for identity in told] == [(accepts, pinned)]
 
 
-def test_that_a_stream_was_cancelled_is_no_news_and_all_else_that_grpc_logs_is(
+def test_the_grpc_log_filter_drops_only_cancelled_streams(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     logger = logging.getLogger("grpc._cython.cygrpc.test")
@@ -140,7 +142,7 @@ def test_that_a_stream_was_cancelled_is_no_news_and_all_else_that_grpc_logs_is(
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_a_server_ends_on_a_signal_and_takes_its_address_file_along(cluster: Cluster, number: int) -> None:
+def test_a_server_exits_on_a_signal_and_removes_its_address_file(cluster: Cluster, number: int) -> None:
     control = cluster.server()
     cluster.workers(control, "w0")
     control.process.send_signal(number)
@@ -152,7 +154,7 @@ def test_worker_and_client_find_a_server_that_moves(cluster: Cluster) -> None:
     where, state = cluster.folder / "where", str(cluster.folder / "state")
     rows = np.arange(12.0).reshape(6, 2)
     np.savez(cluster.folder / "data.npz", x=rows, y=rows[:, 0])
-    # Before there is an address.
+    # No address exists yet.
     cluster.start("worker", "--server", f"@{where}", "--name", "w0", "--base", str(cluster.folder))
     control = cluster.server("0.0.0.0:0", "--advertise", "127.0.0.1", "--state", state)
     where.write_text(control.address)
@@ -173,13 +175,13 @@ def test_worker_and_client_find_a_server_that_moves(cluster: Cluster) -> None:
 
 
 def test_the_address_file_of_a_killed_server_is_gone_before_the_next_one_is_ready(cluster: Cluster) -> None:
-    """Health checks look for the file. A second server by mistake, at the same port, leaves it alone."""
+    """Health checks look for the file. A second server that is started on the same port by mistake leaves it alone."""
     left = cluster.folder / "address"
     left.write_text("127.0.0.1:1", encoding="utf-8")
     held = cluster.server()
     status, log = cluster.run("server", "--listen", held.address, "--address-file", str(left))
     assert (status, left.exists()) == (2, True), log
-    # This one ends while it reads its state, since the folder holds other files.
+    # This server exits while it reads its state, since the folder holds other files.
     state = ("--state", str(cluster.folder))
     status, log = cluster.run("server", "--listen", "127.0.0.1:0", "--address-file", str(left), *state)
     assert (status, left.exists()) == (2, False), log
@@ -187,7 +189,7 @@ def test_the_address_file_of_a_killed_server_is_gone_before_the_next_one_is_read
 
 def test_a_client_that_waits_for_a_frozen_server_gives_up(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its call has no deadline, because a healthy server may write a snapshot first."""
-    # As in earnest, but twenty times as fast.
+    # The production settings, but twenty times as fast.
     options = [(name, value // 20 if value >= 5000 else value) for name, value in retry._OPTIONS]
     monkeypatch.setattr(retry, "_OPTIONS", options)
     control = cluster.server()
@@ -209,7 +211,7 @@ def code_of(control: Control, call: str, request: object) -> tuple[grpc.StatusCo
     return caught.value.code(), caught.value.details()
 
 
-def test_without_a_job_clients_are_told_so(cluster: Cluster) -> None:
+def test_clients_get_an_error_if_there_is_no_job(cluster: Cluster) -> None:
     control = cluster.server()
     assert control.status().state == "idle"
     assert code_of(control, "Watch", pb.WatchRequest()) == (grpc.StatusCode.NOT_FOUND, "no job was submitted")

@@ -1,4 +1,4 @@
-"""Sites that keep their data: each has its own file and one worker, which computes one shard."""
+"""Federated sites keep their data. Each has a separate file and one worker, which computes one shard."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_all_rows_of_every_site_count(cluster: Cluster) -> None:
     assert np.frombuffer(last.moments)[1] == pytest.approx(np.mean([*range(100), *range(30)]))
 
 
-def test_a_worker_without_a_shard_of_its_own_cannot_stand_for_a_site(cluster: Cluster) -> None:
+def test_a_worker_without_a_pinned_shard_cannot_serve_a_site(cluster: Cluster) -> None:
     control = cluster.server()
     cluster.workers(control, "w0")
     control.submit(JOB)

@@ -1,4 +1,4 @@
-"""Tables between real processes: killed and started again, over both transports, pulled and exported."""
+"""Embedding tables with real processes: kills and restarts, both transports, pulls and exports."""
 
 from __future__ import annotations
 
@@ -65,13 +65,13 @@ def kill(process: Process) -> None:
     process.wait()
 
 
-def test_kill_anything_and_get_the_same_rows_over_either_transport(cluster: Cluster) -> None:
+def test_kills_do_not_change_the_rows_over_either_transport(cluster: Cluster) -> None:
     job = make_job(cluster.folder)
     calm = cluster.server()
     cluster.worker(calm, "alone", "--transport", "stream")
     calm.train(job)
     expected = theta(calm)
-    # The bound has bitten, so that what is forgotten is part of the promise.
+    # The size limit has evicted rows, so the comparison covers eviction too.
     assert 49 <= expected["v.keys"].size <= 56
     chance = random.Random(1)
     control = cluster.server("127.0.0.1:0", "--state", str(cluster.folder / "state"))
@@ -98,7 +98,7 @@ def test_kill_anything_and_get_the_same_rows_over_either_transport(cluster: Clus
         assert "test_accuracy" in client.evaluate(cluster.folder)
 
 
-def test_tables_are_exported_as_keys_and_rows_and_a_loop_of_ones_own_makes_the_same(cluster: Cluster) -> None:
+def test_tables_are_exported_as_keys_and_rows_and_a_custom_loop_gives_the_same_tables(cluster: Cluster) -> None:
     job = make_job(cluster.folder, table_max_rows=0)
     job["train"]["steps"] = 20
     control = cluster.server()
@@ -136,7 +136,7 @@ def test_tables_are_exported_as_keys_and_rows_and_a_loop_of_ones_own_makes_the_s
     assert theta_sha256(theta(control)) == theta_sha256(tensors)
 
 
-def test_what_tables_cannot_have_is_refused_before_anything_starts(tmp_path: Path) -> None:
+def test_settings_that_tables_do_not_support_are_refused_before_anything_starts(tmp_path: Path) -> None:
     tables = make_job(tmp_path)
     tables["train"]["local_steps"] = 2
     with pytest.raises(JobError, match=r"train.local_steps = 2 .* cannot be combined with a model that has tables"):

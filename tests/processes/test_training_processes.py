@@ -1,4 +1,4 @@
-"""Training by real processes over real sockets: the right θ, and the same bits whatever happens on the way."""
+"""Training with real processes and sockets gives the correct θ, bit for bit the same under any fault."""
 
 from __future__ import annotations
 
@@ -64,14 +64,14 @@ def test_full_batch_sync_over_any_shards_is_gradient_descent_on_the_whole_data(c
     control = cluster.server()
     cluster.workers(control, "w0", "w1")
     for shards in (1, 2, 3, 5):
-        # The intercept begins at the mean label of the first shard.
+        # The intercept starts at the mean label of the first shard.
         w, b = np.zeros(FEATURES), y[rows_of_shard(ROWS, shards, 0)].mean()
         for _ in range(100):
             residual = x @ w + b - y
             w, b = w - 0.05 * 2 * x.T @ residual / ROWS, b - 0.05 * 2 * residual.mean()
         loss = float(np.mean((x @ w + b - y) ** 2))
         last = control.train(job(data__shards=shards, data__batch_size=0, train__steps=101))
-        # One more step tells the loss at the θ that 100 steps made.
+        # One more step reports the loss at the θ after 100 steps.
         assert last.loss == pytest.approx(loss, rel=1e-10)
         control.train(job(data__shards=shards, data__batch_size=0, train__steps=100))
         theta = control.theta()
@@ -100,7 +100,7 @@ def slow_job(cluster: Cluster, **changes: Any) -> dict[str, Any]:
 
 
 def undisturbed(cluster: Cluster, tables: dict[str, Any]) -> bytes:
-    """Return the bits of the run in which nothing happens, by one worker that then goes."""
+    """Return the parameter bytes of a fault-free run with one worker, which then exits."""
     control = cluster.server()
     (worker,) = cluster.workers(control, "alone")
     control.train(tables | {"task": {"use": "linear_regression"}})
@@ -109,7 +109,7 @@ def undisturbed(cluster: Cluster, tables: dict[str, Any]) -> bytes:
     return control.bits()
 
 
-def test_kill_9_of_one_of_four_workers_leaves_the_same_bits(cluster: Cluster) -> None:
+def test_kill_9_of_one_of_four_workers_does_not_change_the_result(cluster: Cluster) -> None:
     tables = slow_job(cluster)
     expected = undisturbed(cluster, tables)
     control = cluster.server()
@@ -142,19 +142,19 @@ def test_a_frozen_worker_is_replaced_and_fenced_when_it_wakes(cluster: Cluster) 
     assert {w.name: w.state for w in status.workers}["w0"] == "silent"
     rejected = sum(status.rejected.values())
     os.kill(frozen.pid, signal.SIGCONT)
-    # It is told that what it had computed came too late, and gets work again with its first sign of life.
+    # The worker learns that its gradients came too late, and gets new work with its next message.
     cluster.gate.hold(41)
     control.when(lambda status: sum(status.rejected.values()) > rejected)
     cluster.gate.hold(249)
     status = control.when(lambda status: {s.worker for s in status.shards} == {"w0", "w1"})
-    # A sum of which only a part was counted is refused as stale.
+    # A sum that was partly counted is refused as stale.
     assert set(status.rejected) <= {"fenced", "duplicate", "stale"}
     cluster.gate.open()
     assert control.finish().state == "done"
     assert control.bits() == expected
 
 
-def test_a_late_joiner_gets_shards_and_the_bits_stay(cluster: Cluster) -> None:
+def test_a_late_joiner_gets_shards_and_the_result_is_unchanged(cluster: Cluster) -> None:
     tables = slow_job(cluster)
     expected = undisturbed(cluster, tables)
     control = cluster.server()
@@ -172,7 +172,7 @@ def test_a_late_joiner_gets_shards_and_the_bits_stay(cluster: Cluster) -> None:
     assert control.bits() == expected
 
 
-def test_workers_come_back_to_a_server_that_was_killed_and_take_its_next_job(cluster: Cluster) -> None:
+def test_workers_reconnect_to_a_restarted_server_and_take_its_next_job(cluster: Cluster) -> None:
     data(cluster.folder)
     control = cluster.server()
     (worker,) = cluster.workers(control, "w0")
@@ -182,7 +182,7 @@ def test_workers_come_back_to_a_server_that_was_killed_and_take_its_next_job(clu
     control.process.wait()
     again = cluster.server(control.address)
     again.joined("w0")
-    # A new server knows nothing of the old one's job, so its name may come again with another text.
+    # The new server does not know the old job, so the same name can be used for a different job.
     again.submit(job(train__steps=60, train__seed=3), job_id="same-name")
     assert again.finish().state == "done"
     assert worker.poll() is None
@@ -219,13 +219,13 @@ def test_parameters_larger_than_any_message_train_in_every_mode(cluster: Cluster
             np.testing.assert_allclose(theta["b"], middle + (-1 - middle) * factor, rtol=1e-4)
         else:
             np.testing.assert_allclose(theta["a"], middle, atol=0.15)
-        # What happened to one element happened to all: no chunk was left out, taken twice or swapped.
+        # All elements changed alike, so no chunk was skipped, duplicated or swapped.
         assert len(np.unique(theta["a"])) == len(np.unique(theta["b"])) == 1
 
 
 @pytest.mark.parametrize("transport", ["shm", "stream"])
 def test_a_task_that_breaks_its_contract_fails_the_job_with_the_reason(cluster: Cluster, transport: str) -> None:
-    """In shared memory it is the server that sees it first."""
+    """With shared memory, the server detects the fault first."""
     data(cluster.folder)
     (cluster.folder / "bad.py").write_text(
         "import numpy as np\n"
@@ -243,10 +243,10 @@ def test_a_task_that_breaks_its_contract_fails_the_job_with_the_reason(cluster: 
     assert last.state == "failed"
     assert "worker w0" in last.reason
     assert "step 1" in last.reason
-    # In the worker's words, which does not go on until the server has had enough.
+    # The reason comes from the worker, which does not keep pushing until the server rejects it.
     assert "gradient 'w' holds nan" in last.reason
     assert last.version == 1
-    # Nothing half-done is left: the next job trains.
+    # No partial state is left, so the next job trains.
     control.train(job(train__steps=5))
 
 
@@ -277,7 +277,7 @@ def test_workers_leave_on_sigterm_and_their_shards_move_at_once(cluster: Cluster
     assert control.finish().state == "done"
 
 
-def test_a_unix_socket_serves_as_well(cluster: Cluster) -> None:
+def test_training_works_over_a_unix_socket(cluster: Cluster) -> None:
     data(cluster.folder)
     control = cluster.server(f"unix:{cluster.folder}/socket")
     assert control.address == f"unix:{cluster.folder}/socket"

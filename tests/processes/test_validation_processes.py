@@ -1,4 +1,4 @@
-"""Validation while processes are killed: the same scores and the same best parameters."""
+"""Killing processes changes neither the validation scores nor the best parameters."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ JOB = {
 }
 
 
-def facts(result: ps.Result) -> tuple[object, ...]:
+def outcome(result: ps.Result) -> tuple[object, ...]:
     scored = [validation._replace(seconds=0) for validation in result.validations]
     assert result.best is not None
     return result.theta_sha256, result.reason, result.best._replace(seconds=0), scored
@@ -54,7 +54,7 @@ def test_kills_change_neither_the_scores_nor_the_best_parameters(
     best = round(calm.best.epoch)
     assert 4 < best == calm.validations[-1].epoch - 6
     clusters: list[ps.LocalCluster] = []
-    # Some die before the best parameters are known, and the servers also after.
+    # Some processes die before the best parameters are known. The servers also die afterwards.
     due = {2: "worker-0", 4: "server", best + 2: "server", best + 4: "worker-1"}
 
     gate, epoch_steps = Gate(tmp_path), calm.validations[0].step
@@ -71,5 +71,5 @@ def test_kills_change_neither_the_scores_nor_the_best_parameters(
 
     found = ps.train(job, workers=3, servers=servers, run=tmp_path / "run", progress=kill, on_start=clusters.append)
     assert not due
-    assert facts(found) == facts(calm)
-    assert facts(ps.resume(tmp_path / "run")) == facts(calm)
+    assert outcome(found) == outcome(calm)
+    assert outcome(ps.resume(tmp_path / "run")) == outcome(calm)

@@ -1,4 +1,4 @@
-"""Codecs between real processes: bytes on the wire, what kills lose, and values beyond their range."""
+"""Codecs between real processes: bytes on the wire, the effect of kills, and values out of range."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def job(folder: Path, wire: dict[str, Any], task: str = "softmax_regression", **
     }
 
 
-def test_a_codec_halves_the_bytes_of_its_direction_and_changes_the_bits(cluster: Cluster) -> None:
+def test_a_codec_halves_the_bytes_in_its_direction_and_changes_the_result(cluster: Cluster) -> None:
     control = cluster.server()
     cluster.worker(control, "stream", "--transport", "stream")
     control.joined("stream")
@@ -82,8 +82,8 @@ class Once:
 """
 
 
-def test_half_a_push_that_goes_no_further_leaves_no_trace(cluster: Cluster) -> None:
-    """What cannot be encoded is in the third chunk; the first ones are with the server already."""
+def test_an_aborted_partial_push_changes_nothing(cluster: Cluster) -> None:
+    """The value that cannot be encoded is in the third chunk. The server already has the earlier chunks."""
     (cluster.folder / "once.py").write_text(ONCE, encoding="utf-8")
     (cluster.folder / "once").touch()
     control = cluster.server()

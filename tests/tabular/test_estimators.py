@@ -194,13 +194,13 @@ def test_a_warm_start_learns_new_classes() -> None:
 
 def test_the_decision_function_matches_scikit_learn() -> None:
     for x, y in (load_breast_cancer(return_X_y=True), load_iris(return_X_y=True)):
-        own, known = ps.Classifier(), make_pipeline(StandardScaler(), LogisticRegression(tol=1e-8, max_iter=1000))
+        ours, known = ps.Classifier(), make_pipeline(StandardScaler(), LogisticRegression(tol=1e-8, max_iter=1000))
         expected = known.fit(x, y).decision_function(x)
         if expected.ndim == 2:
             # Only differences between classes matter.
             expected = known.predict_log_proba(x)
-        np.testing.assert_allclose(own.fit(x, y).decision_function(x), expected, atol=1e-2)
-        scores = [cross_val_score(each, x, y, scoring="roc_auc_ovr", cv=3) for each in (own, known)]
+        np.testing.assert_allclose(ours.fit(x, y).decision_function(x), expected, atol=1e-2)
+        scores = [cross_val_score(each, x, y, scoring="roc_auc_ovr", cv=3) for each in (ours, known)]
         np.testing.assert_allclose(*scores, atol=1e-3)
     x, y = load_breast_cancer(return_X_y=True)
     assert CalibratedClassifierCV(ps.Classifier([8]), cv=3).fit(x, y).score(x, y) > 0.95

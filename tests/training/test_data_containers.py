@@ -158,16 +158,16 @@ ENTRY_POINTS: dict[str, Any] = {
 }
 
 
-@pytest.mark.parametrize("door", ENTRY_POINTS)
+@pytest.mark.parametrize("entry_point", ENTRY_POINTS)
 @pytest.mark.parametrize("kind", LABELS)
-def test_predicted_labels_keep_their_original_type(kind: str, door: str) -> None:
+def test_predicted_labels_keep_their_original_type(kind: str, entry_point: str) -> None:
     labels = LABELS[kind]
     y = pd.Series([labels[each % len(labels)] for each in CLASS], dtype="category" if kind == "category" else None)
-    model = ENTRY_POINTS[door](POINTS, y)
+    model = ENTRY_POINTS[entry_point](POINTS, y)
     found = model.predict(POINTS)
     assert (found == y).mean() > 0.99
     assert {type(label) for label in found.tolist()} == {type(labels[0])}
-    classes = model.classes_ if door == "estimator" else model.classes
+    classes = model.classes_ if entry_point == "estimator" else model.classes
     # As text, True differs from 1.
     assert str(classes.tolist()) == str(labels)
 
@@ -211,7 +211,7 @@ def test_every_entry_point_trains_the_same_model(model: str) -> None:
         "job": ps.train(ps.Job.from_dict(job), workers=0),
         "job file": ps.train(ps.Job.from_toml("job.toml"), workers=0),
     }
-    assert {door: result.theta_sha256 for door, result in found.items()} == dict.fromkeys(found, expected.theta_sha256)
+    assert {name: result.theta_sha256 for name, result in found.items()} == dict.fromkeys(found, expected.theta_sha256)
     with pytest.raises(SystemExit) as ended:
         main(["train", "job.toml", "--run", "run"])
     assert ended.value.code == 0

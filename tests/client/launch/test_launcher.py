@@ -16,14 +16,14 @@ from paramserver.client.launch.presence import keep_open
 from paramserver.client.launch.ranks import Group, find_group
 from paramserver.wire.errors import JobFailed, RunInUse, ScriptFailed
 from paramserver.wire.job.schema import LOOP_TASK, Job
-from tests.processes.cluster import elsewhere, listens, until
+from tests.processes.cluster import listens, subprocess_env, until
 
 
 def start(folder: Path, code: str, *arguments: str) -> subprocess.Popen[str]:
     (folder / "train.py").write_text(f"import os, sys, time\nrank = os.environ['LOCAL_RANK']\n{code}", encoding="utf-8")
     command = [sys.executable, "-m", "paramserver.client.cli", "launch", "--processes", "2", "--listen", "127.0.0.1:0"]
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-    return subprocess.Popen([*command, "train.py", *arguments], cwd=folder, env=elsewhere(), text=True, **pipes)
+    return subprocess.Popen([*command, "train.py", *arguments], cwd=folder, env=subprocess_env(), text=True, **pipes)
 
 
 def test_an_error_in_a_hidden_process_ends_all_processes_and_is_shown_once(tmp_path: Path) -> None:

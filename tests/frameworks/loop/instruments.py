@@ -1,4 +1,4 @@
-"""Watches and disturbs a script that knows nothing of the test. Variables of its environment say how."""
+"""Observes an unmodified script and injects faults into it, as its environment variables specify."""
 
 from __future__ import annotations
 

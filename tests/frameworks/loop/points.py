@@ -1,4 +1,4 @@
-"""A training script with most things that a loop can have. The variable DISTURB makes it die or wait at a step."""
+"""A training script that uses most features of a loop. The variable DISTURB makes it die or wait at a step."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Points(Dataset):
 
 
 def disturb(place: str, step: int, model: nn.Module) -> None:
-    """Do what DISTURB names for this place, such as "die part 7", once for each process id."""
+    """Inject the fault that DISTURB names for this place, such as "die part 7", once for each process id."""
     for each in filter(None, os.environ.get("DISTURB", "").split(",")):
         action, where, number = each.split()
         mark = Path(f"{action}-{number}-{os.getpid()}")

@@ -14,7 +14,7 @@ from paramserver.client.connection.client import Client
 from paramserver.client.progress.status import model, summary
 from paramserver.wire.errors import RequestError
 from tests.frameworks.loop.conftest import Scripts
-from tests.processes.cluster import elsewhere, listens, until
+from tests.processes.cluster import listens, subprocess_env, until
 
 pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 
@@ -28,7 +28,7 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 def test_launch_restarts_a_process_and_a_server_that_has_lost_its_disk(tmp_path: Path, alone: str) -> None:
     command = [sys.executable, "-m", "paramserver.client.cli", "launch", "--processes", "2", "--listen", "127.0.0.1:0"]
-    environment = elsewhere() | {"DISTURB": ",".join(f"wait update {step}" for step in (1, 11, 15, 18))}
+    environment = subprocess_env() | {"DISTURB": ",".join(f"wait update {step}" for step in (1, 11, 15, 18))}
     output, errors, server = tmp_path / "output", tmp_path / "errors", f"@{tmp_path}/runs/points/logs/server.address"
     with output.open("w") as stdout, errors.open("w") as stderr:
         launch = subprocess.Popen([*command, POINTS], cwd=tmp_path, env=environment, stdout=stdout, stderr=stderr)
@@ -51,7 +51,7 @@ def test_launch_restarts_a_process_and_a_server_that_has_lost_its_disk(tmp_path:
             (tmp_path / "runs").rename(tmp_path / "lost")
             until(lambda: "server was killed" in errors.read_text(encoding="utf-8"), "the loss to be noticed")
             (tmp_path / "go-15").touch()
-            # One process may have been faster to find the new server. The other one then starts its script again.
+            # One process may find the new server first. The other one then restarts its script.
             until(lambda: waiting(18) and "part 18" in output.read_text(encoding="utf-8"), "step 18", 100)
             status = client.status()
             assert (model(status), summary(status)["step"], summary(status)["steps"]) == ("points.py", 19, None)

@@ -1,4 +1,4 @@
-"""`join(local_steps=…)`: the result of separate replicas, and one model in all processes whatever dies."""
+"""`join(local_steps=…)` matches separate replicas, and all processes end with the same model despite kills."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.frameworks.loop.conftest import Scripts
-from tests.frameworks.loop.test_recovery import POINTS, go, waiting_at
+from tests.frameworks.loop.test_recovery import POINTS, release_step, waiting_at
 
 pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 
@@ -72,7 +72,7 @@ def test_three_epochs_equal_replicas_that_follow_the_schedule_and_are_averaged()
 
 
 def test_a_short_run_does_not_overshoot() -> None:
-    """The local steps of the first round almost solve the problem, so momentum could only lead away."""
+    """The local steps of the first round almost solve the problem, so momentum could only overshoot."""
     model, optimizer, loader = regression(160, rate=0.1)
     run, errors = join(model, optimizer, shards=2, local_steps=20), []
     for _ in run.epochs(4):
@@ -139,10 +139,10 @@ def test_processes_that_join_late_and_survive_a_death_end_with_the_same_model(sc
     first = scripts.script(POINTS, control.address, LOCAL_STEPS="5", DISTURB="wait update 1,wait update 11,die part 27")
     waiting_at(scripts, 1)
     second = scripts.script(POINTS, control.address, LOCAL_STEPS="5")
-    go(scripts, control, 1, workers=2)
+    release_step(scripts, control, 1, workers=2)
     waiting_at(scripts, 11)
     third = scripts.script(POINTS, control.address, LOCAL_STEPS="5")
-    go(scripts, control, 11, workers=3)
+    release_step(scripts, control, 11, workers=3)
     assert second.result() == third.result()
     assert first.wait() == -signal.SIGKILL
     assert "differed" not in first.output + second.output + third.output

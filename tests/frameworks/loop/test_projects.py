@@ -1,4 +1,4 @@
-"""Ordinary projects keep their recipe: few lines change, they score as before, and the bits survive a kill."""
+"""Ordinary projects need few changed lines, score as before, and give identical results after a kill."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.frameworks.loop.conftest import Scripts
-from tests.frameworks.loop.test_recovery import go, waiting_at
+from tests.frameworks.loop.test_recovery import release_step, waiting_at
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 
@@ -38,10 +38,10 @@ def test_a_project_trains_as_its_plain_loop_on_any_number_of_processes(
     first = scripts.script(script, control.address, INSTRUMENTED="yes", WAIT_AT="0 10", DIE_AT="18")
     waiting_at(scripts, 0)
     second = scripts.script(script, control.address, INSTRUMENTED="yes")
-    go(scripts, control, 0, workers=2)
+    release_step(scripts, control, 0, workers=2)
     waiting_at(scripts, 10)
     late = scripts.script(script, control.address, INSTRUMENTED="yes")
-    go(scripts, control, 10, workers=3)
+    release_step(scripts, control, 10, workers=3)
     assert second.result() == late.result() == alone.result()
     assert first.wait() == -signal.SIGKILL
     assert all("17" in each.lines("computes") for each in (first, second, late))

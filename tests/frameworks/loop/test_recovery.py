@@ -1,4 +1,4 @@
-"""A user's loop ends with the same state on any number of processes, whatever dies."""
+"""A custom loop ends with the same state on any number of processes, whichever process dies."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ def waiting_at(scripts: Scripts, step: int, count: int = 1) -> None:
     until(lambda: len([*scripts.folder.glob(f"wait-{step}-*")]) >= count, f"a process to wait at step {step}")
 
 
-def go(scripts: Scripts, control: Control, step: int, workers: int) -> None:
+def release_step(scripts: Scripts, control: Control, step: int, workers: int) -> None:
     until(lambda: len(control.status().workers) == workers, f"{workers} processes to connect")
     (scripts.folder / f"go-{step}").touch()
 
 
-def test_processes_join_late_and_die(scripts: Scripts, alone: Script) -> None:
+def test_the_result_is_unchanged_if_processes_join_late_and_die(scripts: Scripts, alone: Script) -> None:
     control = scripts.server()
     first = scripts.script(POINTS, control.address, DISTURB="wait update 3,wait update 13,die part 25")
     waiting_at(scripts, 3)
     second = scripts.script(POINTS, control.address, LOADERS="1")
-    go(scripts, control, 3, workers=2)
+    release_step(scripts, control, 3, workers=2)
     waiting_at(scripts, 13)
     third = scripts.script(POINTS, control.address)
-    go(scripts, control, 13, workers=3)
+    release_step(scripts, control, 13, workers=3)
     assert second.result() == third.result() == alone.result()
     assert first.wait() == -signal.SIGKILL
     # The work was shared, and the late process has validated only the epochs that it has finished.
@@ -78,7 +78,7 @@ def test_a_process_that_missed_a_step_starts_again(scripts: Scripts, alone: Scri
     first = scripts.script(POINTS, control.address, DISTURB="wait update 1,wait update 25")
     waiting_at(scripts, 1)
     frozen = scripts.script(POINTS, control.address, DISTURB="freeze update 8")
-    go(scripts, control, 1, workers=2)
+    release_step(scripts, control, 1, workers=2)
     waiting_at(scripts, 25)
     os.kill(frozen.process.pid or 0, signal.SIGCONT)
     (scripts.folder / "go-25").touch()
@@ -90,17 +90,17 @@ def test_a_process_that_missed_a_step_starts_again(scripts: Scripts, alone: Scri
     }
 
 
-def test_replicas_that_drift_are_brought_together_and_one_says_so(scripts: Scripts) -> None:
+def test_drifting_replicas_are_resynchronised_with_one_warning(scripts: Scripts) -> None:
     control = scripts.server()
     first = scripts.script(POINTS, control.address, DISTURB="wait update 1")
     waiting_at(scripts, 1)
     second = scripts.script(POINTS, control.address, DISTURB="drift update 8")
-    go(scripts, control, 1, workers=2)
+    release_step(scripts, control, 1, workers=2)
     assert first.result() == second.result()
     assert [each.output.count("cannot be repeated bit for bit") for each in (first, second)] == [0, 1]
 
 
-def test_another_script_is_refused_by_name_and_stop_ends_the_loop(scripts: Scripts) -> None:
+def test_a_different_script_is_refused_by_name_and_stop_ends_the_loop(scripts: Scripts) -> None:
     control = scripts.server()
     first = scripts.script(POINTS, control.address, DISTURB="wait update 1")
     waiting_at(scripts, 1)

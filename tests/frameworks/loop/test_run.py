@@ -1,4 +1,4 @@
-"""A loop that runs alone gives the gradients of a plain loop, and names what it cannot do."""
+"""A loop in a single process gives the gradients of a plain loop, and names what it does not support."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_parts_have_pairs_of_rows_and_short_batches_fewer_parts(rows: int, full:
     assert part_sizes(rows, full, shards=4) == sizes
 
 
-def test_an_unused_parameter_has_no_gradient_and_one_that_some_parts_use_has_its_share() -> None:
+def test_an_unused_parameter_has_no_gradient_and_a_partly_used_one_has_the_correct_gradient() -> None:
     model = nn.ModuleList([nn.Linear(3, 1) for _ in range(3)])
     plain = copy.deepcopy(model)
 
@@ -55,7 +55,7 @@ def test_an_unused_parameter_has_no_gradient_and_one_that_some_parts_use_has_its
     torch.testing.assert_close([p.grad for p in model[:2].parameters()], [p.grad for p in plain[:2].parameters()])
 
 
-def test_a_part_without_targets_counts_for_nothing() -> None:
+def test_a_part_without_targets_contributes_nothing() -> None:
     model, labels = nn.Linear(3, 2), torch.tensor([-100] * 5 + [0, 1] * 5 + [1])
     plain = copy.deepcopy(model)
     for step in join(model).steps(DataLoader(TensorDataset(X, labels), batch_size=16)):

@@ -23,7 +23,7 @@ def kill_a_worker(update):
 
 
 def train_otherwise(*arguments, **settings):
-    """Train with these workers."""
+    """Train with the requested number of workers."""
     return train(*arguments, **settings | {"workers": workers, "progress": kill_a_worker})
 
 

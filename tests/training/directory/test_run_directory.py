@@ -117,8 +117,8 @@ def test_the_name_of_a_custom_task_becomes_a_safe_directory_name(
     tmp_path: Path, job: Job, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    own = job.model_copy(update={"task": job.task.model_copy(update={"use": "../dir/my model.py:Net/../x"})})
-    with new_run(own) as path:
+    custom = job.model_copy(update={"task": job.task.model_copy(update={"use": "../dir/my model.py:Net/../x"})})
+    with new_run(custom) as path:
         assert path.parent == Path("runs")
 
 

@@ -20,7 +20,7 @@ from paramserver.server.partition.store import Store
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.settings.digests import object_digest
 from paramserver.wire.errors import RunInUse
-from tests.processes.cluster import elsewhere
+from tests.processes.cluster import subprocess_env
 from tests.training.runs.test_training import run_cli
 
 X = np.random.default_rng(0).normal(size=(200, 3))
@@ -305,7 +305,7 @@ print(object_digest(Model()))
 def test_a_digest_is_the_same_in_every_process_until_the_model_computes_something_else() -> None:
     def digest(old: str = "", new: str = "") -> str:
         program = PROGRAM.replace(old, new, 1)
-        return subprocess.check_output([sys.executable, "-c", program], env=elsewhere(), text=True)
+        return subprocess.check_output([sys.executable, "-c", program], env=subprocess_env(), text=True)
 
     same = digest()
     assert digest("UNUSED = 1", "\n\nUNUSED = 2") == digest("'''The loss.'''", "'''Another text.'''") == same

@@ -1,4 +1,4 @@
-"""How every project ends."""
+"""The final report of every project."""
 
 import hashlib
 import os

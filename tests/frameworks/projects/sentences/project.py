@@ -1,4 +1,4 @@
-"""Sentences from Python's own documentation, for a transformer that tells from which package they are."""
+"""Sentences from Python's documentation, for a transformer that predicts which package they come from."""
 
 import ast
 import re
@@ -12,7 +12,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 PACKAGES = ("email", "logging", "unittest")
 WORDS, LONGEST = 1000, 16
-#: The numbers of the padding and of all rare words.
+#: The token ids of the padding and of all rare words.
 PADDING, RARE = 0, 1
 
 
@@ -37,7 +37,7 @@ def datasets():
 
 
 def collate(examples):
-    """Return a batch whose sentences are as long as the longest."""
+    """Return a batch whose sentences are padded to the longest."""
     words, labels = zip(*examples, strict=True)
     return pad_sequence(words, batch_first=True, padding_value=PADDING), torch.tensor(labels)
 

@@ -1,4 +1,4 @@
-"""Workers that end with a job, as processes and as a loop in the user's program, against a real server."""
+"""Worker processes and custom loops exit when their job on a real server ends."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def make_job(source: str = "builtin:linear", **train: Any) -> dict[str, Any]:
     }
 
 
-def test_a_loop_of_ones_own_can_tell_how_the_job_ended(cluster: Cluster) -> None:
+def test_a_custom_loop_can_tell_how_the_job_ended(cluster: Cluster) -> None:
     control = cluster.server()
     with Worker(control.address, connect_timeout_s=DEADLINE_S) as worker:
 
@@ -47,7 +47,7 @@ def test_a_loop_of_ones_own_can_tell_how_the_job_ended(cluster: Cluster) -> None
             steps()
         control.finish()
 
-        # Its user computes the gradient of one batch, so it would not be what this job asks for.
+        # A custom loop computes the gradient of one batch, but this job asks for local steps.
         control.submit(make_job(local_steps=4))
         with pytest.raises(JobFailed, match=r"the job needs train\.local_steps, which this worker does not support"):
             steps()

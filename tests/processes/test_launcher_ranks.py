@@ -1,4 +1,4 @@
-"""`paramserver run` in several processes, as a launcher starts them."""
+"""`paramserver run` as several ranks, started the way a launcher starts them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.processes.gate import slow_model
 
 SLOW = slow_model(0.005)
 
-PICKY = """
+FAILS_ON_RANK_0 = """
 import os
 from paramserver.tabular.models.linear import LinearRegression
 
@@ -46,7 +46,7 @@ Start = Callable[[int], Process]
 
 @pytest.fixture
 def start(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Start:
-    """Start copy N of three, each with a home directory of its own, so that they have no key in common."""
+    """Start rank N of three. Each rank has a separate home directory, so they share no key."""
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(path for path in sys.path if path))
     monkeypatch.setenv("WORLD_SIZE", "3")
 
@@ -73,12 +73,12 @@ def master_port(cluster: Cluster) -> int:
             return cluster.port(cluster.port() + 2) - 2
 
 
-def trains(client: ps.Client, step: int) -> bool:
+def has_reached_step(client: ps.Client, step: int) -> bool:
     status = client.status()
     return [worker.name for worker in status.workers] == ["worker-2"] and min(status.clock, default=0) >= step
 
 
-def test_copies_that_are_killed_and_started_again_end_with_the_same_bits(cluster: Cluster, start: Start) -> None:
+def test_ranks_that_are_killed_and_restarted_end_with_identical_parameters(cluster: Cluster, start: Start) -> None:
     calm = ps.train(ps.Job.from_toml(write_job(cluster.folder, "linear_regression")), workers=0)
     write_job(cluster.folder)
     run = cluster.folder / "run"
@@ -88,7 +88,7 @@ def test_copies_that_are_killed_and_started_again_end_with_the_same_bits(cluster
     assert (run / KEY).stat().st_mode & 0o777 == 0o600
     assert (run / KEY).read_text() != (cluster.folder / "home-0/paramserver/key").read_text()
     with ps.Client(f"@{run}/logs/server.address", timeout_s=DEADLINE_S) as client:
-        until(partial(trains, client, 50), "the worker of all three ranks")
+        until(partial(has_reached_step, client, 50), "the worker of all three ranks")
         for number in (0, 2):
             copies[number].kill()
             copies[number].wait(DEADLINE_S)
@@ -100,8 +100,8 @@ def test_copies_that_are_killed_and_started_again_end_with_the_same_bits(cluster
     assert not (run / KEY).exists()
 
 
-def test_if_copy_0_refuses_the_job_the_others_say_so(cluster: Cluster, start: Start) -> None:
-    (cluster.folder / "picky.py").write_text(PICKY)
+def test_if_rank_0_refuses_the_job_the_other_ranks_say_so(cluster: Cluster, start: Start) -> None:
+    (cluster.folder / "picky.py").write_text(FAILS_ON_RANK_0)
     write_job(cluster.folder, "picky.py:Picky")
     other = start(1)
     until((cluster.folder / "run/logs").exists, "the other copy")
@@ -123,7 +123,7 @@ def test_a_rank_whose_worker_is_still_loading_ends_with_the_job(
     assert [rank.wait(DEADLINE_S) for rank in ranks] == [1, 0], cluster.logs()
 
 
-def test_others_cannot_read_the_directory_whichever_copy_makes_it(cluster: Cluster, start: Start) -> None:
+def test_the_run_directory_is_private_whichever_rank_creates_it(cluster: Cluster, start: Start) -> None:
     write_job(cluster.folder)
     start(1)
     until((cluster.folder / "run/logs").exists, "the directory")

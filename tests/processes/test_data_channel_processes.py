@@ -1,4 +1,4 @@
-"""The data channel of a hand-written worker and a real server: how it begins, and every way in which it ends."""
+"""How the data channel between a hand-written worker and a real server opens, and every way in which it closes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def control(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Control]:
     cluster.end()
 
 
-class LineWorker(RawWorker):
+class DataChannelWorker(RawWorker):
     """Moves to the data channel right after the welcome."""
 
     def __init__(self, control: Control) -> None:
@@ -54,7 +54,7 @@ class LineWorker(RawWorker):
         super().close()
 
 
-def beside(control: Control, port: int) -> int:
+def count_data_channels(control: Control, port: int) -> int:
     """Return how many data channels the server holds open."""
     folder, found = f"/proc/{control.process.pid}/fd", set()
     for name in os.listdir(folder):
@@ -66,19 +66,19 @@ def beside(control: Control, port: int) -> int:
 
 
 @pytest.fixture
-def worker(control: Control) -> Iterator[LineWorker]:
-    """A worker that has gone over; when it is gone, so is what the server opened for it."""
-    before = beside(control, 0)
-    worker = LineWorker(control)
+def worker(control: Control) -> Iterator[DataChannelWorker]:
+    """A worker that has moved to the data channel. After it leaves, the server must have closed that channel."""
+    before = count_data_channels(control, 0)
+    worker = DataChannelWorker(control)
     port = worker.welcome.port
-    assert beside(control, port) > before
+    assert count_data_channels(control, port) > before
     yield worker
     worker.close()
     until(lambda: not control.status().workers, "the worker to be gone")
-    until(lambda: beside(control, port) == before, "the descriptors to be closed")
+    until(lambda: count_data_channels(control, port) == before, "the descriptors to be closed")
 
 
-def test_a_leave_that_comes_beside_the_stream_ends_the_stream_well(worker: LineWorker) -> None:
+def test_a_leave_on_the_data_channel_ends_the_stream_cleanly(worker: DataChannelWorker) -> None:
     worker.write(pb.TrainRequest(heartbeat=pb.Heartbeat()).SerializeToString())
     worker.write(pb.TrainRequest(leave=pb.Leave(reason="enough")).SerializeToString())
     assert worker.status_code()[0] is grpc.StatusCode.OK
@@ -91,8 +91,8 @@ def test_a_leave_that_comes_beside_the_stream_ends_the_stream_well(worker: LineW
         (pb.TrainRequest(slot=pb.Slot(number=0)).SerializeToString(), "without sharing memory"),
     ],
 )
-def test_what_is_wrong_with_a_message_beside_the_stream_is_said_on_the_stream(
-    control: Control, worker: LineWorker, data: bytes, said: str
+def test_an_invalid_message_on_the_data_channel_is_reported_on_the_stream(
+    control: Control, worker: DataChannelWorker, data: bytes, said: str
 ) -> None:
     job = {"task": {"use": "somebody:Elses"}, "data": {"source": "nowhere"}}
     control.submit(job)
@@ -105,8 +105,8 @@ def test_what_is_wrong_with_a_message_beside_the_stream_is_said_on_the_stream(
     assert said in details
 
 
-def test_who_is_in_the_middle_of_a_message_is_heard(control: Control) -> None:
-    worker = LineWorker(control)
+def test_a_worker_in_the_middle_of_a_message_does_not_count_as_silent(control: Control) -> None:
+    worker = DataChannelWorker(control)
     control.submit({"task": {"use": "somebody:Elses"}, "data": {"source": "nowhere"}})
     worker.write(pb.TrainRequest(pull=pb.PullWork(job_id=control.status().job_id)).SerializeToString())
 
@@ -118,7 +118,7 @@ def test_who_is_in_the_middle_of_a_message_is_heard(control: Control) -> None:
     worker.write_bytes((1 << 24).to_bytes(4, "little"))
 
     def is_heard() -> bool:
-        # The server looks at its connections once a second, so bytes must keep coming.
+        # The server checks its connections once a second, so bytes must keep coming.
         worker.write_bytes(bytes(1 << 13))
         return silent_s() < 0.4
 
@@ -128,14 +128,14 @@ def test_who_is_in_the_middle_of_a_message_is_heard(control: Control) -> None:
     until(lambda: not control.status().workers, "the worker to be gone")
 
 
-def test_a_message_on_the_stream_ends_the_stream(worker: LineWorker) -> None:
+def test_a_message_on_the_stream_after_the_move_to_the_data_channel_ends_the_stream(worker: DataChannelWorker) -> None:
     worker.send(heartbeat=pb.Heartbeat())
     code, details = worker.status_code()
     assert code is grpc.StatusCode.FAILED_PRECONDITION
     assert "moved to another channel" in details
 
 
-def test_a_server_that_does_not_see_the_memory_of_a_worker_shares_none(control: Control) -> None:
+def test_a_server_that_cannot_access_the_memory_of_a_worker_uses_no_shared_memory(control: Control) -> None:
     worker = RawWorker(control, "raw", pb.Join())
     worker.send(join=pb.Join(protocol=PROTOCOL, worker="raw"))
     worker.send(share=pb.Share(copy=pb.SharedMemory(pid=os.getpid(), descriptor=0xFFFF)))
@@ -150,7 +150,7 @@ def test_a_server_that_does_not_see_the_memory_of_a_worker_shares_none(control: 
 
 
 @pytest.mark.parametrize("is_honest", [True, False])
-def test_only_a_connection_within_the_machine_is_not_encrypted(control: Control, is_honest: bool) -> None:
+def test_only_a_local_connection_is_unencrypted(control: Control, is_honest: bool) -> None:
     """A proxy would make the worker see another address than the server."""
     worker = RawWorker(control, "raw", pb.Join())
     worker.send(join=pb.Join(protocol=PROTOCOL, worker="raw"))
@@ -168,8 +168,8 @@ def test_only_a_connection_within_the_machine_is_not_encrypted(control: Control,
     until(lambda: not control.status().workers, "the worker to be gone")
 
 
-def test_a_connection_without_a_ticket_that_was_given_out_is_turned_away(control: Control) -> None:
-    worker = LineWorker(control)
+def test_a_connection_without_a_valid_ticket_is_refused(control: Control) -> None:
+    worker = DataChannelWorker(control)
     for token in (b"x" * 16, worker.welcome.token[:TOKEN_BYTES], b"short"):
         with socket.create_connection(("127.0.0.1", worker.welcome.port), timeout=10) as stranger:
             stranger.sendall(token)
@@ -179,7 +179,7 @@ def test_a_connection_without_a_ticket_that_was_given_out_is_turned_away(control
     worker.close()
 
 
-def test_a_worker_that_has_not_connected_goes_on_with_the_stream(control: Control) -> None:
+def test_a_worker_that_has_not_connected_to_the_data_channel_continues_on_the_stream(control: Control) -> None:
     worker = RawWorker(control, "raw", pb.Join())
     worker.send(join=pb.Join(protocol=PROTOCOL, worker="raw"))
     worker.send(move=pb.Move())
@@ -189,8 +189,8 @@ def test_a_worker_that_has_not_connected_goes_on_with_the_stream(control: Contro
     worker.close()
 
 
-def test_a_connection_that_breaks_ends_the_stream_so_that_the_worker_comes_back(control: Control) -> None:
-    worker = LineWorker(control)
+def test_a_broken_data_channel_ends_the_stream_so_that_the_worker_reconnects(control: Control) -> None:
+    worker = DataChannelWorker(control)
     worker.connection.close()
     code, details = worker.status_code()
     assert code is grpc.StatusCode.UNAVAILABLE
@@ -198,7 +198,7 @@ def test_a_connection_that_breaks_ends_the_stream_so_that_the_worker_comes_back(
     worker.close()
 
 
-def test_a_data_port_that_is_taken_is_named_and_nothing_is_served(tmp_path: Path) -> None:
+def test_a_data_port_in_use_is_named_and_nothing_is_served(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]

@@ -1,4 +1,4 @@
-"""A model that kills its workers, which somebody starts again each time, does not occupy the server forever."""
+"""A model that keeps crashing its workers does not block the server forever, even if they are restarted each time."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from paramserver.server.engine.no_progress import MAX_DEATHS
 from tests.processes.cluster import Cluster, until
 from tests.processes.test_training_processes import data, job
 
-#: Stands for a crash in a C library, or for the kernel that kills a process for lack of memory.
+#: Simulates a crash in a C library, or the kernel's out-of-memory killer.
 KILLER = """
 import os, signal
 import numpy as np

@@ -1,4 +1,4 @@
-"""Several people share a server: its log, the status and the errors say who did what."""
+"""Several users share a server. Its log, the status and the errors say who did what."""
 
 from __future__ import annotations
 
@@ -45,7 +45,9 @@ def test_the_log_names_who_submitted_changed_and_stopped_a_job(
         assert len(re.findall(f"{line}\n", cluster.logs())) == 1, line
 
 
-def test_a_reason_names_a_user_who_stops_the_job_of_another(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_stop_reason_names_the_user_who_stopped_another_users_job(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     data(cluster.folder)
     control = cluster.server()
     with Client(control.address) as client:

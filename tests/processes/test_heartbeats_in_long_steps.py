@@ -25,7 +25,7 @@ class Model:
 """
 
 
-def test_a_step_of_seconds_after_short_ones_keeps_its_lease(tmp_path: Path) -> None:
+def test_a_long_step_after_short_ones_keeps_its_lease(tmp_path: Path) -> None:
     # On a busy machine, the step before may take so long that this one is computed in a thread.
     assert any(train(tmp_path / str(attempt)) == "MainThread" for attempt in range(5))
 
@@ -41,7 +41,7 @@ def train(folder: Path) -> str:
         "task": {"use": "model.py:Model"},
         "data": {"source": "builtin:linear", "shards": 1},
         "train": {"steps": 60},
-        # The server gives up a worker that is silent for two seconds.
+        # The server drops a worker that is silent for two seconds.
         "server": {"lease_s": 2.0},
     }
     control.submit(job)

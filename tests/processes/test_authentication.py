@@ -1,4 +1,4 @@
-"""A stranger without the key: refused by real servers, workers and clients before anything is run or told."""
+"""Real servers, workers and clients refuse a peer without the key before they run or reveal anything."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ from paramserver.wire.security.keys import (
 from tests.processes.cluster import DEADLINE_S, Cluster, Control
 from tests.processes.test_training_processes import data, job
 
-#: Of somebody who does not have ours.
-THEIRS = pytest.mark.parametrize("theirs", [new_key(), INSECURE], ids=["another-key", "no-key"])
+#: Credentials of a peer that does not have our key.
+WRONG_KEYS = pytest.mark.parametrize("theirs", [new_key(), INSECURE], ids=["another-key", "no-key"])
 
 
-@THEIRS
+@WRONG_KEYS
 def test_a_client_without_the_key_gets_no_answer(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, theirs: str
 ) -> None:
@@ -46,8 +46,8 @@ def test_a_client_without_the_key_gets_no_answer(
                 call()
 
 
-@THEIRS
-def test_a_worker_gives_nothing_to_a_false_server(
+@WRONG_KEYS
+def test_a_worker_reveals_nothing_to_a_fake_server(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, theirs: str
 ) -> None:
     with monkeypatch.context() as patch:
@@ -60,7 +60,7 @@ def test_a_worker_gives_nothing_to_a_false_server(
 
 @pytest.fixture
 def old_key_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Use a key from a file, as users do. Return the file that has it after a change."""
+    """Use a key from a file, as users do. Return the file that holds the old key after a key change."""
     monkeypatch.delenv(KEY_VARIABLE)
     monkeypatch.setenv(FILE_VARIABLE, str(tmp_path / "key"))
     ensure_key()
@@ -102,7 +102,7 @@ def test_a_running_client_and_worker_learn_that_their_key_has_become_invalid(
         with monkeypatch.context() as patch:
             patch.setenv(KEY_VARIABLE, new_key())
             cluster.server(control.address)
-        # The job may continue, so this is no error of the job or of its request.
+        # The job may continue, so this is neither a job error nor a request error.
         with pytest.raises(Unreachable, match="has a different key"):
             list(updates)
     assert worker.wait(DEADLINE_S) == 2
@@ -121,8 +121,8 @@ def test_a_running_client_uses_the_new_key_of_its_user(cluster: Cluster, old_key
         assert client.status().state == "idle"
 
 
-class Listener(threading.Thread):
-    """Somebody who reads every packet on this machine's loopback, and looks for some bytes."""
+class PacketSniffer(threading.Thread):
+    """Reads every packet on the loopback interface and searches for given bytes."""
 
     def __init__(self, wanted: bytes) -> None:
         super().__init__()
@@ -141,7 +141,7 @@ class Listener(threading.Thread):
             with contextlib.suppress(TimeoutError):
                 self.found = self.found or self._wanted in self._packets.recv(1 << 17)
 
-    def __enter__(self) -> Listener:
+    def __enter__(self) -> PacketSniffer:
         self.start()
         return self
 
@@ -167,19 +167,19 @@ class Marked:
 
 @pytest.mark.parametrize("transport", ["grpc", "stream"])
 @pytest.mark.parametrize("key", [INSECURE, new_key()], ids=["insecure", "key"])
-def test_a_listener_on_the_way_sees_no_parameters(
+def test_an_eavesdropper_sees_no_parameters(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, transport: str, key: str
 ) -> None:
     monkeypatch.setenv(KEY_VARIABLE, key)
     data(cluster.folder)
     control = cluster.server()
-    # The listener also sees tests that run beside this one, some without a key. No other test has this server's port.
+    # The sniffer also sees parallel tests, some without a key. No other test uses this server's port.
     mark = 0.123456789 + int(control.address.rsplit(":", 1)[1])
     (cluster.folder / "marked.py").write_text(MARKED.replace("0.123456789", repr(mark)), encoding="utf-8")
     cluster.worker(control, "w0", "--transport", transport)
-    with Listener(np.full(16, mark, np.float32).tobytes()) as listener:
+    with PacketSniffer(np.full(16, mark, np.float32).tobytes()) as listener:
         control.submit(job(task__use="marked.py:Marked", train__steps=10**6, train__dtype="float32"))
-        # The kernel drops packets that the listener is too slow for, so it may need more steps.
+        # The kernel drops packets if the sniffer is too slow, so it may need more steps.
         control.when(lambda status: status.version >= 5 and (listener.found or key != INSECURE))
     assert listener.found == (key == INSECURE)
 
@@ -209,7 +209,7 @@ def test_tools_see_tls_1_3_and_nothing_without_a_certificate(cluster: Cluster, t
 
 
 @pytest.fixture
-def worked(cluster: Cluster) -> Control:
+def start_restricted_worker(cluster: Cluster) -> Control:
     control = cluster.server()
     data(cluster.folder)
     (cluster.folder / "clicks.py").write_text("import os\nfrom os import system\n", encoding="utf-8")
@@ -231,36 +231,38 @@ def worked(cluster: Cluster) -> Control:
         "paramserver.client.local.process:LocalProcess",
     ],
 )
-def test_a_job_runs_nothing_that_the_worker_did_not_offer(cluster: Cluster, worked: Control, use: str) -> None:
+def test_a_job_runs_no_code_that_the_worker_did_not_allow(
+    cluster: Cluster, start_restricted_worker: Control, use: str
+) -> None:
     mark = cluster.folder / "was-here"
     tables = job(task__use=use.format(above=cluster.folder.parent))
     tables["task"]["options"] = {"command": f"touch {mark}", "args": ["touch", str(mark)]}
-    worked.submit(tables)
-    last = worked.finish()
+    start_restricted_worker.submit(tables)
+    last = start_restricted_worker.finish()
     assert last.state == "failed"
     assert "--allow" in last.reason or "--base" in last.reason or "has no 'os.system'" in last.reason
     assert not mark.exists()
 
 
 @pytest.mark.parametrize("source", ["/etc/passwd", "../secret.csv"])
-def test_a_job_reads_nothing_outside_and_no_cell_leaves_the_worker(
-    cluster: Cluster, worked: Control, source: str
+def test_a_job_reads_nothing_outside_the_base_and_no_cell_leaves_the_worker(
+    cluster: Cluster, start_restricted_worker: Control, source: str
 ) -> None:
     (cluster.folder.parent / "secret.csv").write_text("x,y\n1,2\n3,hidden\n", encoding="utf-8")
-    worked.submit(job(data__source=source))
-    last = worked.finish()
+    start_restricted_worker.submit(job(data__source=source))
+    last = start_restricted_worker.finish()
     assert last.state == "failed"
     assert "--allow-path" in last.reason
     (cluster.folder / "own.csv").write_text("x,y\n1,2\nhidden,4\n5,6\n7,8\n9,10\n", encoding="utf-8")
-    worked.submit(job(data__source="own.csv"))
-    last = worked.finish()
+    start_restricted_worker.submit(job(data__source="own.csv"))
+    last = start_restricted_worker.finish()
     assert last.state == "failed"
     assert "own.csv" in last.reason
     assert "hidden" not in json.dumps(last.reason)
 
 
 def test_readers_of_one_version_share_a_copy(cluster: Cluster) -> None:
-    """A client that pulls and never reads costs the server no memory of its own."""
+    """A client that pulls and never reads costs the server no extra memory."""
     data(cluster.folder)
     (cluster.folder / "wide.py").write_text(MARKED.replace("50_000", "5_000_000"), encoding="utf-8")
     control = cluster.server()
@@ -284,7 +286,7 @@ def test_readers_of_one_version_share_a_copy(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("source", ["/etc/passwd", "os:getcwd"])
-def test_a_loop_of_your_own_reads_nothing_outside_its_base_either(cluster: Cluster, source: str) -> None:
+def test_a_custom_loop_reads_nothing_outside_its_base_either(cluster: Cluster, source: str) -> None:
     control = cluster.server()
     with Worker(control.address, base=cluster.folder) as worker:
         control.submit(job(data__source=source))

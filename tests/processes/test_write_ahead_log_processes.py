@@ -1,4 +1,4 @@
-"""A server that logs what it counts: nothing that was acknowledged is lost or counted twice, whoever is killed."""
+"""With the write-ahead log, no acknowledged push is lost or counted twice, whichever process is killed."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from paramserver import Client, Worker
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.job.schema import Job
 from paramserver.worker.own_loop import Step
-from tests.processes.cluster import DEADLINE_S, Cluster, Control, elsewhere, until
+from tests.processes.cluster import DEADLINE_S, Cluster, Control, subprocess_env, until
 from tests.processes.test_partitions import Servers
 from tests.processes.test_recovery_processes import STEPS, kill, resource_limit, slow_job, start
 
 
 def logged_job(cluster: Cluster, **changes: Any) -> dict[str, Any]:
-    """Return a job whose only snapshots are those that it cannot do without."""
+    """Return a job that takes only the mandatory snapshots."""
     defaults = {"train__mode": "async", "server__durability": "log", "server__snapshot_every_s": 3600.0}
     return slow_job(cluster, **{**defaults, **changes})
 
 
 @pytest.mark.parametrize("mode", ["async", "ssp"])
-def test_a_killed_server_goes_on_where_it_was_seen_last(cluster: Cluster, mode: str) -> None:
+def test_a_killed_server_resumes_from_the_last_version_that_a_client_saw(cluster: Cluster, mode: str) -> None:
     tables = logged_job(cluster, train__mode=mode)
     control = start(cluster)
     cluster.workers(control, "w0", "w1")
@@ -38,7 +38,7 @@ def test_a_killed_server_goes_on_where_it_was_seen_last(cluster: Cluster, mode: 
     control.submit(tables, "j")
     for version in (100, 300):
         control.when(lambda s, v=version: s.version > v)
-        acknowledged = seen(control)
+        acknowledged = visible_version(control)
         kill(control.process)
         control = start(cluster, control.address)
         assert control.status().version >= acknowledged
@@ -51,8 +51,8 @@ def test_a_killed_server_goes_on_where_it_was_seen_last(cluster: Cluster, mode: 
     assert "replayed" in cluster.logs()
 
 
-def test_several_servers_go_on_where_they_were_seen_last_under_any_policy(cluster: Cluster) -> None:
-    """Rounds are not logged, nor what counts between a switch and the snapshot that follows it."""
+def test_several_servers_resume_from_the_last_version_seen_under_any_policy(cluster: Cluster) -> None:
+    """Rounds are not logged, and neither are pushes between a policy switch and the next snapshot."""
     tables = logged_job(cluster, train__steps=1_000_000)
     tables["server"]["partitions"] = 2
     servers = Servers(cluster, 2, keep=True)
@@ -61,13 +61,13 @@ def test_several_servers_go_on_where_they_were_seen_last_under_any_policy(cluste
     version = 0
     for mode, victim in (("sync", 1), ("ssp", 0), ("async", 1), ("sync", 0), ("async", 0)):
         servers.coordinator.when(lambda s, v=version: s.version > v + 15)
-        acknowledged = seen(servers.coordinator)
+        acknowledged = visible_version(servers.coordinator)
         with Client(servers.coordinator.address) as client:
             assert client.set_policy(mode, staleness=2).train.mode == mode
         servers.coordinator.when(lambda s, v=acknowledged: s.version > v + 15)
         if mode != "sync":
             # Rounds would be computed again.
-            acknowledged = seen(servers.coordinator)
+            acknowledged = visible_version(servers.coordinator)
         servers.kill(victim)
         servers.coordinator.when_open()
         status = servers.coordinator.status()
@@ -76,24 +76,24 @@ def test_several_servers_go_on_where_they_were_seen_last_under_any_policy(cluste
         assert Job.from_json(status.job_json).train.mode == mode
     with Client(servers.coordinator.address) as client:
         client.stop("that will do")
-    assert seen(servers.coordinator) == servers.coordinator.status().version
+    assert visible_version(servers.coordinator) == servers.coordinator.status().version
     assert "begins anew" not in cluster.logs()
 
 
-def seen(control: Control) -> int:
-    """Return the version of θ that a client is given."""
+def visible_version(control: Control) -> int:
+    """Return the version of θ that a client gets."""
     control.theta()
     return control.pulled
 
 
-def test_a_full_disk_stops_training_and_free_space_lets_it_go_on(cluster: Cluster) -> None:
+def test_a_full_disk_pauses_training_until_space_is_free(cluster: Cluster) -> None:
     tables = logged_job(cluster)
     control = start(cluster)
     cluster.workers(control, "w0", "w1")
     cluster.gate.hold(40)
     control.submit(tables, "j")
     control.when(lambda s: s.version > 10)
-    # No file of the server may grow any more: what a full disk looks like, without filling one.
+    # Simulate a full disk: no file of the server may grow any more.
     resource_limit(control.process.pid, 100)
     cluster.gate.hold(STEPS - 1)
     status = control.when(lambda s: "training waits" in s.durability)
@@ -105,8 +105,8 @@ def test_a_full_disk_stops_training_and_free_space_lets_it_go_on(cluster: Cluste
     stood = control.status().version
     resource_limit(control.process.pid, -1)
     control.when(lambda s: s.version > stood + 4 and "training waits" not in s.durability)
-    # The status may be ahead of the disk, what a client is given is not.
-    acknowledged = seen(control)
+    # The status may be ahead of the disk, but the parameters that a client gets are not.
+    acknowledged = visible_version(control)
     assert acknowledged > stood
     kill(control.process)
     control = start(cluster, control.address)
@@ -116,7 +116,7 @@ def test_a_full_disk_stops_training_and_free_space_lets_it_go_on(cluster: Cluste
     assert (last.state, last.version) == ("done", 4 * STEPS)
 
 
-def test_a_full_disk_of_one_server_stops_all_and_free_space_lets_them_go_on(cluster: Cluster) -> None:
+def test_a_full_disk_on_one_server_pauses_all_servers_until_space_is_free(cluster: Cluster) -> None:
     tables = logged_job(cluster, train__steps=1_000_000)
     tables["server"]["partitions"] = 2
     servers = Servers(cluster, 2, keep=True)
@@ -132,7 +132,7 @@ def test_a_full_disk_of_one_server_stops_all_and_free_space_lets_them_go_on(clus
         coordinator.theta()
     resource_limit(other, -1)
     coordinator.when(lambda s: "training waits" not in s.durability)
-    acknowledged = seen(coordinator)
+    acknowledged = visible_version(coordinator)
     servers.kill(1)
     coordinator.when_open()
     assert coordinator.status().version >= acknowledged
@@ -140,16 +140,16 @@ def test_a_full_disk_of_one_server_stops_all_and_free_space_lets_them_go_on(clus
     assert "begins anew" not in cluster.logs()
 
 
-def mountable() -> bool:
-    """Whether this process may make a mount namespace of its own."""
+def can_mount() -> bool:
+    """Return whether this process may create a mount namespace."""
     return shutil.which("unshare") is not None and not subprocess.call(
         ["unshare", "--mount", "true"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
     )
 
 
-@pytest.mark.skipif(not mountable(), reason="no mount namespaces here")
-def test_a_disk_that_is_really_full_and_really_read_only(cluster: Cluster) -> None:
-    """In a mount namespace of the server's own: a small tmpfs, filled up, and one that cannot be written to."""
+@pytest.mark.skipif(not can_mount(), reason="no mount namespaces here")
+def test_a_real_full_disk_and_a_real_read_only_disk_are_handled(cluster: Cluster) -> None:
+    """The server runs in a private mount namespace, with a small tmpfs that is filled up and one that is read-only."""
     state = cluster.folder / "state"
     state.mkdir()
     tables = logged_job(cluster, train__steps=100_000)
@@ -186,15 +186,15 @@ def namespaced(cluster: Cluster, mount: str, *arguments: str) -> subprocess.Pope
     server = shlex.join([sys.executable, "-m", "paramserver.server", "--listen", "127.0.0.1:0", *arguments])
     command = ["unshare", "--mount", "sh", "-c", f"{mount} && exec {server}"]
     with (cluster.folder / "namespaced-server.log").open("wb") as log:
-        process = subprocess.Popen(command, cwd=cluster.folder, env=elsewhere(), stdout=log, stderr=log)
+        process = subprocess.Popen(command, cwd=cluster.folder, env=subprocess_env(), stdout=log, stderr=log)
     cluster.processes.append(process)
     return process
 
 
-def test_a_worker_with_a_loop_of_its_own_is_counted_once_over_restarts(cluster: Cluster) -> None:
-    """Every push through the client library carries a number of its own; θ tells which of them were counted."""
+def test_pushes_of_a_custom_loop_are_counted_once_across_restarts(cluster: Cluster) -> None:
+    """Every push through the client library carries a unique number, so θ shows which pushes were counted."""
     steps, shards = 40, 2
-    (cluster.folder / "waits.py").write_text(NOTHING, encoding="utf-8")
+    (cluster.folder / "waits.py").write_text(INIT_ONLY_MODEL, encoding="utf-8")
     tables = {
         "task": {"use": "waits.py:Nothing", "options": {"size": steps * shards}},
         "data": {"source": "waits.py:rows", "shards": shards, "batch_size": 1},
@@ -206,7 +206,7 @@ def test_a_worker_with_a_loop_of_its_own_is_counted_once_over_restarts(cluster: 
     control.submit(tables, "j")
     chance = random.Random(3)
     kills = [10, 25, 50]
-    #: By shard and step: what was pushed, in order, and what was acknowledged.
+    #: The pushed values in order, and the acknowledged value, by shard and step.
     pushed: dict[tuple[int, int], list[float]] = {}
     acknowledged: dict[tuple[int, int], float] = {}
     with Worker(control.address, base=str(cluster.folder)) as worker:
@@ -217,7 +217,7 @@ def test_a_worker_with_a_loop_of_its_own_is_counted_once_over_restarts(cluster: 
             gradient[step.shard * steps + step.number] = value
             pushed.setdefault(name, []).append(value)
             step.push({"sum": gradient}, loss=1.0, samples=1)
-            # Sometimes it goes on at once, and is ahead of the disk.
+            # Sometimes the loop continues without waiting, and gets ahead of the disk.
             if chance.random() < 0.5 and step.wait(DEADLINE_S):
                 acknowledged[name] = value
             if kills and sum(map(len, pushed.values())) > kills[0]:
@@ -229,8 +229,8 @@ def test_a_worker_with_a_loop_of_its_own_is_counted_once_over_restarts(cluster: 
     theta = control.theta()["sum"]
     for shard in range(shards):
         for number in range(steps):
-            # One attempt counts, and the one that was acknowledged; a step is handed out again only if the server knows
-            # nothing of the push before.
+            # Exactly one attempt counts, and it is the acknowledged one. A step is assigned again only if the server
+            # has no record of the earlier push.
             counted = -theta[shard * steps + number]
             assert counted in pushed[shard, number]
             assert acknowledged.get((shard, number), counted) == counted
@@ -239,7 +239,7 @@ def test_a_worker_with_a_loop_of_its_own_is_counted_once_over_restarts(cluster: 
 
 
 def test_in_rounds_a_push_is_acknowledged_with_its_round(cluster: Cluster) -> None:
-    (cluster.folder / "waits.py").write_text(NOTHING, encoding="utf-8")
+    (cluster.folder / "waits.py").write_text(INIT_ONLY_MODEL, encoding="utf-8")
     tables = {
         "task": {"use": "waits.py:Nothing", "options": {"size": 4}},
         "data": {"source": "waits.py:rows", "shards": 2, "batch_size": 1},
@@ -265,7 +265,7 @@ def test_in_rounds_a_push_is_acknowledged_with_its_round(cluster: Cluster) -> No
     assert [(step.shard, step.number) for step in done] == [(0, 0), (1, 0), (0, 1), (1, 1)]
 
 
-NOTHING = """
+INIT_ONLY_MODEL = """
 import numpy as np
 
 class Nothing:

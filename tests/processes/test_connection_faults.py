@@ -1,4 +1,4 @@
-"""Connections that a proxy forwards, changes or forgets, and connections that nobody uses: training continues."""
+"""Training continues when a proxy corrupts or silently drops connections, and when connections are idle."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def worker(cluster: Cluster, control: Control, proxy: Proxy, *arguments: str) ->
     return started
 
 
-def test_a_proxy_sees_nothing_though_worker_and_server_share_memory(
+def test_a_proxy_sees_no_plain_text_even_if_worker_and_server_share_memory(
     cluster: Cluster, control: Control, proxy: Proxy
 ) -> None:
     worker(cluster, control, proxy)
@@ -78,7 +78,7 @@ def test_a_proxy_sees_nothing_though_worker_and_server_share_memory(
     assert b"linear_regression" not in proxy.seen
 
 
-def test_damaged_packets_cost_a_connection_each_and_leave_the_bits(
+def test_each_corrupted_packet_costs_one_connection_and_does_not_change_the_result(
     cluster: Cluster, control: Control, proxy: Proxy
 ) -> None:
     started = worker(cluster, control, proxy, "--transport", "stream")
@@ -98,7 +98,7 @@ def test_damaged_packets_cost_a_connection_each_and_leave_the_bits(
     assert started.poll() is None
 
 
-def test_a_forgotten_data_channel_is_replaced_before_the_next_job(
+def test_a_silently_dropped_data_channel_is_replaced_before_the_next_job(
     cluster: Cluster, control: Control, proxy: Proxy
 ) -> None:
     worker(cluster, control, proxy)
@@ -107,7 +107,9 @@ def test_a_forgotten_data_channel_is_replaced_before_the_next_job(
     control.train(job(train__steps=20))
 
 
-def test_a_client_whose_connection_was_forgotten_connects_again(proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_reconnects_after_its_connection_was_silently_dropped(
+    proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
     quick = {"grpc.keepalive_time_ms": 500, "grpc.http2.ping_timeout_ms": 500}
     monkeypatch.setattr(retry, "_OPTIONS", tuple((name, quick.get(name, value)) for name, value in retry._OPTIONS))
     with Client(proxy.address, timeout_s=30) as client:
@@ -116,7 +118,7 @@ def test_a_client_whose_connection_was_forgotten_connects_again(proxy: Proxy, mo
         assert client.status().state == "idle"
 
 
-def test_a_client_follows_its_job_though_a_packet_is_changed(cluster: Cluster, control: Control, proxy: Proxy) -> None:
+def test_a_client_follows_its_job_despite_a_corrupted_packet(cluster: Cluster, control: Control, proxy: Proxy) -> None:
     cluster.workers(control, "near")
     cluster.gate.hold(99)
     control.submit(job(task__use="slow.py:Slow", train__steps=100))
