@@ -78,8 +78,11 @@ def remove_abandoned(parent: Path | None = None) -> None:
 
 def _remove_if_abandoned(folder: Path) -> None:
     if sys.platform == "win32":
-        # Each user has a temporary directory of their own. Reading fails while the owner holds the lock.
-        if not set(_machine()).isdisjoint((folder / _OWNER).read_bytes().splitlines()):
+        # Each user has a temporary directory of their own, so nobody else can plant a link.
+        with (folder / _OWNER).open("rb") as file:
+            disk.lock(file.fileno())
+            is_from_here = not set(_machine()).isdisjoint(file.read(1024).splitlines())
+        if is_from_here:
             with suppress(FileNotFoundError):
                 shutil.rmtree(folder / _FILES)
             shutil.rmtree(folder)

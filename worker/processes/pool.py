@@ -185,8 +185,8 @@ class ProcessRunner(Runner):
             )
             return gradient
         forms = {name: (values.shape, values.dtype) for name, values in out.items()}
-        copied: tuple[Gradient, dict[str, Array]]
-        copied = await self.in_thread(computation.call, shard, what, "copied_gradient", theta, shard, step, forms)
+        arguments = "copied_gradient", theta, shard, step, forms
+        copied: tuple[Gradient, dict[str, Array]] = await self.in_thread(computation.call, shard, what, *arguments)
         for name, values in copied[1].items():
             out[name][...] = values
         return copied[0]

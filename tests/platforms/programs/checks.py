@@ -79,6 +79,8 @@ def last_snapshot():
     with LocalCluster(1, state=Path("state").absolute()) as cluster, ps.Client(cluster.address) as client:
         client.submit(job)
         until(lambda: list(client.status().clock) == [10])
+        # A worker that waits at the gate may not react to SIGTERM.
+        kill(cluster.pids()["worker-0"])
     assert max(steps for _, steps in stored_jobs(Path("state"))) == 10
 
 
