@@ -82,14 +82,14 @@ def fill_in(
         # Every round uses all rows, and training ends at the minimum of the loss.
         data.setdefault("batch_size", 0)
         sections.setdefault("train", {}).setdefault("dtype", "float64")
-    own = _custom_model(model, sections["task"].get("options", {}), access) if use == "own" else None
-    _choose_shards(data, rows, _MIN_MODULE_ROWS if reads_examples(own) else 1)
+    custom = _custom_model(model, sections["task"].get("options", {}), access) if use == "own" else None
+    _choose_shards(data, rows, _MIN_MODULE_ROWS if reads_examples(custom) else 1)
     # Every shard needs a row.
     of_step = max(BATCH_SIZE, positive_or_zero(data["shards"]))
     data.setdefault("batch_size", of_step if data["batch_of"] == "step" else DataSection.default_of("batch_size"))
     solvers.choose_steps(sections, use, rows, access.base)
-    _choose_optimizer(sections, use, own)
-    _add_averages(optimizer, getattr(own, "averaged", ()))
+    _choose_optimizer(sections, use, custom)
+    _add_averages(optimizer, getattr(custom, "averaged", ()))
 
 
 def shards_of_module(batch_size: int, rows: int) -> int:
@@ -111,18 +111,18 @@ def _choose_shards(data: dict[str, Any], rows: int, min_rows: int) -> None:
     data.setdefault("shards", min(filter(None, limits)))
 
 
-def _choose_optimizer(sections: Sections, use: str, own: Any) -> None:
+def _choose_optimizer(sections: Sections, use: str, custom: Any) -> None:
     """Choose an optimizer and its learning rate.
 
     Args:
         sections: the settings of the user.
         use: the name of a built-in model, or "own".
-        own: the user's own model; None if there is none.
+        custom: the user's own model; None if there is none.
     """
     optimizer = sections.setdefault("optimizer", {})
     if "name" not in optimizer:
-        of_own = "adam" if reads_examples(own) else "sgd"
-        optimizer["name"] = solvers.default_optimizer(sections, use) if use in BUILT_IN else of_own
+        of_custom = "adam" if reads_examples(custom) else "sgd"
+        optimizer["name"] = solvers.default_optimizer(sections, use) if use in BUILT_IN else of_custom
         _check_options(use, optimizer)
     elif is_custom(str(optimizer["name"])) and optimizer.keys() < OptimizerSection.model_fields.keys():
         # The job itself cannot tell an option that is set to its default from one that is left out.

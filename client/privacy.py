@@ -77,8 +77,8 @@ def noise_for(epsilon: float, *, rows: int, batch_size: int, epochs: float, delt
 
     def is_enough(hundredths: int) -> bool:
         job = Job.from_dict(sections | {"privacy": {"noise": hundredths / 100, "delta": delta}}, "noise_for()")
-        found = privacy_of(job, rows)
-        return found is not None and found.epsilon <= epsilon
+        privacy = privacy_of(job, rows)
+        return privacy is not None and privacy.epsilon <= epsilon
 
     choices = range(10, 100_001)
     if not is_enough(choices[-1]):

@@ -252,8 +252,8 @@ def check_same_run(own: Job, running: Job, address: str) -> None:
         raise RequestError(f"the server at {address} trains {running.task.use}; {advice}")
     ours, theirs = ({**job.task.options, "number of shards": job.data.shards} for job in (own, running))
     if differing := [key for key in ours | theirs if ours.get(key) != theirs.get(key)]:
-        found = "; ".join(f"{key}: {ours.get(key)} here, {theirs.get(key)} there" for key in differing)
+        differences = "; ".join(f"{key}: {ours.get(key)} here, {theirs.get(key)} there" for key in differing)
         raise RequestError(
-            f"the server at {address} runs another training ({found}). Start the same script in the same "
+            f"the server at {address} runs another training ({differences}). Start the same script in the same "
             f"way, or {advice}"
         )

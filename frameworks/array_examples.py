@@ -89,12 +89,12 @@ def as_array(values: Any) -> NDArray[Any]:
     Raises:
         DataError: if they are neither numbers nor text.
     """
-    found = np.asarray(values)
+    array = np.asarray(values)
     # pandas keeps text, and whole numbers that may be missing, as objects.
-    found = np.array(found.tolist()) if found.dtype == object else found
-    if found.dtype.kind not in "biufUS" and found.dtype.name != "bfloat16":
-        raise DataError(f"the data have the type {found.dtype}; numbers are expected")
-    return found
+    array = np.array(array.tolist()) if array.dtype == object else array
+    if array.dtype.kind not in "biufUS" and array.dtype.name != "bfloat16":
+        raise DataError(f"the data have the type {array.dtype}; numbers are expected")
+    return array
 
 
 def class_numbers_of(y: NDArray[Any], names: Sequence[str]) -> NDArray[np.int64]:
@@ -104,10 +104,10 @@ def class_numbers_of(y: NDArray[Any], names: Sequence[str]) -> NDArray[np.int64]
         DataError: if a label is not among the names.
     """
     known = np.asarray(names)
-    found = np.minimum(np.searchsorted(known, y), len(known) - 1)
-    if (unseen := known[found] != y).any():
+    places = np.minimum(np.searchsorted(known, y), len(known) - 1)
+    if (unseen := known[places] != y).any():
         raise DataError(
             f"training has the classes {', '.join(map(repr, names[:10]))}, but {unseen.sum()} rows have others, such "
             f"as {str(y[unseen][0])!r}: leave out these rows, or add such rows to the training data"
         )
-    return found.astype(np.int64)
+    return places.astype(np.int64)

@@ -11,14 +11,14 @@ import numpy as np
 from paramserver.wire.errors import ModelError
 
 
-def split_loss(found: Any) -> tuple[Any, Any]:
+def split_loss(result: Any) -> tuple[Any, Any]:
     """Return the loss and its denominator from the result of a loss function; None if it states no denominator.
 
     A pair is not accepted, because its second element is often a score, which would silently weight the shards.
     """
-    if isinstance(found, Mapping) and "loss" in found and "denominator" in found:
-        return found["loss"], found["denominator"]
-    return found, None
+    if isinstance(result, Mapping) and "loss" in result and "denominator" in result:
+        return result["loss"], result["denominator"]
+    return result, None
 
 
 def checked_denominator(stated: Any) -> float:

@@ -144,13 +144,13 @@ def _with_jax_integers(values: NDArray[Any]) -> NDArray[Any]:
     """Convert integers to the dtype that JAX uses, and refuse any that JAX would silently truncate."""
     if values.dtype.kind not in "iu":
         return values
-    found = values.astype(jax.dtypes.canonicalize_dtype(values.dtype))
-    if (wrong := found != values).any():
+    ints = values.astype(jax.dtypes.canonicalize_dtype(values.dtype))
+    if (wrong := ints != values).any():
         raise ModelError(
-            f"the whole number {values[wrong][0]:.0f} does not fit {found.dtype}, which JAX uses: set the environment "
+            f"the whole number {values[wrong][0]:.0f} does not fit {ints.dtype}, which JAX uses: set the environment "
             "variable JAX_ENABLE_X64=1"
         )
-    return found
+    return ints
 
 
 def arrays_of(tree: Any) -> Params:
@@ -159,12 +159,12 @@ def arrays_of(tree: Any) -> Params:
     Raises:
         ModelError: if a leaf is not an array of floats.
     """
-    found: Params = {}
+    arrays: Params = {}
     for path, leaf in jax.tree_util.tree_flatten_with_path(tree)[0]:
         name = ".".join(str(getattr(part, "key", getattr(part, "idx", getattr(part, "name", part)))) for part in path)
-        if name in found:
+        if name in arrays:
             raise ModelError(f"the tree has two arrays with the name {name!r}: rename one of them")
-        found[name or "params"] = array = np.asarray(leaf)
+        arrays[name or "params"] = array = np.asarray(leaf)
         if array.dtype.name in ("bfloat16", "float16"):
             raise ModelError(
                 f"the parameter {name!r} is {array.dtype}, in which small updates would be lost: keep the parameters "
@@ -172,7 +172,7 @@ def arrays_of(tree: Any) -> Params:
             )
         if array.dtype.kind != "f":
             raise ModelError(f"the parameter {name!r} is {array.dtype}, and cannot be trained: keep it out of the tree")
-    return found
+    return arrays
 
 
 def tree_of(like: Any, arrays: Params) -> Any:

@@ -47,7 +47,7 @@ def with_canonical_names(settings: Mapping[str, Any]) -> dict[str, Any]:
         JobError: if a setting is given under two names, `betas` is not a pair, or the learning rate is a function.
         RequestError: if a setting chooses or changes columns.
     """
-    found: dict[str, Any] = {}
+    renamed: dict[str, Any] = {}
     given: dict[str, str] = {}
     for key, value in settings.items():
         # `missing="error"` and empty values are the defaults, so they are allowed.
@@ -62,13 +62,13 @@ def with_canonical_names(settings: Mapping[str, Any]) -> dict[str, Any]:
                 raise JobError(f"betas is {value!r}; a pair is expected, such as (0.9, 0.999)")
             named = dict(zip(("beta1", "beta2"), value, strict=True))
         for name in named:
-            if name in found:
+            if name in renamed:
                 raise JobError(f"{given[name]} and {key} are the same setting: leave out one of them")
             given[name] = key
-        found |= named
-    if callable(found.get("learning_rate")):
+        renamed |= named
+    if callable(renamed.get("learning_rate")):
         raise JobError(
             f"{given['learning_rate']} is a function, whose values the server cannot compute: give the highest rate, "
             "and the schedule by settings, such as learning_rate=0.001, schedule='cosine', warmup_steps=100"
         )
-    return found
+    return renamed

@@ -165,12 +165,12 @@ def simulate(
             f"workers is {workers!r}; a count from 1 on is expected, or the seconds that each worker needs for a step, "
             "such as workers=[1, 1, 5]"
         )
-    found = [each if isinstance(each, SimulatedWorker) else SimulatedWorker(each) for each in workers]
-    if not found:
+    simulated = [each if isinstance(each, SimulatedWorker) else SimulatedWorker(each) for each in workers]
+    if not simulated:
         raise RequestError("workers is empty: say how long each worker needs for a step, such as workers=[1, 1, 5]")
     if not isinstance(model, Job):
         # Further workers would have nothing to do.
-        settings.setdefault("shards", sum(worker.processes for worker in found))
+        settings.setdefault("shards", sum(worker.processes for worker in simulated))
     if not isinstance(model, Job) or "balance" not in model.server.model_fields_set:
         settings = {"balance": "processes", **settings}
     sources = {"source": data, "test": test, "validation": validation}
@@ -178,8 +178,8 @@ def simulate(
     access = arguments.access
     job = arguments.in_this_process()
     check_model(job, access)
-    warn_of_idle_workers(job, len(found))
-    with TrainingRun(job, Unrecorded(), access) as training, SimulatedClient(job, access, found, until) as client:
+    warn_of_idle_workers(job, len(simulated))
+    with TrainingRun(job, Unrecorded(), access) as training, SimulatedClient(job, access, simulated, until) as client:
         return training.run(client, progress_function(progress))
 
 
@@ -333,10 +333,10 @@ class _Link(LocalStream):
 
     async def receive(self) -> tuple[pb.TrainResponse, memoryview] | None:
         """Return the next message of the server once it has arrived."""
-        found = await super().receive()
-        if found is not None:
-            await self._travel(found[1].nbytes)
-        return found
+        received = await super().receive()
+        if received is not None:
+            await self._travel(received[1].nbytes)
+        return received
 
     async def _travel(self, size: int) -> None:
         if seconds := self._latency + size / self._bandwidth:

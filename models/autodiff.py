@@ -41,10 +41,10 @@ def loss_and_grad(model: Any, params: Mapping[str, Any], batch: Batch) -> tuple[
         batch = dataclasses.replace(batch, x=_sparse(kind, is_box, multiply)(batch.x))
 
     def loss(values: Any) -> Any:
-        found = model.loss({name: values[place] for place, name in enumerate(params)}, batch)
-        if not is_box(found):
+        result = model.loss({name: values[place] for place, name in enumerate(params)}, batch)
+        if not is_box(result):
             raise _Independent
-        return found
+        return result
 
     name = type(model).__name__
     try:

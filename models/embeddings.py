@@ -45,26 +45,26 @@ def keys_of(model: Model, tables: Mapping[str, Table], batch: Batch) -> dict[str
     Raises:
         ModelError: if `keys` fails or returns anything but an array of whole numbers for every table.
     """
-    found = call(model, "keys", batch)
-    if not isinstance(found, dict) or set(found) != set(tables):
-        raise ModelError(f"keys returned {describe(found)}; a dict with {', '.join(tables)} is expected")
-    for name, keys in found.items():
+    keys_by_table = call(model, "keys", batch)
+    if not isinstance(keys_by_table, dict) or set(keys_by_table) != set(tables):
+        raise ModelError(f"keys returned {describe(keys_by_table)}; a dict with {', '.join(tables)} is expected")
+    for name, keys in keys_by_table.items():
         if not isinstance(keys, np.ndarray) or keys.dtype.kind not in "iu":
             raise ModelError(f"keys returned {describe(keys)} for table {name!r}; an array of int64 is expected")
     # Hashes above 2⁶³ keep their bits: the cast wraps around.
-    return {name: found[name].astype(np.int64, copy=False) for name in tables}
+    return {name: keys_by_table[name].astype(np.int64, copy=False) for name in tables}
 
 
 def with_tables_apart(tables: Mapping[str, Table], initial: Params) -> Params:
     """Return the initial parameters with each table split into two tensors, keys and rows, see `tensor_names`."""
-    found = {name: values for name, values in initial.items() if name not in tables}
-    if not found:
+    dense = {name: values for name, values in initial.items() if name not in tables}
+    if not dense:
         # There must be a tensor besides the tables. This one has no gradient.
-        found[_EMPTY] = np.zeros(1)
+        dense[_EMPTY] = np.zeros(1)
     for name, rows in initial.items():
         if name in tables:
-            found |= dict(zip(tensor_names(name), (np.arange(len(rows)), rows), strict=True))
-    return found
+            dense |= dict(zip(tensor_names(name), (np.arange(len(rows)), rows), strict=True))
+    return dense
 
 
 def with_rows(model: Model, theta: Mapping[str, Array], batch: Batch, seed: int) -> Params:

@@ -65,18 +65,18 @@ def load_unconverted(name: str, access: Access) -> Any:
         DataError: if a function fails.
     """
     if name in access.objects:
-        found = access.objects[name]
+        data = access.objects[name]
     elif name.startswith("builtin:") or is_url(name):
         return None
     elif access.data_path(name).exists() or not is_custom(name):
         return resolve_name(READ_ARRAYS)(name, access) if name.endswith(".npz") else None
     else:
-        found = load_object(name, access, DataError)
-        if inspect.isroutine(found):
-            if {"start", "stop"} <= {*inspect.signature(found).parameters}:
+        data = load_object(name, access, DataError)
+        if inspect.isroutine(data):
+            if {"start", "stop"} <= {*inspect.signature(data).parameters}:
                 return None
-            found = call_source(name, found)
-    return None if _is_table(found) else found
+            data = call_source(name, data)
+    return None if _is_table(data) else data
 
 
 def call_source(name: str, function: Callable[..., Any], **rows: int) -> Any:
@@ -114,16 +114,16 @@ def tree_map(function: Callable[[Any], Any], tree: Any) -> Any:
     if isinstance(tree, Mapping):
         return {name: tree_map(function, each) for name, each in tree.items()}
     if isinstance(tree, tuple | list):
-        found = [tree_map(function, each) for each in tree]
-        return type(tree)(*found) if hasattr(tree, "_fields") else type(tree)(found)
+        mapped = [tree_map(function, each) for each in tree]
+        return type(tree)(*mapped) if hasattr(tree, "_fields") else type(tree)(mapped)
     return tree
 
 
 def tree_leaves(tree: Any) -> list[Any]:
     """Return the tensors or arrays of a tree."""
-    found: list[Any] = []
-    tree_map(found.append, tree)
-    return found
+    leaves: list[Any] = []
+    tree_map(leaves.append, tree)
+    return leaves
 
 
 def rows_in(tree: Any) -> int:

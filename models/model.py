@@ -189,9 +189,9 @@ def loss_and_gradient(model: Model, params: Params, batch: Batch, out: Params | 
             raise
         except Exception as error:
             raise _failure(model, "loss", error) from error
-    found = checked_pair(params, result, "loss_and_grad", "gradient")
+    pair = checked_pair(params, result, "loss_and_grad", "gradient")
     _check_weights(batch)
-    return found
+    return pair
 
 
 def checked_pair(params: Params, result: Any, method: str, second: str) -> tuple[float, Params]:
@@ -327,8 +327,8 @@ def evaluate(model: Model, params: Params, batch: Batch) -> tuple[float, dict[st
         ModelError: if the model fails.
     """
     if reads_examples(model):
-        found: tuple[float, dict[str, float]] = call(model, "evaluate", params, batch)
-        return found
+        scores: tuple[float, dict[str, float]] = call(model, "evaluate", params, batch)
+        return scores
     try:
         loss = loss_of(model, params, batch)
     except NotFinite:
@@ -346,11 +346,11 @@ def metrics(model: Model, params: Params, batch: Batch) -> dict[str, float]:
         ModelError: if `metrics` or `predict` fails or returns something wrong.
     """
     if hasattr(model, "metrics"):
-        found = call(model, "metrics", params, batch)
+        result = call(model, "metrics", params, batch)
         try:
-            return {str(name): _as_float(value) for name, value in found.items()}
+            return {str(name): _as_float(value) for name, value in result.items()}
         except (AttributeError, TypeError, ValueError):
-            raise ModelError(f"metrics returned {describe(found)}; a dict of numbers is expected") from None
+            raise ModelError(f"metrics returned {describe(result)}; a dict of numbers is expected") from None
     if hasattr(model, "predict"):
         predicted = np.asarray(call(model, "predict", params, batch))
         if predicted.shape != batch.y.shape:

@@ -118,26 +118,26 @@ class Encoding:
 
     def scales(self) -> Standardizer:
         """Return the mean and the deviation by which each feature was scaled: 0 and 1 if it was not."""
-        found = Standardizer(np.zeros(self.features), np.ones(self.features))
+        of_features = Standardizer(np.zeros(self.features), np.ones(self.features))
         if self._standardizer is not None:
             columns = slice(None) if self._starts is None else self._numbers
             features = slice(None) if self._starts is None else self._starts[columns]
-            found.mean[features] = self._standardizer.mean[columns]
-            found.std[features] = self._standardizer.std[columns]
-        return found
+            of_features.mean[features] = self._standardizer.mean[columns]
+            of_features.std[features] = self._standardizer.std[columns]
+        return of_features
 
     def feature_names(self, columns: Sequence[str] = ()) -> list[str]:
         """Return the names of the features, such as `age` and `city=Graz`; [] if the columns are unnamed.
 
         `columns` replaces the names of the columns.
         """
-        found: list[str] = []
+        names: list[str] = []
         for column, name in enumerate(columns or self.stats.columns):
             if (categories := self._categories.get(column)) is not None:
-                found += [f"{name}={value}" for value in categories.values] + [f"{name}: other"] * categories.rest
+                names += [f"{name}={value}" for value in categories.values] + [f"{name}: other"] * categories.rest
             else:
-                found.append(name)
-        return found
+                names.append(name)
+        return names
 
     def apply(self, x: Features, categories: Mapping[int, Sequence[str]] = MappingProxyType({})) -> Features:
         """Return the features for rows of a source, in float64 if they differ from the columns.
@@ -190,13 +190,13 @@ class Encoding:
 
     def unknown(self, x: Features, categories: Mapping[int, Sequence[str]]) -> Counter[tuple[str, str]]:
         """Count the rows whose category has no feature, by column and category; arguments as in `apply`."""
-        found = Counter[tuple[str, str]]()
+        counts = Counter[tuple[str, str]]()
         for column in self._categories if isinstance(x, np.ndarray) else ():
             is_unknown = self._features_by_code(column, categories[column])[_indices(x[:, column])] < 0
             name = self.stats.columns[column] if self.stats.columns else str(column)
             for category, count in categories_in(x[is_unknown, column], categories[column]).items():
-                found[name, category] += count
-        return found
+                counts[name, category] += count
+        return counts
 
     def _feature_count(self, column: int) -> int:
         categories = self._categories.get(column)
@@ -245,8 +245,8 @@ def categories_in(codes: NDArray[np.float64], categories: Sequence[str]) -> dict
         codes: the index of each row's category in `categories`, NaN if missing, which counts as the category "".
         categories: a list of `Source.categories`.
     """
-    found, counts = np.unique(_indices(codes), return_counts=True)
-    names = (categories[code] if code >= 0 else "" for code in found.tolist())
+    distinct, counts = np.unique(_indices(codes), return_counts=True)
+    names = (categories[code] if code >= 0 else "" for code in distinct.tolist())
     return dict(sorted(zip(names, counts.tolist(), strict=True)))
 
 

@@ -385,9 +385,9 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
     def decision_function(self, X: Any) -> NDArray[np.float64]:
         """Return the log-probabilities, shape (n, classes), or for two classes the log-odds of the second class,
         shape (n,)."""
-        found = self.predict_proba(X)
+        probabilities = self.predict_proba(X)
         # A probability of 0 has no logarithm.
-        logs = np.log(np.maximum(found, np.finfo(found.dtype).tiny), dtype=np.float64)
+        logs = np.log(np.maximum(probabilities, np.finfo(probabilities.dtype).tiny), dtype=np.float64)
         return np.asarray(logs[:, 1] - logs[:, 0] if len(self.classes_) == 2 else logs)
 
 
@@ -475,8 +475,8 @@ def _value_errors() -> Iterator[None]:
 
 def _check_labels(y: NDArray[Any]) -> None:
     """Refuse missing labels (None or NaN), even among strings."""
-    found: list[Any] = y.tolist() if y.dtype.kind in "Of" else []
-    empty = [row for row, each in enumerate(found) if each is None or each != each]
+    labels: list[Any] = y.tolist() if y.dtype.kind in "Of" else []
+    empty = [row for row, each in enumerate(labels) if each is None or each != each]
     if len(empty):
         raise ValueError(
             f"y is empty (NaN) in {len(empty)} of {len(y)} rows, such as row {empty[0]}: leave out these rows"

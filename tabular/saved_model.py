@@ -104,10 +104,10 @@ def read_tensors(path: Path) -> dict[str, Array]:
     try:
         if path.suffix == ".safetensors":
             return load_file(path)
-        found = np.load(path, allow_pickle=False)
-        if not isinstance(found, np.lib.npyio.NpzFile):
+        archive = np.load(path, allow_pickle=False)
+        if not isinstance(archive, np.lib.npyio.NpzFile):
             raise RequestError(f"{path}: a .npz or .safetensors file with named tensors is expected")
-        return dict(found)
+        return dict(archive)
     except (SafetensorError, ValueError) as error:
         raise RequestError(f"{path}: no readable tensors: {detail(error)}") from None
 

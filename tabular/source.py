@@ -196,10 +196,10 @@ class LazySource(Source):
                 if part.x.shape[1] != self.features
             )
             raise DataError(f"{self.place(row)}: {width} features found, but the first row has {self.features}")
-        found = concatenate_rows(parts)
-        if found.y.dtype.kind == "f" and any(part.y.dtype.kind != "f" for part in parts):
+        joined = concatenate_rows(parts)
+        if joined.y.dtype.kind == "f" and any(part.y.dtype.kind != "f" for part in parts):
             self.label_type = "float"
-        return select_all(found)
+        return select_all(joined)
 
 
 class ArraySource(Source):
@@ -278,10 +278,10 @@ class ArraySource(Source):
         Raises:
             DataError: like `read_rows`.
         """
-        found = select_all(self.rows_at_hand).only(rows)
-        for part, block in found.x.blocks():
-            self._check_finite(block, found.y[part], rows[part])
-        return found
+        selected = select_all(self.rows_at_hand).only(rows)
+        for part, block in selected.x.blocks():
+            self._check_finite(block, selected.y[part], rows[part])
+        return selected
 
     @property
     def rows_at_hand(self) -> Rows:
@@ -304,12 +304,12 @@ class ArraySource(Source):
             is_bad = np.isinf(values) if self._allow_missing else ~np.isfinite(values)
             if not is_bad.any():
                 continue
-            found: tuple[Any, ...] = np.unravel_index(is_bad.argmax(), is_bad.shape)
-            row, column = found[0], None if part is y else found[-1]
+            index: tuple[Any, ...] = np.unravel_index(is_bad.argmax(), is_bad.shape)
+            row, column = index[0], None if part is y else index[-1]
             if not is_dense:
                 row, column = int(np.searchsorted(part.indptr, row, side="right")) - 1, int(part.indices[row])
             cell = f"{self.place(int(rows[row]))}: {self.describe_column(column)}"
-            if np.isinf(values[found]):
+            if np.isinf(values[index]):
                 raise DataError(
                     f"{cell} is infinite, but a finite number is expected. Leave out such rows; numpy.isinf finds them"
                 )
@@ -331,11 +331,11 @@ def check_has_rows(name: str, x: Features) -> None:
         raise DataError(f"{name}: there are no rows; at least one is expected. Check the filter or query that made it")
 
 
-def _check_array(name: str, what: str, found: Features, shape: str, is_fit: bool) -> None:
-    if found.dtype.kind not in "biuf":
+def _check_array(name: str, what: str, array: Features, shape: str, is_fit: bool) -> None:
+    if array.dtype.kind not in "biuf":
         raise DataError(
-            f"{name}: {what}: {found.dtype} found; real numbers are expected, or a table such as a DataFrame"
+            f"{name}: {what}: {array.dtype} found; real numbers are expected, or a table such as a DataFrame"
         )
     if not is_fit:
         hint = "; in numpy, x.reshape(-1, 1) makes a single feature" if what == "x" else ""
-        raise DataError(f"{name}: {what}: shape {found.shape} found; {shape} is expected{hint}")
+        raise DataError(f"{name}: {what}: shape {array.shape} found; {shape} is expected{hint}")

@@ -158,8 +158,8 @@ def single_label_warning(job: Job, stats: pb.DatasetStats) -> str:
     """Warn if all labels are the same; this is known before training. Your own model may not need labels."""
     if job.task.use not in BUILT_IN or stats.classes != 1:
         return ""
-    found = repr(stats.names[0]) if stats.names else "the same"
-    return f"all labels are {found}, so there is nothing to learn: check the column of labels"
+    label = repr(stats.names[0]) if stats.names else "the same"
+    return f"all labels are {label}, so there is nothing to learn: check the column of labels"
 
 
 def predicts_classes(job: Job, stats: pb.DatasetStats) -> bool:
@@ -186,12 +186,12 @@ def read_encoding(job: Job, access: Access) -> Encoding:
 
 def _keys(stats: pb.DatasetStats) -> dict[str, int]:
     """Return the keys of the categories of hashed columns."""
-    found: dict[str, int] = {}
+    key_of: dict[str, int] = {}
     for each in stats.categories:
         name = stats.columns[each.column] if each.column < len(stats.columns) else str(each.column)
         keys = hashed(name, each.values, np.arange(len(each.values)))
-        found |= {f"{name}={category}": key for category, key in zip(each.values, keys.tolist(), strict=True)}
-    return found
+        key_of |= {f"{name}={category}": key for category, key in zip(each.values, keys.tolist(), strict=True)}
+    return key_of
 
 
 def scaling_tensors(job: Job, stats: pb.DatasetStats, scaling: Standardizer | None) -> dict[str, NDArray[np.float64]]:

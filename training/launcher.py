@@ -90,17 +90,17 @@ def find_launch(environment: Mapping[str, str]) -> Launch:
     Raises:
         RequestError: if no launcher has started this process, or a variable is not a number.
     """
-    if (found := find_rank(environment)) is None:
+    if (given := find_rank(environment)) is None:
         raise RequestError(
             "no launcher has started this command: use srun, mpirun or torchrun, or set RANK to 0, 1, … and WORLD_SIZE "
             "to the number of processes. To train on this machine alone, use `paramserver train`"
         )
-    if "SLURM_PROCID" in found.variables and not found.world_size and environment.get("SLURM_NTASKS", "1") != "1":
+    if "SLURM_PROCID" in given.variables and not given.world_size and environment.get("SLURM_NTASKS", "1") != "1":
         raise RequestError(
             f"this is the batch script, and not one of its {environment['SLURM_NTASKS']} tasks: start the "
             "command with srun, as in `srun paramserver run JOB.toml DIR`"
         )
-    return Launch(found.rank, found.world_size, *_addresses(environment))
+    return Launch(given.rank, given.world_size, *_addresses(environment))
 
 
 def _addresses(environment: Mapping[str, str]) -> tuple[str, str]:

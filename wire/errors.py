@@ -193,8 +193,8 @@ def how_to_set(key: str, value: bool) -> str:
     return f"{key.partition('.')[2]}={value} (in a job file: {key} = {str(value).lower()})"
 
 
-def did_you_mean(found: str, allowed: Iterable[str]) -> str:
+def did_you_mean(given: str, allowed: Iterable[str]) -> str:
     """Return ", did you mean 'x'?" for the nearest allowed spelling, or an empty string."""
     spellings = {each.lower(): each for each in allowed}
-    close = difflib.get_close_matches(found.lower(), spellings, n=1, cutoff=0.6)
+    close = difflib.get_close_matches(given.lower(), spellings, n=1, cutoff=0.6)
     return f", did you mean {spellings[close[0]]!r}?" if close else ""

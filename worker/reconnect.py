@@ -148,7 +148,7 @@ async def _follow(addresses: Sequence[str], worker_session: WorkerSession) -> tu
 
 async def _likely_cause(addresses: Sequence[str]) -> str:
     """Return why no server answers and what to do; empty if unknown."""
-    return "; ".join([found for each in addresses if (found := await asyncio.to_thread(likely_cause, each))])
+    return "; ".join([cause for each in addresses if (cause := await asyncio.to_thread(likely_cause, each))])
 
 
 async def _leave(stream: Stream) -> None:

@@ -89,9 +89,9 @@ class Runner:
         if self.has_short_steps and computation.data.has_read(shard) and self.heartbeats.can_run_steps:
             return self.heartbeats.run_step(timed)
         # Not as the result of the future, which would keep the gradient in memory until the next step has begun.
-        found: list[Gradient] = []
-        await self.in_thread(lambda: found.append(timed()))
-        return found.pop()
+        results: list[Gradient] = []
+        await self.in_thread(lambda: results.append(timed()))
+        return results.pop()
 
     def _timed_step(self, *arguments: Any) -> Gradient:
         started = time.perf_counter()

@@ -72,15 +72,15 @@ def key(
                 file=sys.stderr,
             )
     ensure_key()
-    found = own_certificate(only_as_client=True)
-    if found is None:
+    certificate = own_certificate(only_as_client=True)
+    if certificate is None:
         raise RequestError(f"{KEY_VARIABLE} is set to connect without a key, so there is no key to show")
     if pem is None:
         print(encoded_key())
         return
     try:
         pem.mkdir(parents=True, exist_ok=True)
-        for name, content in zip(_PEM_NAMES, found, strict=True):
+        for name, content in zip(_PEM_NAMES, certificate, strict=True):
             with atomically(pem / name, PRIVATE) as file:
                 file.write(content)
     except OSError as error:

@@ -48,11 +48,11 @@ def demo(
         show_demo(workers, servers)
         return
     with progress_on_stderr() as progress:
-        found = run_demo(mode or "sync", workers, progress, servers)
+        result = run_demo(mode or "sync", workers, progress, servers)
     if as_json:
-        print_json(found._asdict())
+        print_json(result._asdict())
     else:
-        print_demo(found)
+        print_demo(result)
 
 
 def train(

@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 MOST_TERMS = 5
 
 
-def print_json(found: Mapping[str, Any]) -> None:
+def print_json(record: Mapping[str, Any]) -> None:
     """Print a JSON object on one line."""
-    print(json.dumps(found), flush=True)
+    print(json.dumps(record), flush=True)
 
 
 def print_result(result: Result) -> None:

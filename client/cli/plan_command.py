@@ -68,7 +68,7 @@ def plan(
         link = Network(_in_units("network", network, _BANDWIDTHS), _in_units("latency", latency or "0.1ms", _DURATIONS))
         if check:
             raise RequestError("--check trains on this machine, so it cannot be combined with --network")
-    found = plan_job(
+    result = plan_job(
         Job.from_toml(job_file),
         workers,
         link,
@@ -77,9 +77,9 @@ def plan(
         server,
     )
     if as_json:
-        print_json(found.summary())
+        print_json(result.summary())
     else:
-        print(found.as_text(str(job_file)))
+        print(result.as_text(str(job_file)))
 
 
 def _in_units(name: str, text: str, units: dict[str, float]) -> float:

@@ -55,16 +55,16 @@ def jobs(
 ) -> None:
     """List the jobs of a server, in the order in which they run."""
     with Client(server, timeout) as client:
-        found = client.jobs()
-    hidden = 0 if show_all or as_json else max(0, sum(job.state in ENDED for job in found) - RECENT_JOBS)
+        summaries = client.jobs()
+    hidden = 0 if show_all or as_json else max(0, sum(job.state in ENDED for job in summaries) - RECENT_JOBS)
     if as_json:
-        print_json({"jobs": [*map(job_summary, found)]})
-    elif not found:
+        print_json({"jobs": [*map(job_summary, summaries)]})
+    elif not summaries:
         print("no job was submitted")
     else:
         if hidden:
             print(f"{hidden} earlier jobs are not shown; --all lists them")
-        print_jobs(found[hidden:])
+        print_jobs(summaries[hidden:])
 
 
 def status(
@@ -163,7 +163,7 @@ def export(
     scaling = out.with_name(f"{out.stem}.scaling.npz")
     if needed := scaling_for_export(status):
         write_theta(scaling, needed)
-    found = {
+    record = {
         "job": status.job_id,
         "name": status.name,
         "state": status.state,
@@ -175,12 +175,12 @@ def export(
         "scaling": str(scaling) if needed else None,
     }
     if as_json:
-        print_json(found)
+        print_json(record)
     else:
         whence = "" if epoch is None else f" (after epoch {epoch:.4g}, with the best validation score)"
         print(f"job {status.name} {describe_state(status)}")
-        print(f"{out}: version {version}{whence}, {found['parameters']} parameters in {len(theta)} tensors")
-        print(f"θ sha256 {found['theta_sha256']}")
+        print(f"{out}: version {version}{whence}, {record['parameters']} parameters in {len(theta)} tensors")
+        print(f"θ sha256 {record['theta_sha256']}")
         if needed:
             print(f"{scaling}: {', '.join(needed)}")
 
@@ -214,12 +214,12 @@ def set_policy(
 def checkpoint(server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
     """Make the server write a snapshot of the job now."""
     with Client(server, timeout) as client:
-        found = client.checkpoint()
+        saved = client.checkpoint()
     if as_json:
-        print_json(found._asdict())
+        print_json(saved._asdict())
     else:
-        print(f"{found.file}: version {found.version}")
-        print(f"θ sha256 {found.theta_sha256 or '–'}")
+        print(f"{saved.file}: version {saved.version}")
+        print(f"θ sha256 {saved.theta_sha256 or '–'}")
 
 
 def stop(

@@ -96,8 +96,8 @@ class Validation(NamedTuple):
     def record(self) -> dict[str, Any]:
         """Return a dict for JSON: the scores are under `validation`, and null if they are not finite."""
         scores = {name: value if math.isfinite(value) else None for name, value in self.scores.items()}
-        found = {"step": self.step, "version": self.version, "seconds": self.seconds, "epoch": self.epoch}
-        return {**found, "validation": scores}
+        position = {"step": self.step, "version": self.version, "seconds": self.seconds, "epoch": self.epoch}
+        return {**position, "validation": scores}
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -660,7 +660,7 @@ def as_update(
     )
 
 
-def as_validation(found: pb.Validation) -> Validation:
+def as_validation(message: pb.Validation) -> Validation:
     """Convert a protobuf message to a `Validation`."""
-    metrics = {metric.name: metric.value for metric in found.metrics}
-    return Validation(found.step, found.version, found.seconds, found.epoch, found.loss, metrics)
+    metrics = {metric.name: metric.value for metric in message.metrics}
+    return Validation(message.step, message.version, message.seconds, message.epoch, message.loss, metrics)

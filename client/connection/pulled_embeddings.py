@@ -45,12 +45,12 @@ class PulledTables:
         Raises:
             ProtocolError: if rows are missing.
         """
-        found: dict[str, Array] = {}
+        by_name: dict[str, Array] = {}
         for (name, table), chunks, total in zip(self._tables, self._chunks, self._totals, strict=True):
             rows = concatenate_table_rows(
                 chunks or [TableRows(np.empty(0, np.int64), np.empty((0, table.dim), self._dtype))]
             )
             if rows.keys.size != total:
                 raise ProtocolError(f"table {name!r} ends after {rows.keys.size} of {total} rows")
-            found |= rows.tensors(name)
-        return found
+            by_name |= rows.tensors(name)
+        return by_name

@@ -51,11 +51,17 @@ def diagnose(view: View) -> list[Finding]:
         return [_away(view)]
     if view.answered_at is None:
         return [Finding("note", f"Connecting to the server at {view.server}")]
-    found = [*_failure(view), *_disk(view), *_servers(view)]
+    findings = [*_failure(view), *_disk(view), *_servers(view)]
     if view.status.job_id and view.status.state not in ENDED:
-        found += [*_no_workers(view), *_divergence(view), *_absent_workers(view), *_slow_workers(view), *_deaths(view)]
+        findings += [
+            *_no_workers(view),
+            *_divergence(view),
+            *_absent_workers(view),
+            *_slow_workers(view),
+            *_deaths(view),
+        ]
     notes = [view.news, *view.status.refusals, *view.status.fallbacks, idle_workers(view.status)]
-    return [*(found or [_normal(view)]), *(Finding("note", _sentence(note)) for note in notes if note)]
+    return [*(findings or [_normal(view)]), *(Finding("note", _sentence(note)) for note in notes if note)]
 
 
 def _away(view: View) -> Finding:

@@ -76,15 +76,17 @@ class View:
     @property
     def paces(self) -> list[Pace]:
         """The workers, slowest first. Those that are about equally fast stay in the order of their names."""
-        found = sorted((self._pace(each) for each in self.status.workers), key=lambda each: _natural(each.worker.name))
-        times = sorted(each.gradient_s for each in found if each.gradient_s > 0)
+        in_order = sorted(
+            (self._pace(each) for each in self.status.workers), key=lambda each: _natural(each.worker.name)
+        )
+        times = sorted(each.gradient_s for each in in_order if each.gradient_s > 0)
         usual_s = times[(len(times) - 1) // 2] if times else 1.0
 
         def slowness(pace: Pace) -> tuple[bool, float]:
             ratio = pace.gradient_s / usual_s
             return pace.worker.state != "ready", 1.0 if 0.9 < ratio < 1.1 else ratio
 
-        return sorted(found, key=slowness, reverse=True)
+        return sorted(in_order, key=slowness, reverse=True)
 
     def _pace(self, worker: WorkerStatus) -> Pace:
         totals = [Totals(Seconds(), 0), *self.totals.get(worker.name, ())]

@@ -46,15 +46,15 @@ def turns(timeline: pb.TimelineResponse) -> tuple[dict[str, list[Turn]], float]:
     length = max(each.end for each in spans) - left
     if not length > 0:
         return {}, 0.0
-    found: dict[str, list[Turn]] = {}
+    by_worker: dict[str, list[Turn]] = {}
     last: dict[int, pb.Span] = {}
     for span in spans:
-        row, before = found.setdefault(timeline.workers[span.worker], []), last.get(span.worker)
+        row, before = by_worker.setdefault(timeline.workers[span.worker], []), last.get(span.worker)
         continues = before is not None and (before.end, before.step, before.lost) == (span.start, span.step, span.lost)
         start = row.pop().start if continues else (span.start - left) / length
         row.append(Turn(start, (span.end - left) / length, span.lost))
         last[span.worker] = span
-    return found, length
+    return by_worker, length
 
 
 def workers(view: View, blamed: Collection[str]) -> str:

@@ -92,25 +92,25 @@ def job_summary(job: JobSummary) -> dict[str, Any]:
 
 def _fields(message: Any, *optional: str) -> dict[str, Any]:
     """Return the fields of a message for JSON; None for those that are unset, or `optional` and empty."""
-    found: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         name, value = field.name, getattr(message, field.name)
         if (field.has_presence and not message.HasField(name)) or (name in optional and not value):
-            found[name] = None
+            fields[name] = None
         elif name.startswith("bytes_"):
-            found.setdefault("bytes", {})[name.removeprefix("bytes_")] = value
+            fields.setdefault("bytes", {})[name.removeprefix("bytes_")] = value
         elif isinstance(value, pb.Platform):
-            found[name] = _fields(value)
+            fields[name] = _fields(value)
         elif isinstance(value, Mapping):
-            found[name] = dict(sorted(value.items()))
+            fields[name] = dict(sorted(value.items()))
         else:
-            found[name] = value if isinstance(value, str | int | float) else list(value)
-    return found
+            fields[name] = value if isinstance(value, str | int | float) else list(value)
+    return fields
 
 
 def _left(worker: WorkerStatus) -> dict[str, Any]:
-    found = _fields(worker, "work") | {"left_s": worker.activity_s}
-    return {key: found[key] for key in ("name", "state", "left_s", "work", "pushes", "rejected", "reasons")}
+    fields = _fields(worker, "work") | {"left_s": worker.activity_s}
+    return {key: fields[key] for key in ("name", "state", "left_s", "work", "pushes", "rejected", "reasons")}
 
 
 def platforms(status: Status) -> list[str]:

@@ -33,23 +33,23 @@ def sparse_weights(module: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
                 "which cannot be combined with sparse=True: leave out max_norm, and normalise the output instead"
             )
         (of_embeddings if is_sparse else of_others).update(part.parameters(recurse=False))
-    found = of_embeddings - of_others
-    return {name: weight for name, weight in module.named_parameters() if weight in found and weight.requires_grad}
+    weights = of_embeddings - of_others
+    return {name: weight for name, weight in module.named_parameters() if weight in weights and weight.requires_grad}
 
 
 def with_whole_weights(theta: Mapping[str, NDArray[Any]], module: torch.nn.Module) -> dict[str, NDArray[Any]]:
     """Return parameters in which each table is a whole weight, as in the `state_dict`, and not two tensors."""
-    found = dict(theta)
+    whole = dict(theta)
     for name, weight in sparse_weights(module).items():
-        if name in found:
+        if name in whole:
             continue
-        keys, rows = (found.pop(tensor) for tensor in tensor_names(name))
+        keys, rows = (whole.pop(tensor) for tensor in tensor_names(name))
         if np.array_equal(keys, np.arange(len(weight))):
-            found[name] = rows
+            whole[name] = rows
             continue
-        found[name] = np.empty(weight.shape, rows.dtype)
-        found[name][keys] = rows
-    return found
+        whole[name] = np.empty(weight.shape, rows.dtype)
+        whole[name][keys] = rows
+    return whole
 
 
 class _AllKnown(Exception):
@@ -85,12 +85,12 @@ class SparseEmbeddings:
 
         This runs the forward pass with stale values, and stops it as soon as the rows are known.
         """
-        found = {name: list[NDArray[Any]]() for name in self.weights}
+        looked_up = {name: list[NDArray[Any]]() for name in self.weights}
         called: list[torch.nn.Module] = []
 
         def note(name: str, part: torch.nn.Module, inputs: tuple[Any, ...], named: dict[str, Any]) -> None:
             indices = inputs[0] if inputs else named["input"]
-            found[name].append(indices.detach().cpu().numpy().ravel())
+            looked_up[name].append(indices.detach().cpu().numpy().ravel())
             called.append(part)
             if self._is_simple and len(called) == len(self._parts):
                 raise _AllKnown
@@ -105,7 +105,7 @@ class SparseEmbeddings:
                 hook.remove()
         if self._is_simple is None:
             self._is_simple = len({*called}) == len(called) == len(self._parts)
-        return {name: _distinct(rows) for name, rows in found.items()}
+        return {name: _distinct(rows) for name, rows in looked_up.items()}
 
     @contextmanager
     def with_rows(self, keys: Mapping[str, Keys], params: Mapping[str, NDArray[Any]]) -> Iterator[None]:
@@ -155,16 +155,16 @@ class SparseEmbeddings:
         """
         weight = self.weights[name]
         known, gradient = torch.from_numpy(keys).to(weight.device), weight.grad
-        found = torch.zeros(len(keys), weight.shape[1], dtype=weight.dtype, device=weight.device)
+        summed = torch.zeros(len(keys), weight.shape[1], dtype=weight.dtype, device=weight.device)
         if gradient is None:
-            return found
+            return summed
         if not gradient.is_sparse:
             return gradient[known]
         rows = gradient._indices()[0]
         places = torch.searchsorted(known, rows)
         if not torch.equal(known.take(places.clamp(max=len(keys) - 1)), rows):
             raise self._unforeseen()
-        return found.index_add_(0, places, gradient._values())
+        return summed.index_add_(0, places, gradient._values())
 
     def _unforeseen(self) -> ModelError:
         return ModelError(
@@ -176,7 +176,7 @@ class SparseEmbeddings:
 
 def _distinct(rows: list[NDArray[Any]]) -> Keys:
     """Return the unique values in ascending order. `np.unique` takes several times as long."""
-    found = np.sort(np.concatenate([np.empty(0, np.int64), *rows]))
-    is_first = np.ones(found.size, bool)
-    np.not_equal(found[1:], found[:-1], out=is_first[1:])
-    return found[is_first]
+    keys = np.sort(np.concatenate([np.empty(0, np.int64), *rows]))
+    is_first = np.ones(keys.size, bool)
+    np.not_equal(keys[1:], keys[:-1], out=is_first[1:])
+    return keys[is_first]

@@ -191,9 +191,9 @@ def split(batch: Any) -> tuple[Any, Any]:
         return inputs[0] if len(inputs) == 1 else tuple(inputs), target
     if isinstance(batch, Mapping) and (name := next((name for name in TARGETS if name in batch), None)):
         return {key: value for key, value in batch.items() if key != name}, batch[name]
-    found = f"a dict with {', '.join(map(str, batch))}" if isinstance(batch, Mapping) else f"a {type(batch).__name__}"
+    kind = f"a dict with {', '.join(map(str, batch))}" if isinstance(batch, Mapping) else f"a {type(batch).__name__}"
     raise DataError(
-        f"each example is {found}, without a target: give pairs (x, y), such as (x, x) for an autoencoder, a dict with "
+        f"each example is {kind}, without a target: give pairs (x, y), such as (x, x) for an autoencoder, a dict with "
         "'labels', or loss=None if the module returns its own loss"
     )
 
@@ -209,16 +209,20 @@ def inputs_of(batch: Any) -> Any:
 
 def _of_loader(loader: DataLoader[Any], has_targets: bool) -> TorchExamples:
     """Return the examples of a `DataLoader`. Its order is ignored."""
-    found = examples_of(loader.dataset, has_targets)
+    examples = examples_of(loader.dataset, has_targets)
     if loader.collate_fn is not default_collate:
-        found = TorchExamples(loader.dataset, None, loader.collate_fn)
+        examples = TorchExamples(loader.dataset, None, loader.collate_fn)
     if (rows := rows_of_loader(loader)) is None:
         what = "a batch_sampler" if loader.batch_size is None else f"a {type(loader.sampler).__name__}"
         raise DataError(
             f"the DataLoader has {what}, but with the optimizer on the server, an epoch has every example once: leave "
             "it out and set epochs or steps, or use paramserver.torch.train, which follows any sampler"
         )
-    return found if len(rows) == len(found) and type(loader.sampler) is not SubsetRandomSampler else found.only(rows)
+    return (
+        examples
+        if len(rows) == len(examples) and type(loader.sampler) is not SubsetRandomSampler
+        else examples.only(rows)
+    )
 
 
 def rows_of_loader(loader: DataLoader[Any]) -> NDArray[np.int64] | None:

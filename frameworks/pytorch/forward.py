@@ -83,18 +83,18 @@ class Mover:
         def move(each: torch.Tensor) -> torch.Tensor:
             if each.dtype != torch.float64 and self._like.dtype != torch.float64:
                 return each.to(self._like.device)
-            found = each.to(self._like if each.is_floating_point() else self._like.device)
+            moved = each.to(self._like if each.is_floating_point() else self._like.device)
             if not self._is_precise and each.is_floating_point() and each.numel() > 1:
-                lost, deviation = (found.to(each) - each).abs().max(), each.std()
+                lost, deviation = (moved.to(each) - each).abs().max(), each.std()
                 # The second condition ignores values that differ only by float64 rounding.
                 if lost > _MOST_LOST * deviation and deviation > _ROUNDING * each.abs().max():
                     raise ModelError(
                         f"the data have float64 values such as {each.flatten()[0]:.10g}, which differ by less than the "
-                        f"{str(found.dtype).removeprefix('torch.')} of the module can hold: subtract their mean first, "
+                        f"{str(moved.dtype).removeprefix('torch.')} of the module can hold: subtract their mean first, "
                         "or use module.double()"
                     )
-            return found
+            return moved
 
-        found = tree_map(move, tree)
+        certificate = tree_map(move, tree)
         self._is_precise = True
-        return found
+        return certificate

@@ -125,9 +125,9 @@ class TorchModule(FrameworkModel):
 
     def examples(self, data: Any, has_targets: bool = True) -> TorchExamples:
         """Return tensors, arrays, a `Dataset` or a `DataLoader` as examples."""
-        found = examples_of(data, has_targets)
-        found.needs_targets = has_targets and self._objective.loss is not None
-        return found
+        all_examples = examples_of(data, has_targets)
+        all_examples.needs_targets = has_targets and self._objective.loss is not None
+        return all_examples
 
     def init(self, rng: np.random.Generator, batch: Batch) -> Params:  # noqa: ARG002
         """Return copies of the current parameters of the module, and its running statistics."""
@@ -227,11 +227,11 @@ class TorchModule(FrameworkModel):
         with seeded(0):
             untouched = random.random(), np.random.random()
         with seeded(0):
-            found = stacked_gradients(placed.plain, placed.tensors, loss, examples)
+            gradients = stacked_gradients(placed.plain, placed.tensors, loss, examples)
             if (random.random(), np.random.random()) != untouched:
                 # The examples have shared random numbers, so their gradients would depend on the rest of the block.
                 return None
-        return found and {name: as_numpy(values) for name, values in found.items()}
+        return gradients and {name: as_numpy(values) for name, values in gradients.items()}
 
     def last_denominator(self) -> tuple[float | None, str]:
         """Return the denominator of the last loss from `loss_and_grad`, and any reason to doubt it."""
@@ -310,7 +310,7 @@ class TorchModule(FrameworkModel):
         """Return the outputs for the inputs of a batch, in evaluation mode."""
         placed = self._with_parameters(params)
         placed.module.eval()
-        found = []
+        outputs = []
         with torch.no_grad(), seeded(batch.seed):
             for part in blocks_of(batch):
                 if part.examples is None:
@@ -323,8 +323,8 @@ class TorchModule(FrameworkModel):
                         "the module returns several outputs, so there is no single prediction: call the module itself, "
                         "which paramserver.torch.load returns"
                     )
-                found.append(output)
-        return torch.cat(found)
+                outputs.append(output)
+        return torch.cat(outputs)
 
     def whole_theta(self, theta: Params, steps: int) -> Params:
         """Return the `state_dict` of the module after these steps, as arrays."""
@@ -333,14 +333,14 @@ class TorchModule(FrameworkModel):
         first = {id(parameter): name for name, parameter in module.named_parameters()}
         # Tied weights have several names, and θ uses the first.
         names = {name: first[id(each)] for name, each in module.named_parameters(remove_duplicate=False)}
-        found = {}
+        whole = {}
         for name, tensor in module.state_dict().items():
             value = theta.get(names.get(name, name))
             if value is None:
                 counts = name.endswith(COUNTER) and name.replace(COUNTER, "running_mean") in theta
                 value = as_numpy(tensor) + (steps if counts else 0)
-            found[name] = np.asarray(value, as_numpy(tensor[:0] if tensor.ndim else tensor).dtype)
-        return found
+            whole[name] = np.asarray(value, as_numpy(tensor[:0] if tensor.ndim else tensor).dtype)
+        return whole
 
     def trained(self, theta: Mapping[str, NDArray[Any]], steps: int = 0) -> torch.nn.Module:
         """Return a copy of the module with trained parameters."""
@@ -483,8 +483,8 @@ def set_state(module: torch.nn.Module, state: Mapping[str, NDArray[Any]]) -> Non
 def _copy_of(tensor: torch.Tensor) -> torch.Tensor | NDArray[Any]:
     """Return a copy of a tensor. It takes no memory if the tensor was loaded from a file."""
     is_trainable = tensor.is_cpu and tensor.layout == torch.strided and tensor.dtype in _DTYPES
-    found = on_disk(tensor.numpy()) if is_trainable and type(tensor) is torch.Tensor else None
-    return tensor.clone() if found is None else found
+    mapped = on_disk(tensor.numpy()) if is_trainable and type(tensor) is torch.Tensor else None
+    return tensor.clone() if mapped is None else mapped
 
 
 def _assign(tensor: torch.Tensor, values: torch.Tensor | NDArray[Any]) -> None:
@@ -503,10 +503,10 @@ def _is_like(tensor: torch.Tensor | None, array: NDArray[Any]) -> TypeGuard[torc
 
 def theta_tensors(module: torch.nn.Module, frozen_parts: Collection[str]) -> dict[str, torch.Tensor]:
     """Return the tensors of θ by name: trainable parameters, then running statistics."""
-    found = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
-    if not found:
+    trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
+    if not trained:
         raise ModelError("the module has no parameters to train: none has requires_grad")
-    return found | running_statistics(module, frozen_parts)
+    return trained | running_statistics(module, frozen_parts)
 
 
 def running_statistics(module: torch.nn.Module, frozen_parts: Collection[str]) -> dict[str, torch.Tensor]:
@@ -516,7 +516,7 @@ def running_statistics(module: torch.nn.Module, frozen_parts: Collection[str]) -
     """
     modes = [(part, part.training) for part in module.modules()]
     module.train()
-    found: dict[str, torch.Tensor] = {}
+    statistics: dict[str, torch.Tensor] = {}
     for path, part in module.named_modules():
         learns = part.training and path not in frozen_parts
         if isinstance(part, torch.nn.modules.batchnorm._NormBase) and part.track_running_stats and learns:
@@ -525,7 +525,9 @@ def running_statistics(module: torch.nn.Module, frozen_parts: Collection[str]) -
                     f"{path}: momentum=None averages over all steps, which workers cannot do apart: set a momentum, "
                     "such as 0.1"
                 )
-            found |= {f"{path}.{name}".lstrip("."): getattr(part, name) for name in ("running_mean", "running_var")}
+            statistics |= {
+                f"{path}.{name}".lstrip("."): getattr(part, name) for name in ("running_mean", "running_var")
+            }
     for part, mode in modes:
         part.training = mode
-    return found
+    return statistics

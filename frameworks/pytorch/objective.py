@@ -101,8 +101,8 @@ class Objective:
             loss, stated = split_loss(output if self.loss is None else self.loss(output, target))
         loss = _loss_from_module(loss) if self.loss is None else loss
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
-            found = f"shape {tuple(loss.shape)}" if isinstance(loss, torch.Tensor) else type(loss).__name__
-            raise ModelError(f"the loss is of {found}; a single number is expected, such as loss.mean()")
+            description = f"shape {tuple(loss.shape)}" if isinstance(loss, torch.Tensor) else type(loss).__name__
+            raise ModelError(f"the loss is of {description}; a single number is expected, such as loss.mean()")
         return Computed(loss, None if stated is None else checked_denominator(stated), output)
 
     def for_step(self, forward: Forward, inputs: Any, target: Any, rows: int) -> tuple[torch.Tensor, tuple[float, str]]:
@@ -164,7 +164,7 @@ class Objective:
 
     def _evaluate(self, forward: Forward, blocks: Sequence[Block]) -> tuple[float, dict[str, float]]:
         losses, sizes = list[float](), list[float]()
-        found: list[tuple[NDArray[Any], ...]] = []
+        predictions: list[tuple[NDArray[Any], ...]] = []
         outputs, targets = [], []
         for rows, load in blocks:
             inputs, target = load()
@@ -175,14 +175,14 @@ class Objective:
                 losses.append(float(loss.detach()))
                 sizes.append(size)
             if (predicted := self._predicted(output, target)) is not None:
-                found.append(predicted)
+                predictions.append(predicted)
             if self.metrics:
                 outputs.append(output)
                 targets.append(target)
         scores: dict[str, float] = {}
         # Blocks may be padded to different lengths.
-        if len(found) == len(blocks) and len({each[0].shape[1:] for each in found}) == 1:
-            target, answers, *probabilities = (np.concatenate(each) for each in zip(*found, strict=True))
+        if len(predictions) == len(blocks) and len({each[0].shape[1:] for each in predictions}) == 1:
+            target, answers, *probabilities = (np.concatenate(each) for each in zip(*predictions, strict=True))
             scores = scores_of(target, answers, probabilities[0] if probabilities else None)
         for name, metric in self.metrics.items():
             scores[name] = float(metric(_joined(outputs), _joined(targets)))
@@ -226,8 +226,8 @@ class Objective:
 
 def output_tensor(output: Any) -> torch.Tensor | None:
     """Return a module's output tensor, or the logits of a Hugging Face output; None for anything else."""
-    found = getattr(output, "logits", output)
-    return found if isinstance(found, torch.Tensor) else None
+    logits = getattr(output, "logits", output)
+    return logits if isinstance(logits, torch.Tensor) else None
 
 
 def _joined(blocks: Sequence[Any]) -> Any:

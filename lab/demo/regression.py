@@ -83,13 +83,13 @@ def run_demo(mode: str = "sync", workers: int = 4, progress: Progress | None = N
     return compare(result.theta, result.history)
 
 
-def print_demo(found: DemoResult) -> None:
+def print_demo(result: DemoResult) -> None:
     """Print the trained and the exact solution."""
     print(f"{'':12}{'trained':>20}{'exact':>20}{'difference':>12}")
     for name, meaning in (("w", "slope w"), ("b", "intercept b")):
-        trained, exact = found.theta[name], found.closed_form[name]
+        trained, exact = result.theta[name], result.closed_form[name]
         print(f"{meaning:12}{trained:20.15f}{exact:20.15f}{abs(trained - exact):12.1e}")
-    print(f"loss {found.loss:.9f}, {found.round_ms:.3f} ms per round")
+    print(f"loss {result.loss:.9f}, {result.round_ms:.3f} ms per round")
 
 
 def compare(theta: dict[str, Array], history: Sequence[Point]) -> DemoResult:

@@ -81,18 +81,18 @@ def set_up(speed: Speed, workers: int, steps: float, changes: Changes, shards: C
     )
 
 
-def choose(found: Sequence[SetUp]) -> SetUp:
+def choose(set_ups: Sequence[SetUp]) -> SetUp:
     """Return the set-up to use. One with other settings is chosen only if it saves a lot of time."""
-    plain = _simplest([each for each in found if not each.changes])
-    changed = [each for each in found if each.changes]
+    plain = _simplest([each for each in set_ups if not each.changes])
+    changed = [each for each in set_ups if each.changes]
     other = _simplest(changed) if changed else plain
     return other if other.seconds < plain.seconds * (1 - LEAST_SAVED_BY_CHANGES) else plain
 
 
-def _simplest(found: Sequence[SetUp]) -> SetUp:
+def _simplest(set_ups: Sequence[SetUp]) -> SetUp:
     """Return the set-up with the fewest workers, servers and processes that is about as fast as the fastest."""
-    best_s = min(each.seconds for each in found)
-    fast = [each for each in found if each.seconds * (1 - LEAST_SAVED) <= best_s]
+    best_s = min(each.seconds for each in set_ups)
+    fast = [each for each in set_ups if each.seconds * (1 - LEAST_SAVED) <= best_s]
     return min(fast, key=lambda each: (each.workers, each.servers, each.processes))
 
 
@@ -117,11 +117,11 @@ def why_not(other: SetUp, best: SetUp) -> str:
     return max(costs, key=lambda reason: costs[reason])
 
 
-def shown(found: Sequence[SetUp], best: SetUp, count: int = 3) -> list[SetUp]:
+def shown(set_ups: Sequence[SetUp], best: SetUp, count: int = 3) -> list[SetUp]:
     """Return the `count` best set-ups, the chosen one first, and the one with the fewest workers."""
-    others = sorted((each for each in found if each is not best), key=lambda each: each.seconds)
+    others = sorted((each for each in set_ups if each is not best), key=lambda each: each.seconds)
     first = [best, *others[: count - 1]]
-    alone = next(each for each in found if not each.changes and each.workers == min(each.workers for each in found))
+    alone = next(each for each in set_ups if not each.changes and each.workers == min(each.workers for each in set_ups))
     return first if alone in first else [*first, alone]
 
 
@@ -133,8 +133,8 @@ class Target(NamedTuple):
 
     def reached(self, losses: Sequence[float]) -> int | None:
         """Return the number of steps after which the target is reached; None if it never is."""
-        found = np.flatnonzero(_means(losses, self.steps) <= self.loss)
-        return int(found[0]) + self.steps if len(found) else None
+        places = np.flatnonzero(_means(losses, self.steps) <= self.loss)
+        return int(places[0]) + self.steps if len(places) else None
 
 
 def target_of(losses: Sequence[float]) -> Target:

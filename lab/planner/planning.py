@@ -214,23 +214,23 @@ def plan(
     def is_enough(points: Sequence[Point]) -> bool:
         return target.reached([point.loss for point in points]) is not None
 
-    found = forecast(counts, speed, {}, alone.losses)
+    set_ups = forecast(counts, speed, {}, alone.losses)
     if larger := with_batch(job, 2):
         progress("twice the batch")
         with suppress(NotFinite):
             trial = trials.in_this_process(with_changes(job, larger), MOST_S, is_enough)
-            found += forecast(counts, speed.with_gradients(trial.step_s), larger, trial.losses)
+            set_ups += forecast(counts, speed.with_gradients(trial.step_s), larger, trial.losses)
     if most > 1 and (free := async_changes(job)):
         progress(f"{most} workers that do not wait for each other")
         at, losses = _without_waiting(job, free, speed, compared, is_enough)
-        found += forecast([most], at, free, losses)
-    found.sort(key=lambda each: each.seconds)
-    best = choose(found)
+        set_ups += forecast([most], at, free, losses)
+    set_ups.sort(key=lambda each: each.seconds)
+    best = choose(set_ups)
     measured_s = {}
-    for each in shown(found, best)[:2] if check and network is None else ():
+    for each in shown(set_ups, best)[:2] if check and network is None else ():
         progress(f"{each.title}, once more")
         measured_s[each.title] = _train(with_changes(job, {**each.changes, **each.shards}), each, compared).step_s
-    return Plan(best, found, described, measured_s, network is not None, _warning(alone), server or "")
+    return Plan(best, set_ups, described, measured_s, network is not None, _warning(alone), server or "")
 
 
 def _on_this_machine(workers: int | None, network: Network | None) -> Workers:

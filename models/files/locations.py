@@ -33,22 +33,22 @@ def list_files(path: Path) -> list[Path]:
     if path.is_dir():
         inside = {each: each.relative_to(path).as_posix() for each in _inside(path)}
         # Spark also writes files that contain no data. Their names start with "_" or ".".
-        found = sorted_paths(each for each, name in inside.items() if not re.search("/[_.]", f"/{name}"))
-        if not found:
+        files = sorted_paths(each for each, name in inside.items() if not re.search("/[_.]", f"/{name}"))
+        if not files:
             raise DataError(f"{path}: not a file, but an empty folder")
-        if len({re.sub(r"\d+|=[^/]*|\b[0-9a-f]+\b", "", inside[each]) for each in found}) > 1:
-            names = ", ".join(inside[each] for each in found[:5])
+        if len({re.sub(r"\d+|=[^/]*|\b[0-9a-f]+\b", "", inside[each]) for each in files}) > 1:
+            names = ", ".join(inside[each] for each in files[:5])
             raise DataError(
                 f"{path}: the files of this folder are not numbered parts of one table: {names}. Use a file, or a "
-                f"pattern such as {path}/*{found[0].suffix or '.csv'}"
+                f"pattern such as {path}/*{files[0].suffix or '.csv'}"
             )
     elif has_magic(str(path)):
-        found = sorted_paths(each for each in map(Path, glob(str(path))) if not each.is_dir())
+        files = sorted_paths(each for each in map(Path, glob(str(path))) if not each.is_dir())
     else:
         return []
-    if not found:
+    if not files:
         raise DataError(f"{path}: no such data file")
-    return found
+    return files
 
 
 def sorted_paths(paths: Iterable[P]) -> list[P]:
@@ -112,10 +112,10 @@ def file_system(url: str) -> tuple[Any, str]:
 def _files(system: Any, path: str) -> list[Any]:
     """Return the file at a path, or the files of a folder or pattern."""
     folder, _, pattern = path.rpartition("/") if has_magic(path) else (path, "", "*")
-    [found] = system.get_file_info([folder])
-    if found.type == fs.FileType.File:
-        return [found]
-    if found.type == fs.FileType.NotFound:
+    [info] = system.get_file_info([folder])
+    if info.type == fs.FileType.File:
+        return [info]
+    if info.type == fs.FileType.NotFound:
         return []
     inside = system.get_file_info(fs.FileSelector(folder))
     return sorted(

@@ -193,10 +193,10 @@ class Access:
         """Return a hint about `--allow` to append to other advice; empty for a server, which has no such option."""
         return f", or start the worker with --allow {module}" if self.process == "worker" else ""
 
-    def check_object(self, name: str, found: Any, error: type[RequestError]) -> None:
+    def check_object(self, name: str, value: Any, error: type[RequestError]) -> None:
         """Raise an error of the given type if a function or class is imported from a module that is not allowed."""
-        if self.is_restricted and (inspect.isclass(found) or inspect.isroutine(found)):
-            self._check_home(name, getattr(found, "__module__", None) or "builtins", error)
+        if self.is_restricted and (inspect.isclass(value) or inspect.isroutine(value)):
+            self._check_home(name, getattr(value, "__module__", None) or "builtins", error)
 
     def _check_home(self, name: str, home: str, error: type[RequestError]) -> None:
         if not (f"{home}.".startswith(_MODELS) or self._allows(home)):

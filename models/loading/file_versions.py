@@ -40,14 +40,14 @@ _DATA = ("source", "label", "validation", "test")
 def with_versions(job: Job, access: Access) -> Job:
     """Return the job with the versions of the files that it names, as they are now on this machine."""
     names = [getattr(job.data, key) for key in _DATA]
-    found: dict[str, str] = {}
+    versions: dict[str, str] = {}
     for name in (job.task.use, *custom_methods(job).values(), *names):
-        found |= {key: source.digest for key, source in _sources(name, access).items()}
+        versions |= {key: source.digest for key, source in _sources(name, access).items()}
     # With `data.sites`, each site has different data, so the data gets no version.
     for name in [] if job.data.sites else names:
         if version := _data_version(name, access):
-            found[name] = version
-    return job.model_copy(update={"versions": found})
+            versions[name] = version
+    return job.model_copy(update={"versions": versions})
 
 
 def check_code(job: Job, name: str, access: Access) -> None:
@@ -164,22 +164,22 @@ def _files_at(path: Path) -> list[Path]:
 
 def _sampled(files: list[Path]) -> str:
     """Return a digest of the names, the sizes and the samples of files."""
-    found = hashlib.sha256()
+    hasher = hashlib.sha256()
     blocks = max(_SAMPLES // len(files), 2)
     for file in files:
         size = file.stat().st_size
         if len(files) > 1:
-            found.update(f"{file.name}\0".encode(errors="surrogateescape"))
+            hasher.update(f"{file.name}\0".encode(errors="surrogateescape"))
         if size <= blocks * _BLOCK_BYTES:
             content = _with_lf(file.read_bytes())
-            found.update(f"{len(content)}\0".encode() + content)
+            hasher.update(f"{len(content)}\0".encode() + content)
             continue
-        found.update(f"{size}\0".encode())
+        hasher.update(f"{size}\0".encode())
         with file.open("rb") as opened:
             for block in range(blocks):
                 opened.seek((size - _BLOCK_BYTES) * block // (blocks - 1))
-                found.update(opened.read(_BLOCK_BYTES))
-    return found.hexdigest()
+                hasher.update(opened.read(_BLOCK_BYTES))
+    return hasher.hexdigest()
 
 
 def _with_lf(content: bytes) -> bytes:

@@ -49,39 +49,39 @@ def sources_of(origin: str, folder: Path) -> dict[str, CodeFile]:
     """
     # New files would not be found otherwise.
     importlib.invalidate_caches()
-    found: dict[str, CodeFile] = {}
+    sources: dict[str, CodeFile] = {}
     if origin.endswith(".py"):
         if (file := folder / origin).is_file():
-            _add(origin, file, "", file.parent, found)
+            _add(origin, file, "", file.parent, sources)
     elif all(part.isidentifier() for part in origin.split(".")):
-        _import(origin, folder, found)
-    return found
+        _import(origin, folder, sources)
+    return sources
 
 
 def reached_from(name: str, sources: Mapping[str, CodeFile]) -> list[str]:
     """Return the names of a source and of all that it imports, directly or not, in a fixed order."""
-    found, waiting = set(), [name]
+    reached, waiting = set(), [name]
     while waiting:
-        if (each := waiting.pop()) not in found:
-            found.add(each)
+        if (each := waiting.pop()) not in reached:
+            reached.add(each)
             waiting += sources[each].imports
-    return sorted(found)
+    return sorted(reached)
 
 
-def _add(key: str, file: Path, package: str, folder: Path, found: dict[str, CodeFile]) -> None:
+def _add(key: str, file: Path, package: str, folder: Path, sources: dict[str, CodeFile]) -> None:
     """Add a file and what it imports; `package` is the one that its relative imports start from."""
-    if key not in found:
+    if key not in sources:
         content = file.read_bytes().replace(b"\r\n", b"\n")
-        source = found[key] = CodeFile(file, hashlib.sha256(content).hexdigest(), set())
+        source = sources[key] = CodeFile(file, hashlib.sha256(content).hexdigest(), set())
         if source.digest not in _parsed:
             _parsed[source.digest] = [*_imports(content)]
         for level, module in _parsed[source.digest]:
             parents = package.split(".")[: package.count(".") + 2 - level] if level else []
             if name := ".".join(filter(None, [*parents, module])):
-                source.imports.update(_import(name, folder, found))
+                source.imports.update(_import(name, folder, sources))
 
 
-def _import(name: str, folder: Path, found: dict[str, CodeFile]) -> list[str]:
+def _import(name: str, folder: Path, sources: dict[str, CodeFile]) -> list[str]:
     """Add the user's files that run when a dotted name is imported, and return their names."""
     if name.partition(".")[0] in sys.stdlib_module_names:
         return []
@@ -95,7 +95,7 @@ def _import(name: str, folder: Path, found: dict[str, CodeFile]) -> list[str]:
             break
         is_package = file.name == "__init__.py"
         key = "/".join([*parts[:count], "__init__"] if is_package else parts[:count]) + ".py"
-        _add(key, file, ".".join(parts[: count if is_package else count - 1]), folder, found)
+        _add(key, file, ".".join(parts[: count if is_package else count - 1]), folder, sources)
         keys.append(key)
     return keys
 
@@ -169,21 +169,21 @@ def defined_names(source: bytes) -> dict[str, str] | None:
         waiting: list[ast.AST] = [tree_of(source)]
     except (SyntaxError, ValueError):
         return None
-    found: dict[str, str] = {}
+    defined: dict[str, str] = {}
     while waiting:
         node = waiting.pop()
         match node:
             case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name) | ast.ClassDef(name=name):
-                found[name] = ""
+                defined[name] = ""
                 # Names inside a function or class are not at the top level.
                 continue
             case ast.Name(id=name, ctx=ast.Store()):
-                found[name] = ""
+                defined[name] = ""
             case ast.Import(names=names):
                 # A definition takes precedence: it may be the fallback for a failed import.
-                found = {each.asname or each.name.partition(".")[0]: each.name for each in names} | found
+                defined = {each.asname or each.name.partition(".")[0]: each.name for each in names} | defined
             case ast.ImportFrom(names=names, module=module, level=level):
                 # A relative import is from the module's own package.
-                found = {each.asname or each.name: "" if level else module or "" for each in names} | found
+                defined = {each.asname or each.name: "" if level else module or "" for each in names} | defined
         waiting += ast.iter_child_nodes(node)
-    return None if found.keys() & {"*", "__getattr__"} else found
+    return None if defined.keys() & {"*", "__getattr__"} else defined

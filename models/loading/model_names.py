@@ -36,25 +36,25 @@ def load_model(use: str, options: dict[str, Any], access: Access = NO_CODE) -> M
             f"unknown model {use!r}{did_you_mean(use, BUILT_IN) or '.'} "
             f"Allowed: {', '.join(BUILT_IN)}, module:Name, file.py:Name"
         )
-    found = load_object(use, access, ModelError)
-    if inspect.isclass(found) or not any(hasattr(found, method) for method in ("init", "loss", "loss_and_grad")):
-        if not callable(found):
-            raise ModelError(f"{use!r} is of type {type(found).__name__}; a class, a function or a model is expected")
-        found = _build(use, found, options)
+    loaded = load_object(use, access, ModelError)
+    if inspect.isclass(loaded) or not any(hasattr(loaded, method) for method in ("init", "loss", "loss_and_grad")):
+        if not callable(loaded):
+            raise ModelError(f"{use!r} is of type {type(loaded).__name__}; a class, a function or a model is expected")
+        loaded = _build(use, loaded, options)
     elif options:
         raise ModelError(f"{use!r} is an object, not a class, and takes no options; found: {', '.join(options)}")
-    names = [name for name in dir(found) if not name.startswith("_")]
-    if not callable(getattr(found, "init", None)):
+    names = [name for name in dir(loaded) if not name.startswith("_")]
+    if not callable(getattr(loaded, "init", None)):
         raise ModelError(f"{use!r} has no method 'init'{did_you_mean('init', names)}")
     # A model without a loss is for loops with `ps.Worker`.
-    if not has_loss(found) and (hint := did_you_mean("loss", names) or did_you_mean("loss_and_grad", names)):
+    if not has_loss(loaded) and (hint := did_you_mean("loss", names) or did_you_mean("loss_and_grad", names)):
         raise ModelError(f"{use!r} has no method 'loss'{hint}")
-    if has_loss(found) and not hasattr(found, "loss_and_grad") and importlib.util.find_spec("autograd") is None:
+    if has_loss(loaded) and not hasattr(loaded, "loss_and_grad") and importlib.util.find_spec("autograd") is None:
         raise ModelError(
             f"{use!r} has a loss but no method 'loss_and_grad', so autograd has to compute the gradient: "
             "pip install 'paramserver[autograd]'"
         )
-    return cast(Model, found)
+    return cast(Model, loaded)
 
 
 def _build(use: str, factory: Callable[..., Any], options: dict[str, Any]) -> Any:

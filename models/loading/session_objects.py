@@ -94,8 +94,8 @@ def pickled(value: Any, with_user_modules: bool = False) -> tuple[bytes, list[me
     Raises:
         ModelError: if the object cannot be written.
     """
-    own = _user_modules() if with_user_modules else []
-    for module in own:
+    user_modules = _user_modules() if with_user_modules else []
+    for module in user_modules:
         cloudpickle.register_pickle_by_value(module)
     arrays: list[memoryview] = []
     # Other processes need the same folders to find the modules.
@@ -108,7 +108,7 @@ def pickled(value: Any, with_user_modules: bool = False) -> tuple[bytes, list[me
             "connections and locks in a method instead of storing them, or train in this process with workers=0"
         ) from error
     finally:
-        for module in own:
+        for module in user_modules:
             cloudpickle.unregister_pickle_by_value(module)
     searched = ImportPath(after=tuple(folder for path in paths for folder in path.after)).folders()
     searched += [folder for path in paths for folder in path.before]
@@ -200,11 +200,11 @@ def read(source: Path) -> Any:
 
     class Unpickler(pickle.Unpickler):
         def find_class(self, module: str, name: str) -> Any:
-            found = super().find_class(module, name)
+            loaded = super().find_class(module, name)
             # cloudpickle creates each function from its code and its globals. The function may import modules later.
             if name == "_make_function" and module.startswith("cloudpickle"):
-                return lambda code, namespace, *rest: found(code, _with_path(namespace, path), *rest)
-            return found
+                return lambda code, namespace, *rest: loaded(code, _with_path(namespace, path), *rest)
+            return loaded
 
     return call_with(path, Unpickler(file, buffers=arrays).load)
 

@@ -120,14 +120,14 @@ def load_object(name: str, access: Access, error: type[RequestError]) -> Any:
         else:
             module = call_with(beside(folder), _load_module, name, origin, attribute, access, error)
     try:
-        found = getattr(module, attribute)
+        loaded = getattr(module, attribute)
     except AttributeError:
         hint = did_you_mean(attribute, (known for known in vars(module) if not known.startswith("_")))
         raise error(
             f"{name!r}: {origin} has no {attribute!r}{hint}{_hidden(origin, attribute, folder, module)}"
         ) from None
-    access.check_object(name, found, error)
-    return found
+    access.check_object(name, loaded, error)
+    return loaded
 
 
 @contextmanager
@@ -246,7 +246,7 @@ def _execute(
 def _hidden(origin: str, attribute: str, folder: Path, module: ModuleType) -> str:
     """Return a hint if an installed module hides a file of the same name in `folder`."""
     path = Path(*origin.split(".")).with_suffix(".py")
-    found = getattr(module, "__file__", None) or "a built-in module"
-    if origin.endswith(".py") or not (folder / path).is_file() or Path(found).resolve() == (folder / path).resolve():
+    location = getattr(module, "__file__", None) or "a built-in module"
+    if origin.endswith(".py") or not (folder / path).is_file() or Path(location).resolve() == (folder / path).resolve():
         return ""
-    return f"; this module is {found}, which hides {folder / path}: use '{path.as_posix()}:{attribute}'"
+    return f"; this module is {location}, which hides {folder / path}: use '{path.as_posix()}:{attribute}'"

@@ -74,10 +74,10 @@ def check_same_problem(saved: Job, job: Job) -> None:
 def _problem(job: Job) -> dict[str, object]:
     """Return the values that a job must keep when it continues, by key."""
     sections = job.model_dump(exclude={"versions": True, "train": {"epochs", "steps"}})
-    found = {f"{name}.{key}": value for name, section in sections.items() for key, value in (section or {}).items()}
+    settings = {f"{name}.{key}": value for name, section in sections.items() for key, value in (section or {}).items()}
     files = ["task.start", "data.source", "data.test", "data.validation", *custom_methods(job)]
     files += ["task.use"] if is_custom(job.task.use) else []
-    return found | {key: bool(found[key]) for key in files}
+    return settings | {key: bool(settings[key]) for key in files}
 
 
 def continue_in(path: Path, job: Job) -> None:

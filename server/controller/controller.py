@@ -216,8 +216,8 @@ class Controller:
         shards = self.job.data.shards
         accepted = sorted({*join.accepts, *join.pinned})
         if accepted and accepted[0] >= shards:
-            found = ", ".join(map(str, accepted))
-            return f"the worker takes only shard {found}, but the last shard of the job is {shards - 1}"
+            listed = ", ".join(map(str, accepted))
+            return f"the worker takes only shard {listed}, but the last shard of the job is {shards - 1}"
         return ""
 
     def _refuse_worker(self, session: Session, reason: str) -> None:

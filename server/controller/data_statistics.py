@@ -277,18 +277,18 @@ def _class_sizes(shards: list[pb.ShardStats]) -> list[pb.ClassSize]:
 
 def _categories(column: int, shards: list[pb.ShardStats], max_categories: int) -> pb.Categories:
     """Merge a column's categories across all shards. If there are many, only the frequent ones get a feature."""
-    found = [each for shard in shards for each in shard.categories if each.column == column]
+    of_column = [each for shard in shards for each in shard.categories if each.column == column]
     if not shards[0].features:
-        values = {value for each in found for value in each.values}
-        if len(values) > max_categories or any(each.many for each in found):
+        values = {value for each in of_column for value in each.values}
+        if len(values) > max_categories or any(each.many for each in of_column):
             return pb.Categories(column=column, many=True)
-        return pb.Categories(column=column, values=sorted(values), whole=all(each.whole for each in found))
+        return pb.Categories(column=column, values=sorted(values), whole=all(each.whole for each in of_column))
     counts = Counter[str]()
-    for each in found:
+    for each in of_column:
         # Categories without counts come from earlier data.
         counts.update(dict(zip(each.values, each.counts or [2] * len(each.values), strict=True)))
-    rest = any(each.rest for each in found)
-    if len(counts) > min(FEW_TEXTS, max_categories) and (not rest or any(each.counts for each in found)):
+    rest = any(each.rest for each in of_column)
+    if len(counts) > min(FEW_TEXTS, max_categories) and (not rest or any(each.counts for each in of_column)):
         # If few features are allowed, a category that occurs only once does not get one.
         least = 2 if max_categories <= FEW_CATEGORIES else 1
         chosen = sorted((-count, value) for value, count in counts.items() if count >= least)[:max_categories]

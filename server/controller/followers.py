@@ -124,13 +124,13 @@ class Followers:
         there = [f"{name} has version {max(r)[1]}" for name, r in zip(names, reaches, strict=True) if r]
         lacking = [name for name, r in zip(names, reaches, strict=True) if not r]
         have = "has" if len(lacking) == 1 else "have"
-        found = (
+        fault = (
             f"{' and '.join(lacking)} {have} no readable state of job {job_id}"
             if lacking
             else f"job {job_id} cannot continue"
         )
         return (
-            f"{found}, while {', '.join(there)}; nothing was deleted: start every server with its own state directory "
+            f"{fault}, while {', '.join(there)}; nothing was deleted: start every server with its own state directory "
             "(--state), or, to give the job up, start the coordinator with an empty one and submit the job again"
         )
 
@@ -138,13 +138,13 @@ class Followers:
         """Describe the job that followers keep while this server has none; empty if they have none either."""
         for remote, following in zip(self.remotes, followings, strict=True):
             if following.versions:
-                found = (
+                warning = (
                     f"the coordinator has no job, but {remote.name} keeps version {max(following.reaches)} of job "
                     f"{following.job_id}: to continue it, start the coordinator with its own state directory "
                     "(--state); the next job replaces it"
                 )
-                log.warning("%s", found)
-                return found
+                log.warning("%s", warning)
+                return warning
         return ""
 
     def describe(self, run: Controller | None, own: pb.PartitionStatus) -> list[pb.PartitionStatus]:

@@ -101,8 +101,8 @@ class History:
     def validation_of(self, version: int) -> pb.Validation | None:
         """Return the validation of a version; None if there is none."""
         place = bisect.bisect_left(self.validations, version, key=lambda each: each.version)
-        found = self.validations[place : place + 1]
-        return found[0] if found and found[0].version == version else None
+        candidates = self.validations[place : place + 1]
+        return candidates[0] if candidates and candidates[0].version == version else None
 
     def validations_after(self, version: int) -> list[pb.Validation]:
         """Return the validations of versions after `version`, at most `POINTS_PER_REPLY`."""

@@ -37,27 +37,27 @@ def activities(engine: Engine) -> dict[str, Activity]:
     # Everyone waits for the same shards, so they are looked up once.
     holders = {holder for shard in late if (holder := shards[shard].holder) is not None}
     slowest = tuple(nsmallest(_MOST_NAMED, sorted(holders), key=lambda name: workers[name].assigned_at))
-    found = {}
+    by_worker = {}
     for name, worker in workers.items():
         if not worker.usable:
             continue
         if not worker.parked:
             if steps := [shards[s].assigned_step for s in worker.shards if shards[s].busy]:
                 work = name_of_work(phase, min(steps), engine.is_finishing, worker.validates)
-                found[name] = Activity("computes", worker.assigned_at, work)
+                by_worker[name] = Activity("computes", worker.assigned_at, work)
         elif phase == "train" and worker.shards and all(clocks[s] >= engine.total_steps for s in worker.shards):
-            found[name] = Activity("finished", worker.parked_at)
+            by_worker[name] = Activity("finished", worker.parked_at)
         else:
-            found[name] = Activity("waits", worker.parked_at, waits_for=slowest)
-    return found
+            by_worker[name] = Activity("waits", worker.parked_at, waits_for=slowest)
+    return by_worker
 
 
 def why_they_wait(engine: Engine) -> dict[str, str]:
     """Return why the policy holds each worker back, by name. Workers that it does not hold back are left out."""
-    slowest, found = slowest_shards(engine.clocks), {}
+    slowest, reasons = slowest_shards(engine.clocks), {}
     for name, worker in engine.workers.items():
         if engine.phase == "train" and worker.parked and worker.shards:
             nearest = min(worker.shards, key=lambda s: (engine.clocks[s], s))
             if reason := why_it_waits(engine.policy, engine.clocks, nearest, slowest):
-                found[name] = reason
-    return found
+                reasons[name] = reason
+    return reasons

@@ -76,14 +76,14 @@ def check_numbers(c: GradientHeader, version: int, max_samples: int, policy: Pol
 
 def check_sum(c: GradientHeader, refusals: Sequence[Refuse | None], policy: Policy, tree: SumTree) -> Refuse | None:
     """Return why a sum is refused, given the answer for each of its gradients; None if it counts."""
-    found = [each for each in refusals if each is not None]
-    if not found:
+    refused = [each for each in refusals if each is not None]
+    if not refused:
         if policy.sums and c.node in tree:
             return None
         cause = "they are not a subtree of the sum tree" if policy.sums else "the job needs each gradient separately"
         return Refuse(c.worker, c.shard, c.step, Code.INVALID, f"{name_of(c.node)} came as a sum, but {cause}", "sum")
-    first = found[0]
+    first = refused[0]
     # A worker ignores DUPLICATE, but it has to compute the rest of this sum again.
-    is_partly_counted = first.code is Code.DUPLICATE and sum(r.code is Code.DUPLICATE for r in found) < len(refusals)
+    is_partly_counted = first.code is Code.DUPLICATE and sum(r.code is Code.DUPLICATE for r in refused) < len(refusals)
     code = Code.STALE if is_partly_counted else first.code
     return first._replace(shard=c.shard, code=code, reason=f"the sum of {name_of(c.node)}: {first.reason}")

@@ -226,12 +226,12 @@ class Leases:
     def unreadable(self) -> list[int]:
         """Return the shards whose possible readers, present or departed, have all failed."""
         known = {**self.left, **self.workers}
-        found = []
+        shards = []
         for shard, state in enumerate(self.shards):
             readers = [worker for name, worker in known.items() if self.may_read(name, shard)]
             if readers and state.pinned_to in (None, *known) and all(worker.failure for worker in readers):
-                found.append(shard)
-        return found
+                shards.append(shard)
+        return shards
 
     def distribute(self, effects: list[Effect], now: float) -> None:
         """Lease free shards to the least loaded workers, then rebalance. A busy shard moves only after its push."""

@@ -107,8 +107,8 @@ class Validation:
         name, is_higher_better = self._watched
         better, best = ("higher", "highest") if is_higher_better else ("lower", "lowest")
         value = -state.best_loss if is_higher_better else state.best_loss
-        found = f"{value:.6g} after epoch {state.best_epoch:.4g}" if state.best_version else "never finite"
-        return Ending("validation", f"early stopping: {times} without a {better} {name}; the {best} was {found}")
+        description = f"{value:.6g} after epoch {state.best_epoch:.4g}" if state.best_version else "never finite"
+        return Ending("validation", f"early stopping: {times} without a {better} {name}; the {best} was {description}")
 
     def _intervals(self, step: int) -> int:
         # Allow for rounding: in floating point, an interval of 0.07 · 100 steps is slightly longer than 7.

@@ -72,10 +72,10 @@ class Follower(WorkerHost):
         if self._directory is not None:
             # In a thread, since reading large snapshots takes seconds.
             loop = asyncio.get_running_loop()
-            for found in await loop.run_in_executor(self._thread, self._directory.reaches):
-                following.job_id = found.job_id
-                following.versions.append(found.version)
-                following.reaches.append(found.last)
+            for reach in await loop.run_in_executor(self._thread, self._directory.reaches):
+                following.job_id = reach.job_id
+                following.versions.append(reach.version)
+                following.reaches.append(reach.last)
         return following
 
     async def _close_wal(self) -> None:

@@ -63,8 +63,8 @@ def _aggregate_by_user(
 ) -> Array:
     what = f"{train.aggregate}.aggregate"
     with method_errors(what):
-        found = method.aggregate(stack, np.array(samples), generator(train.seed, step))
-    return checked_result(found, stack.shape[1:], stack.dtype, what)
+        result = method.aggregate(stack, np.array(samples), generator(train.seed, step))
+    return checked_result(result, stack.shape[1:], stack.dtype, what)
 
 
 def weighted_mean(stack: Array, samples: Sequence[int]) -> Array:

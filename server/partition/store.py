@@ -124,8 +124,8 @@ class Store:
         """
         state = self.updater.state
         for name, own in state._asdict().items():
-            found = optimizer_state.get(name)
-            if found is None or (found.shape, found.dtype) != (own.shape, own.dtype):
+            saved = optimizer_state.get(name)
+            if saved is None or (saved.shape, saved.dtype) != (own.shape, own.dtype):
                 raise StateError(f"the optimizer's state {name!r} does not fit the parameters: the snapshot is damaged")
         self.version = version
         self.updater.state = type(state)(**{name: optimizer_state[name].copy() for name in state._fields})

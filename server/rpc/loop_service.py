@@ -106,12 +106,12 @@ class LoopService(rpc.LoopServiceServicer):
         """Stream the state of a round."""
         async with AbortOnError(context):
             self._check_owner(request.job_id, context)
-            found = self._jobs.loop_states.open(self._run(request.job_id).state_name)
-            if found is None:
+            opened = self._jobs.loop_states.open(self._run(request.job_id).state_name)
+            if opened is None:
                 raise NotReady("no state is saved")
-            with found[1] as file:
-                if found[0].round != request.round:
-                    raise NotReady(f"the saved state is that of round {found[0].round}, not {request.round}")
+            with opened[1] as file:
+                if opened[0].round != request.round:
+                    raise NotReady(f"the saved state is that of round {opened[0].round}, not {request.round}")
                 while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
                     yield pb.LoadStateResponse(payload=chunk)
 

@@ -76,10 +76,10 @@ def named_key_of(context: Context) -> Holder | None:
     Raises:
         NotAllowed: if the certificate is of neither kind.
     """
-    found = context.auth_context()
-    if b"ssl" not in found.get("transport_security_type", ()):
+    auth = context.auth_context()
+    if b"ssl" not in auth.get("transport_security_type", ()):
         return None
-    subject = b" ".join(found.get("x509_common_name", ())).decode(errors="replace")
+    subject = b" ".join(auth.get("x509_common_name", ())).decode(errors="replace")
     if subject == TLS_NAME:
         return None
     if (holder := holder_of(subject)) is None:

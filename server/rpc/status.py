@@ -181,13 +181,13 @@ def _workers(run: Controller, now: float) -> list[pb.WorkerStatus]:
     engine = run.engine
     furthest, waits, doing = max(engine.clocks), why_they_wait(engine), activities(engine)
     nothing = Activity("", since=now)
-    found = []
+    statuses = []
     for name, worker in engine.workers.items():
         session = run.sessions.get(name)
         if session is None:
             continue
         activity = doing.get(name, nothing)
-        found.append(
+        statuses.append(
             pb.WorkerStatus(
                 name=name,
                 host=session.join.host,
@@ -213,7 +213,7 @@ def _workers(run: Controller, now: float) -> list[pb.WorkerStatus]:
                 platform=session.join.platform,
             )
         )
-    return found + [_idle_worker(s) for name, s in run.sessions.items() if name not in engine.workers]
+    return statuses + [_idle_worker(s) for name, s in run.sessions.items() if name not in engine.workers]
 
 
 def _state(worker: WorkerState) -> pb.WorkerState:

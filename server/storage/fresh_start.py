@@ -23,12 +23,12 @@ def check_fresh_start(folder: Path, tag: str, damaged: Mapping[Path, str]) -> No
     version = acknowledged(logs)
     if not damaged and not version:
         return
-    found = [*damaged.values()]
+    problems = [*damaged.values()]
     if version:
-        found.append(f"the log holds acknowledged gradients up to version {version}, which need a snapshot")
+        problems.append(f"the log holds acknowledged gradients up to version {version}, which need a snapshot")
     lines = [
         f"state directory {folder}: the job has no readable snapshot with parameters; nothing was deleted",
-        *(f"  {each}" for each in found),
+        *(f"  {each}" for each in problems),
         "restore the snapshot from a backup, or, to train again from the beginning, move these files away:",
         *(f"  {file}" for file in [*damaged, *(file for _, file in logs)]),
     ]

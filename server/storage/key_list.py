@@ -60,8 +60,8 @@ class KeyList:
             return
         if self._is_copy and int(holder.id, 16) > self._newest():
             raise Unreachable(f"the coordinator has not told this server about the key {holder.name}")
-        found = "is not in the list of this server" if entry is None else "was revoked"
-        raise NotAllowed(f"the key {holder.name} (role {holder.role}) {found}: ask an admin for a new key")
+        problem = "is not in the list of this server" if entry is None else "was revoked"
+        raise NotAllowed(f"the key {holder.name} (role {holder.role}) {problem}: ask an admin for a new key")
 
     def next_number(self) -> int:
         """Return the id for a new key. The clock keeps it apart from those of other servers and of a lost list."""

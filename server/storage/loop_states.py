@@ -56,10 +56,10 @@ class LoopStates:
 
     def newest(self, name: str) -> SavedState | None:
         """Describe the state of a run; None if there is none."""
-        if (found := self.open(name)) is None:
+        if (opened := self.open(name)) is None:
             return None
-        found[1].close()
-        return found[0]
+        opened[1].close()
+        return opened[0]
 
     def open(self, name: str) -> tuple[SavedState, BinaryIO] | None:
         """Return the state of a run and an open file with its bytes, which later states do not change."""

@@ -33,8 +33,8 @@ def newest_snapshots(state: Path) -> list[Snapshot]:
     """
     for _ in range(_ATTEMPTS):
         with suppress(OSError):
-            if found := newest_state(state, stored_partitions(state)):
-                return found
+            if snapshots := newest_state(state, stored_partitions(state)):
+                return snapshots
     return []
 
 

@@ -86,16 +86,16 @@ class SnapshotReceiver:
         if len(self._complete) != len(self._partitions):
             raise StateError(f"the snapshots of {len(self._complete)} of {len(self._partitions)} servers have arrived")
         try:
-            found = [parse(memoryview(data).toreadonly()) for data in self._complete]
-            for partition, snapshot in zip(self._partitions, found, strict=True):
+            parsed = [parse(memoryview(data).toreadonly()) for data in self._complete]
+            for partition, snapshot in zip(self._partitions, parsed, strict=True):
                 _check(snapshot, partition)
-            _check_same_version(found)
+            _check_same_version(parsed)
         except ParamserverError as error:
             raise StateError(f"the snapshot is invalid: {error}") from None
         except Exception as error:
             # Its header is JSON from a peer, so any value can have any type.
             raise StateError(f"the snapshot is invalid: {error!r}") from None
-        return found
+        return parsed
 
 
 def _require(condition: object, fault: str) -> None:

@@ -274,17 +274,17 @@ class StateDirectory:
         with self._as_state_error():
             files = sorted((file.name, file.stat().st_size) for file in self.path.iterdir())
         if files != self._seen:
-            found: list[Reach] = []
+            newest_first: list[Reach] = []
             self._damaged = {}
             for file in reversed(self._good):
-                self._add_reach(file, found)
-            self._reaches, self._seen = found, files
+                self._add_reach(file, newest_first)
+            self._reaches, self._seen = newest_first, files
         if not self._reaches:
             # If no server has parameters, the job starts from scratch everywhere, which would delete the others' files.
             check_fresh_start(self.path, self.tag, self._damaged)
         return self._reaches
 
-    def _add_reach(self, file: Path, found: list[Reach]) -> None:
+    def _add_reach(self, file: Path, reaches: list[Reach]) -> None:
         # A separate function, so that each snapshot is freed before the next one is read.
         snapshot, fault = _read(file)
         if snapshot is None:
@@ -292,8 +292,8 @@ class StateDirectory:
             self._damaged[file] = fault
         elif snapshot.engine is not None:
             self._versions[file] = version = snapshot.version
-            last = reach(version, segments(self.path, self.tag), is_newest=not found)
-            found.append(Reach(snapshot.job_id, snapshot.engine.phase, version, last))
+            last = reach(version, segments(self.path, self.tag), is_newest=not reaches)
+            reaches.append(Reach(snapshot.job_id, snapshot.engine.phase, version, last))
 
     def newest(self, until: int) -> Snapshot | None:
         """Return the newest undamaged snapshot up to a version of θ; None if there is none."""
@@ -390,13 +390,13 @@ class StateDirectory:
         _lock(self._lock, self.path)
         mark = self.path / _MARK
         # A server that died during its first start leaves a partial file.
-        found = {entry.name for entry in self.path.iterdir()} - {f"{_MARK}.partial", disk.FOLDER_LOCK}
-        if found and _MARK not in found:
+        names = {entry.name for entry in self.path.iterdir()} - {f"{_MARK}.partial", disk.FOLDER_LOCK}
+        if names and _MARK not in names:
             raise StateError(
-                f"state directory {self.path}: holds {min(found)!r} and no {_MARK}, so it is not a state "
+                f"state directory {self.path}: holds {min(names)!r} and no {_MARK}, so it is not a state "
                 "directory; name one that is empty or does not exist"
             )
-        starts = _read_mark(mark) if found else 0
+        starts = _read_mark(mark) if names else 0
         self._serial = max((int(file.name[:10]) for file in _snapshots(self.path)), default=0)
         self._newest = self._load()
         self.write_file(_MARK, [memoryview(_mark_text(starts + 1).encode())])
@@ -463,10 +463,10 @@ def _read(file: Path) -> tuple[Snapshot | None, str]:
         data = file.read_bytes()
     except OSError as error:
         return None, f"snapshot {file}: {error.strerror}"
-    found = hashlib.sha256(data).hexdigest()
+    digest = hashlib.sha256(data).hexdigest()
     promised = file.name.split("-")[2].removesuffix(".safetensors")
-    if found != promised:
-        return None, f"snapshot {file} is damaged: {len(data)} bytes with SHA-256 {found}, its name says {promised}"
+    if digest != promised:
+        return None, f"snapshot {file} is damaged: {len(data)} bytes with SHA-256 {digest}, its name says {promised}"
     try:
         return parse(memoryview(data)), ""
     except StateError as error:
@@ -495,8 +495,8 @@ def _mark_text(starts: int, written: int = FORMAT) -> str:
 def _read_mark(mark: Path) -> int:
     text = mark.read_bytes()
     try:
-        found = json.loads(text)
-        written, starts = found["format"], found["starts"]
+        content = json.loads(text)
+        written, starts = content["format"], content["starts"]
         whole = text == _mark_text(starts, written).encode()
     except (ValueError, KeyError, TypeError):
         whole = False
@@ -524,9 +524,9 @@ def rewrite(
     try:
         with _opened_folder(path) as folder:
             _lock(folder, path)
-            found = {file: snapshot for file in files if _tag_of(file) == tag and (snapshot := _read(file)[0])}
+            snapshots = {file: snapshot for file in files if _tag_of(file) == tag and (snapshot := _read(file)[0])}
             # The newest comes first, so that an error describes it. Nothing is written until all are accepted.
-            changed = {file: new for file, old in reversed(found.items()) if (new := change(old)) is not old}
+            changed = {file: new for file, old in reversed(snapshots.items()) if (new := change(old)) is not old}
             for name, file in segments(path, tag):
                 if (train := policy_of(name, file)) is not None and (policy := change_policy(train)) != train:
                     StateDirectory._write(partial, with_policy(name, file, policy))
@@ -572,12 +572,12 @@ def newest_state(path: Path, partitions: int) -> list[Snapshot]:
     """
     first, *others = folders_of(path, partitions)
     for snapshot in _newest_first(first):
-        found = [snapshot]
+        snapshots = [snapshot]
         for folder in others:
             parts = (part for part in _newest_first(folder) if part.job_id == snapshot.job_id)
-            found += islice((part for part in parts if belongs_to(part.version, snapshot.version, snapshot.job)), 1)
-        if len(found) == partitions:
-            return found
+            snapshots += islice((part for part in parts if belongs_to(part.version, snapshot.version, snapshot.job)), 1)
+        if len(snapshots) == partitions:
+            return snapshots
     return []
 
 

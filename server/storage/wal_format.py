@@ -144,8 +144,8 @@ def _find(file: BinaryIO, segment_id: bytes, at: int) -> int:
     window = b""
     while chunk := file.read(_CHUNK_BYTES):
         window += chunk
-        if (found := window.find(segment_id)) >= 0:
-            return at + found
+        if (offset := window.find(segment_id)) >= 0:
+            return at + offset
         # The id may span two chunks.
         searched = max(0, len(window) - len(segment_id) + 1)
         at, window = at + searched, window[searched:]

@@ -72,8 +72,8 @@ def _aggregations() -> _Calls:
             samples = np.arange(1, shards + 1)
 
             def call(method: Any, gradients: Array = gradients, samples: Array = samples) -> Array:
-                found = method.aggregate(gradients.copy(), samples.copy(), generator(0))
-                return checked_result(found, (7,), gradients.dtype, "aggregate")
+                result = method.aggregate(gradients.copy(), samples.copy(), generator(0))
+                return checked_result(result, (7,), gradients.dtype, "aggregate")
 
             yield f"{what} of {shards} shards", call
 
@@ -96,8 +96,8 @@ def _optimizers() -> _Calls:
                 state = {each: np.zeros_like(gradient) for each in getattr(method, "state", ())}
                 for number in (1, 2):
                     step = Step(number, learning_rate=0.1, delay=number - 1)
-                    found = method.update(theta.copy(), gradient.copy(), state, step, generator(number))
-                    theta = checked_result(found, theta.shape, theta.dtype, "update")
+                    result = method.update(theta.copy(), gradient.copy(), state, step, generator(number))
+                    theta = checked_result(result, theta.shape, theta.dtype, "update")
                 return theta
 
             yield f"{what} of size {size}", call
@@ -109,8 +109,8 @@ def _compressors() -> _Calls:
 
             def call(method: Any, gradient: Array = gradient) -> Array:
                 numbers = np.asarray(method.encode(gradient.copy(), generator(0)), np.float32)
-                found = method.decode(numbers, gradient.size, generator(0))
-                return checked_result(found, gradient.shape, gradient.dtype, "decode")
+                result = method.decode(numbers, gradient.size, generator(0))
+                return checked_result(result, gradient.shape, gradient.dtype, "decode")
 
             yield f"{what} of size {size}", call
 

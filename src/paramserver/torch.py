@@ -100,25 +100,25 @@ def join(
         RequestError: if an object cannot be used, or the server runs another script or model.
         Unreachable: if the server does not answer for ten minutes.
     """
-    found = Objects(objects)
+    tracked = Objects(objects)
     local = (
         None if local_steps == 1 else local_steps if isinstance(local_steps, LocalSteps) else LocalSteps(local_steps)
     )
-    vector = GradientVector(found) if local is None else OuterStep(found, local, shards)
+    vector = GradientVector(tracked) if local is None else OuterStep(tracked, local, shards)
     server = server or script.find_server(shards)
-    identity = ({"name": name} if name else script.identity()) | found.fingerprint() if server else {}
+    identity = ({"name": name} if name else script.identity()) | tracked.fingerprint() if server else {}
     if local is not None:
         identity["local steps"] = repr(local)
     if save_every_s is None:
         save_every_s = 30.0 if local is None else 300.0
     job = loop_job(identity, vector.layout, shards, save_every_s, local.codec if local else "full")
-    device = next(iter(found.trained.values())).device
+    device = next(iter(tracked.trained.values())).device
     if local is None:
         ask_for_determinism(device)
     peers: Peers = Replica(server, job, vector.layout, sample(device)) if server else Alone(vector.layout, shards)
     if isinstance(vector, OuterStep):
-        return LocalRun(found, vector, peers, shards, script.restart)
-    return Run(found, vector, peers, shards, script.restart)
+        return LocalRun(tracked, vector, peers, shards, script.restart)
+    return Run(tracked, vector, peers, shards, script.restart)
 
 
 def train(
@@ -256,8 +256,8 @@ def load(
             raise NotReady(f"the run in {run.parent} was interrupted: continue it with the same call of train")
     trained = run.model if isinstance(run, Result) else load_trained(run or "")
     if trained is None or not isinstance(trained.model, TorchModule):
-        found = "no trained model" if trained is None else f"a {type(trained.model).__name__}"
-        raise RequestError(f"the run has {found}, and not a module of PyTorch")
+        description = "no trained model" if trained is None else f"a {type(trained.model).__name__}"
+        raise RequestError(f"the run has {description}, and not a module of PyTorch")
     module = trained.model.trained(trained.theta)
     if trained.job.privacy is not None:
         remember(trainable(module), None if isinstance(run, Result) else run)

@@ -71,8 +71,10 @@ def to_numpy(cells: Any, fill: float = 0) -> NDArray[Any]:
     pyarrow's own conversion would import pandas, which takes as long as all other imports of a worker.
     """
     dtype = np.dtype(cells.type.to_pandas_dtype())
-    found = np.frombuffer(cells.buffers()[1], dtype, len(cells), cells.offset * dtype.itemsize)
-    return np.where(to_numpy(cells.is_valid().cast(pa.uint8())), found, dtype.type(fill)) if cells.null_count else found
+    values = np.frombuffer(cells.buffers()[1], dtype, len(cells), cells.offset * dtype.itemsize)
+    return (
+        np.where(to_numpy(cells.is_valid().cast(pa.uint8())), values, dtype.type(fill)) if cells.null_count else values
+    )
 
 
 def from_numpy(values: NDArray[Any]) -> Any:
@@ -98,11 +100,11 @@ def typed(strings: Any, decimal: str = ".") -> Any:
     if decimal == ",":
         cells = pc.replace_substring_regex(cells, r"^([-+]?\d*),(\d+)$", r"\1.\2")
     with suppress(pa.ArrowInvalid):
-        found = cells.cast(pa.float64())
+        floats = cells.cast(pa.float64())
         with suppress(pa.ArrowInvalid):
             # Cast only whole numbers: a cast that fails on fractions is slow.
-            return cells.cast(pa.int64()) if pc.all(pc.equal(pc.floor(found), found)).as_py() else found
-        return found
+            return cells.cast(pa.int64()) if pc.all(pc.equal(pc.floor(floats), floats)).as_py() else floats
+        return floats
     for type_ in OTHER_TYPES:
         with suppress(pa.ArrowInvalid):
             return cells.cast(type_)

@@ -110,19 +110,19 @@ class Columns:
         """
         choice, known = self.choice, self.choice.known
         if known is not None and known.columns and self.has_header:
-            found = self._as_known(known)
+            chosen = self._as_known(known)
         elif known is not None and not choice.has_label and len(self.names) == known.features:
             # New rows in an array have the columns of the training data, except those that training left out.
-            found = Roles(tuple(self.names), None)
+            chosen = Roles(tuple(self.names), None)
         else:
-            found = self._chosen()
+            chosen = self._chosen()
         for name, count in Counter(self.names).items():
-            if count > 1 and name in (*found.features, found.label):
+            if count > 1 and name in (*chosen.features, chosen.label):
                 raise DataError(
                     f"{self.origin}: {count} columns have the name {name!r}: give each its own, or leave them out: "
                     f"ignore = [{name!r}]"
                 )
-        return found
+        return chosen
 
     def _chosen(self) -> Roles:
         choice = self.choice
@@ -161,8 +161,8 @@ class Columns:
         others = [name for name in self.names if name not in unused]
         named = [name for name in (_clean(choice.label), known.label) if name in self.names]
         if not named and len(others) != 1:
-            found = f"may be any of {', '.join(others)}" if others else "is missing"
-            raise DataError(f"{self.origin}: the label {found}; name its column in `label`")
+            problem = f"may be any of {', '.join(others)}" if others else "is missing"
+            raise DataError(f"{self.origin}: the label {problem}; name its column in `label`")
         return Roles(features, (named or others)[0], weight)
 
     def _missing(self, name: str, problem: str) -> DataError:
@@ -176,11 +176,11 @@ def refuse_both(origin: str, uses: Mapping[str, Collection[str | None]]) -> None
     Raises:
         DataError: if one is.
     """
-    found: dict[str, str] = {}
+    key_of: dict[str, str] = {}
     for key, names in uses.items():
         for name in names:
-            if name is not None and found.setdefault(name, key) != key:
-                raise DataError(f"{origin}: column {name!r} cannot be in `{found[name]}` and in `{key}`")
+            if name is not None and key_of.setdefault(name, key) != key:
+                raise DataError(f"{origin}: column {name!r} cannot be in `{key_of[name]}` and in `{key}`")
 
 
 def cleaned(names: Sequence[str]) -> list[str]:

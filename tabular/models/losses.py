@@ -125,10 +125,10 @@ def linear_curvature(options: Penalty, params: Params, weight: str, batch: Batch
     else:
         squares = np.bincount(x.indices, np.square(x.data) * np.repeat(each, np.diff(x.indptr)), x.shape[1])
     of_intercept = of_score / batch.n * float(each.sum())
-    found = {name: np.full_like(values, of_intercept) for name, values in params.items()}
+    curvature = {name: np.full_like(values, of_intercept) for name, values in params.items()}
     of_two = params[weight].shape[1:] == (2,)
-    found[weight].T[:] = of_score / batch.n * squares + 2 * _strength(options, batch, of_two)
-    return found
+    curvature[weight].T[:] = of_score / batch.n * squares + 2 * _strength(options, batch, of_two)
+    return curvature
 
 
 def log_loss(

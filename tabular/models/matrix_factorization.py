@@ -52,10 +52,10 @@ class MatrixFactorization(Penalised):
         """
         x = batch.x
         if isinstance(x, np.ndarray) or x.indices.size != 2 * batch.n or (np.diff(x.indptr) != 2).any():
-            found = x.shape[1] if isinstance(x, np.ndarray) else round(x.indices.size / max(1, batch.n))
+            columns = x.shape[1] if isinstance(x, np.ndarray) else round(x.indices.size / max(1, batch.n))
             raise ModelError(
                 "matrix_factorization needs two columns besides the label, such as the user and the item; found "
-                f'{found}: leave out the others, as in ignore = ["timestamp"]'
+                f'{columns}: leave out the others, as in ignore = ["timestamp"]'
             )
         if (x.data != 1).any():
             raise ModelError(

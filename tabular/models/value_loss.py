@@ -132,11 +132,11 @@ class ValueLoss:
         """Return the scores of predicted values that suit the loss."""
         if self.name == "quantile":
             return pinball_loss(predicted, batch, self.quantile)
-        found = regression(predicted, batch)
+        common = regression(predicted, batch)
         if self.name == "poisson":
             _check_counts(batch.y)
-            return found | poisson_deviance(predicted, batch)
-        return found if self.name == "squared" else found | mean_absolute_error(predicted, batch)
+            return common | poisson_deviance(predicted, batch)
+        return common if self.name == "squared" else common | mean_absolute_error(predicted, batch)
 
 
 @dataclass(frozen=True, kw_only=True)

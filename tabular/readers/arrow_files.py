@@ -79,12 +79,12 @@ class ArrowSource(LazySource):
                     yield self._reader.read(table, origin + start)
 
     def _part(self, start: int, stop: int) -> ArraySource:
-        found = []
+        parts = []
         for file, origin in zip(self._files, self._starts, strict=False):
             first, last = max(start - origin, 0), min(stop - origin, file.rows)
             if first < last:
-                found.append(self._reader.read(file.read(first, last, self._reader.names), origin + first))
-        return self._reader.source(concatenate_rows(found))
+                parts.append(self._reader.read(file.read(first, last, self._reader.names), origin + first))
+        return self._reader.source(concatenate_rows(parts))
 
 
 class ArrowFile(Part):

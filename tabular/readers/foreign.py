@@ -131,8 +131,8 @@ def refuse_foreign(path: Path, suffix: str, opening: bytes, is_csv: bool) -> Non
         DataError: with the name of the format, and how to convert it.
     """
     opening = opening.removeprefix(codecs.BOM_UTF8)
-    found = [each for each in FOREIGN if re.match(each.opening, opening)]
-    found += [each for each in FOREIGN if suffix in each.suffixes.split()]
-    found += [each for each in NOT_CSV if is_csv and re.match(each.opening, opening)]
-    if found:
-        raise DataError(f"{path}: this looks like {found[0].name}, which is not supported: {found[0].advice}")
+    matches = [each for each in FOREIGN if re.match(each.opening, opening)]
+    matches += [each for each in FOREIGN if suffix in each.suffixes.split()]
+    matches += [each for each in NOT_CSV if is_csv and re.match(each.opening, opening)]
+    if matches:
+        raise DataError(f"{path}: this looks like {matches[0].name}, which is not supported: {matches[0].advice}")

@@ -111,8 +111,10 @@ class MemoryReader:
             x = as_array(origin, x)
         check_has_rows(origin, x)
         if not x.shape or (choice.has_label and (is_sparse or x.ndim != 2)):
-            found = f"{kind} of shape {x.shape}" if x.shape else kind
-            raise DataError(f"{origin}: {found} found; a pair (features, labels) or a table with columns is expected")
+            description = f"{kind} of shape {x.shape}" if x.shape else kind
+            raise DataError(
+                f"{origin}: {description} found; a pair (features, labels) or a table with columns is expected"
+            )
         needs_table = choice.hash or choice.categories or (choice.known is not None and choice.known.kinds)
         if x.ndim == 2 and not is_sparse and (needs_table or x.dtype.kind == "O"):
             return self._from_columns((), [*x.T], choice)
@@ -172,9 +174,9 @@ def arrow_array(origin: str, values: Any) -> Any:
         # A pandas period counts as the date on which it starts.
         values = getattr(values, "dt", values).to_timestamp()
     try:
-        found = pa.array(values, from_pandas=True)
-        if not pa.types.is_dictionary(found.type) or kind_of(found.type.value_type) is not None:
-            return found
+        array = pa.array(values, from_pandas=True)
+        if not pa.types.is_dictionary(array.type) or kind_of(array.type.value_type) is not None:
+            return array
         # The categories of pandas.cut are pairs of numbers.
         values = np.asarray(values.astype(str).where(values.notna(), None))
         return pa.array(values, pa.string())

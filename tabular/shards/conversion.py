@@ -23,10 +23,10 @@ def have_missing_values(x: Features) -> NDArray[np.bool_]:
     """Return which rows, dense or csr, have an empty cell: shape (n,)."""
     if isinstance(x, np.ndarray):
         return np.asarray(np.isnan(x).any(axis=1))
-    found = np.zeros(x.shape[0], bool)
+    is_missing = np.zeros(x.shape[0], bool)
     # The row of an entry is the last that starts at or before it.
-    found[np.searchsorted(x.indptr, np.flatnonzero(np.isnan(x.data)), side="right") - 1] = True
-    return found
+    is_missing[np.searchsorted(x.indptr, np.flatnonzero(np.isnan(x.data)), side="right") - 1] = True
+    return is_missing
 
 
 def usable_rows(rows: SelectedRows, missing: str, where: str) -> tuple[SelectedRows, int]:
@@ -70,8 +70,8 @@ def batch_labels(
     if source.label_categories is not None:
         known_names = {name: number for number, name in enumerate(stats.names)}
         places = np.array([known_names.get(name, -1) for name in source.label_categories], np.int64)
-        found = places[y.astype(np.int64)]
-        return make_read_only(found.astype(dtype)), make_read_only(found) if (found < 0).any() else None
+        result = places[y.astype(np.int64)]
+        return make_read_only(result.astype(dtype)), make_read_only(result) if (result < 0).any() else None
     # In float32, labels that are far from 0 would lose their differences before they are standardised.
     labels = make_read_only(np.array(in_dtype(y, np.dtype(np.float64) if stats.label_deviation else dtype)))
     if not known and stats.classes and y.ndim == 1 and (y >= stats.classes).any():

@@ -52,8 +52,8 @@ def check_and_hide_labels(job: Job, stats: pb.ShardStats, model: Model) -> None:
             )
         stats.classes, stats.labels[:], stats.label_type = 0, (), "float"
         return
-    found = stats.names or stats.labels or range(stats.classes)
-    if not found or not {*found} <= {*classes}:
+    labels = stats.names or stats.labels or range(stats.classes)
+    if not labels or not {*labels} <= {*classes}:
         raise DataError(
             f"the data have a label that is not in privacy.classes ({format_labels(classes)}): list all possible "
             f"labels, as {'strings' if stats.names else 'whole numbers'}, exactly as they are in the data"

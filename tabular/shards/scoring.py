@@ -132,11 +132,11 @@ def features_of(x: Features, source: Source, encoding: Encoding, job: Job, name:
 def _unseen(name: str, y: NDArray[Any], unseen: NDArray[Any], source: Source, stats: pb.DatasetStats) -> DataError:
     first = y[unseen[0]]
     if source.label_categories is not None:
-        found, known = repr(source.label_categories[int(first)]), ", ".join(map(repr, stats.names[:10]))
+        example, known = repr(source.label_categories[int(first)]), ", ".join(map(repr, stats.names[:10]))
     else:
-        found, known = f"{first:g}", format_labels(labels_of(stats))
+        example, known = f"{first:g}", format_labels(labels_of(stats))
     return DataError(
-        f"{name}: training has the classes {known}, but {unseen.size} rows have others, such as {found}: leave out "
+        f"{name}: training has the classes {known}, but {unseen.size} rows have others, such as {example}: leave out "
         "these rows, or add such rows to the training data"
     )
 

@@ -165,10 +165,10 @@ class MappedFile(NamedTuple):
 
 def mapped_file(x: Features) -> MappedFile | None:
     """Return the file that dense or csr x is mapped from; None if x is in memory."""
-    found = x if isinstance(x, np.ndarray) else x.data
-    while isinstance(found, np.ndarray):
-        if isinstance(found, np.memmap) and found.filename is not None:
-            state = os.stat(found.filename)
-            return MappedFile(str(found.filename), state.st_size, state.st_mtime_ns)
-        found = found.base
+    array = x if isinstance(x, np.ndarray) else x.data
+    while isinstance(array, np.ndarray):
+        if isinstance(array, np.memmap) and array.filename is not None:
+            state = os.stat(array.filename)
+            return MappedFile(str(array.filename), state.st_size, state.st_mtime_ns)
+        array = array.base
     return None

@@ -53,12 +53,12 @@ def statistics_of(
     if is_for_framework:
         label_type, labels = "float" if label_type == "float" else "whole", ()
     has_classes = bool(names) or label_type == "whole"
-    found = _moments(source, rows) if has_moments else None
+    feature_moments = _moments(source, rows) if has_moments else None
     stats = pb.ShardStats(
         rows=len(rows.x),
         features=features,
         classes=len(names or labels),
-        counts=found.count if found and isinstance(found.count, np.ndarray) else (),
+        counts=feature_moments.count if feature_moments and isinstance(feature_moments.count, np.ndarray) else (),
         labels=labels_field(labels),
         names=names,
         columns=source.columns if len(source.columns) <= MAX_COLUMNS else (),
@@ -79,7 +79,7 @@ def statistics_of(
         add_label_moments(stats, rows.y, rows.weights, job.task.options.get("loss", "squared"))
     if job.data.class_weight and rows.y.ndim == 1 and stats.classes:
         stats.class_sizes.extend(class_sizes(rows.y, rows.weights, source.label_categories))
-    return stats, found
+    return stats, feature_moments
 
 
 def _class_names(source: Source, rows: SelectedRows) -> list[str]:
@@ -96,19 +96,19 @@ def _class_names(source: Source, rows: SelectedRows) -> list[str]:
 
 
 def _category_stats(job: Job, source: Source, rows: SelectedRows) -> list[pb.Categories]:
-    found, x = [], rows.x
+    by_column, x = [], rows.x
     for column, categories in sorted(source.categories.items()):
         if not x.is_dense:
             many, whole = len(categories) > job.data.max_categories, column in source.whole
-            found.append(
+            by_column.append(
                 pb.Categories(column=column, values=() if many else sorted(categories), many=many, whole=whole)
             )
             continue
         counts = categories_in(x.column(column), categories)
         if rest := len(counts) > MAX_CATEGORIES:
             counts = dict(sorted(sorted(counts.items(), key=lambda each: -each[1])[:MAX_CATEGORIES]))
-        found.append(pb.Categories(column=column, values=counts, counts=counts.values(), rest=rest))
-    return found
+        by_column.append(pb.Categories(column=column, values=counts, counts=counts.values(), rest=rest))
+    return by_column
 
 
 def _moments(source: Source, rows: SelectedRows) -> Moments:

@@ -107,19 +107,19 @@ def _places(now: Sequence[str | int], earlier: Sequence[str | int]) -> NDArray[n
 
 def _categories(now: Sequence[pb.Categories], earlier: Sequence[pb.Categories]) -> list[pb.Categories]:
     """Merge the new and the earlier categories, column by column."""
-    found = {each.column: each for each in earlier}
+    by_column = {each.column: each for each in earlier}
     for each in now:
         # An earlier category keeps its feature, however rare it has become.
-        known = found.get(each.column, pb.Categories())
+        known = by_column.get(each.column, pb.Categories())
         # The categories of hashed columns are not counted.
         counts = dict(zip(each.values, each.counts or [1] * len(each.values), strict=True))
         counts = dict(sorted((counts | dict.fromkeys(known.values, ALWAYS)).items()))
         many, rest, whole = each.many or known.many, each.rest or known.rest, each.whole and known.whole
         counts = {} if many else counts
-        found[each.column] = pb.Categories(
+        by_column[each.column] = pb.Categories(
             column=each.column, values=counts, counts=counts.values(), many=many, rest=rest, whole=whole
         )
-    return [found[column] for column in sorted(found)]
+    return [by_column[column] for column in sorted(by_column)]
 
 
 def with_earlier_scaling(own: Moments, rows: int, earlier: Standardizer) -> Moments:

@@ -363,7 +363,7 @@ MUTATIONS = (
         RESTARTS,
     ),
     Mutation(
-        "use a torn snapshot", "server.storage.state_directory:_read", "if found != promised:", "if False:", BIT_FLIPS
+        "use a torn snapshot", "server.storage.state_directory:_read", "if digest != promised:", "if False:", BIT_FLIPS
     ),
     Mutation(
         "no sync before the rename",
@@ -476,7 +476,7 @@ MUTATIONS = (
     Mutation(
         "roll back using only snapshots",
         "server.storage.state_directory:StateDirectory._add_reach",
-        "reach(version, segments(self.path, self.tag), is_newest=not found)",
+        "reach(version, segments(self.path, self.tag), is_newest=not reaches)",
         "version",
         LOGGED_SERVERS,
         seed=7,

@@ -85,8 +85,8 @@ def runs_of(job: Job) -> list[Path]:
     """Return this user's directories that `new_run` created for the job's model, newest first."""
     name = re.compile(rf"\d{{8}}-\d{{6}}-{re.escape(_model_name(job))}(-\d+)?")
     with suppress(OSError):
-        found = [path for path in RUNS.iterdir() if name.fullmatch(path.name) and is_own_folder(path.lstat())]
-        return sorted(found, reverse=True)
+        runs = [path for path in RUNS.iterdir() if name.fullmatch(path.name) and is_own_folder(path.lstat())]
+        return sorted(runs, reverse=True)
     return []
 
 

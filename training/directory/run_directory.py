@@ -211,8 +211,8 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         if (data := self._unwritten_data) is not None:
             with writing(self.path):
                 write_text(self.path / DATA, json.dumps(data.summary(), indent=2) + "\n")
-                found = {"mean": data.mean, "deviation": data.deviation}
-                if arrays := {name: values for name, values in found.items() if values is not None}:
+                scaling = {"mean": data.mean, "deviation": data.deviation}
+                if arrays := {name: values for name, values in scaling.items() if values is not None}:
                     write_theta(self.path / SCALING, arrays)
             self._unwritten_data = None
 

@@ -64,8 +64,8 @@ class MLflowLogger:
     def __init__(self, experiment: str = "Default", name: str | None = None, tracking_uri: str | None = None) -> None:
         self._entities = _load("mlflow", "MLflowLogger", "mlflow").entities
         self._client = import_module("mlflow").MlflowClient(tracking_uri)
-        found = self._client.get_experiment_by_name(experiment)
-        experiment_id = found.experiment_id if found else self._client.create_experiment(experiment)
+        existing = self._client.get_experiment_by_name(experiment)
+        experiment_id = existing.experiment_id if existing else self._client.create_experiment(experiment)
         self.run_id: str = self._client.create_run(experiment_id, run_name=name).info.run_id
         self._has_keys = False
 

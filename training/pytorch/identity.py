@@ -77,9 +77,9 @@ def _settings(recipe: Recipe) -> dict[str, Any]:
 
 def _objects(recipe: Recipe) -> dict[str, Any]:
     functions = [getattr(each.scheduler, "lr_lambdas", None) for each in recipe.schedulers]
-    found = {"the module": recipe.module, "the loss, amp or metrics": recipe.objective, "the schedule": functions}
+    objects = {"the module": recipe.module, "the loss, amp or metrics": recipe.objective, "the schedule": functions}
     for name in recipe.loaders.keys() - {"test"}:
         loader = recipe.loaders[name]
         with seeded(0):
-            found[f"the {name} data"] = examples_digest(examples_in(loader)), Batches(loader, 1, 0).fingerprint()
-    return {key: object_digest(found[key]) for key in sorted(found)}
+            objects[f"the {name} data"] = examples_digest(examples_in(loader)), Batches(loader, 1, 0).fingerprint()
+    return {key: object_digest(objects[key]) for key in sorted(objects)}

@@ -47,18 +47,18 @@ def loaders_of(data: Any, scored: Mapping[str, Any], batch_size: int | None, see
             take_batch_size(data, {"batch_size": batch_size})
     else:
         training = _loader_of(examples_of(data), BATCH_SIZE if batch_size is None else batch_size, shuffle=True)
-    found = {"training": training}
+    loaders = {"training": training}
     if shares := {name: float(each) for name, each in scored.items() if isinstance(each, Real)}:
-        found = _held_out(training, shares, seed)
+        loaders = _held_out(training, shares, seed)
     for name, each in scored.items():
         if isinstance(each, DataLoader):
-            found[name] = check_loader(each)
+            loaders[name] = check_loader(each)
         elif each is not None and name not in shares:
-            found[name] = _loader_of(examples_of(each, names=examples_in(training).names), BLOCK, shuffle=False)
-    for name, loader in found.items():
+            loaders[name] = _loader_of(examples_of(each, names=examples_in(training).names), BLOCK, shuffle=False)
+    for name, loader in loaders.items():
         if not count_batches(loader):
             raise DataError(f"the {name} data have no examples{', or fewer than a batch' * loader.drop_last}")
-    return found
+    return loaders
 
 
 def count_batches(loader: Loader) -> int:
@@ -87,10 +87,10 @@ def first_batches(loader: Loader, count: int) -> Loader:
 
 
 def _with(loader: Loader, **attributes: Any) -> Loader:
-    found = copy.copy(loader)
+    copied = copy.copy(loader)
     # A `DataLoader` refuses to have them set.
-    vars(found).update(attributes)
-    return found
+    vars(copied).update(attributes)
+    return copied
 
 
 def _held_out(loader: Loader, shares: Mapping[str, float], seed: int) -> dict[str, Loader]:

@@ -107,19 +107,19 @@ def _scheduled(config: Mapping[str, Any], interval: str, watched: str) -> Schedu
             f"a {type(scheduler).__name__} is neither an optimizer nor a scheduler of PyTorch. Pass objects such as "
             "optimizer=torch.optim.AdamW(module.parameters()), scheduler=LambdaLR(optimizer, function)"
         )
-    found = Scheduled(
+    scheduled = Scheduled(
         scheduler, config.get("interval", interval), config.get("frequency", 1), is_stated="interval" in config
     )
-    if found.interval not in ("step", "epoch"):
-        raise RequestError(f"the interval of the scheduler is {found.interval!r}; 'step' or 'epoch' is expected")
-    if not found.needs_score:
-        return found
+    if scheduled.interval not in ("step", "epoch"):
+        raise RequestError(f"the interval of the scheduler is {scheduled.interval!r}; 'step' or 'epoch' is expected")
+    if not scheduled.needs_score:
+        return scheduled
     monitor = config.get("monitor") or ("loss" if scheduler.mode == "min" else watched)
     if scheduler.mode == "max" and monitor == "loss":
         raise RequestError("ReduceLROnPlateau has mode='max', so it needs a score: name one, as in watch='accuracy'")
     for prefix in ("validation_", "val_", "val/"):
         monitor = monitor.removeprefix(prefix)
-    return found._replace(interval="epoch", monitor=monitor)
+    return scheduled._replace(interval="epoch", monitor=monitor)
 
 
 def _check_together(optimizers: Sequence[Any], schedulers: Sequence[Scheduled]) -> None:

@@ -104,8 +104,8 @@ class Recipe:
             "watch": self.watch.name != "loss",
             "ReduceLROnPlateau": any(each.needs_score for each in self.schedulers),
         }
-        if "validation" not in self.loaders and (found := [name for name, is_set in needs.items() if is_set]):
-            raise RequestError(f"{found[0]} needs validation data: pass them, or hold out rows with validation=0.1")
+        if "validation" not in self.loaders and (needing := [name for name, is_set in needs.items() if is_set]):
+            raise RequestError(f"{needing[0]} needs validation data: pass them, or hold out rows with validation=0.1")
 
     @property
     def local_steps(self) -> int:
@@ -135,10 +135,10 @@ def parameters_of(module: torch.nn.Module, loss: Any) -> list[torch.nn.Parameter
     Raises:
         RequestError: if there are none.
     """
-    found = [each for part in _modules_of(module, loss) for each in part.parameters() if each.requires_grad]
-    if not found:
+    parameters = [each for part in _modules_of(module, loss) for each in part.parameters() if each.requires_grad]
+    if not parameters:
         raise RequestError("the module has no parameters to train: none has requires_grad")
-    return [*dict.fromkeys(found)]
+    return [*dict.fromkeys(parameters)]
 
 
 def watched_score(watch: str) -> Watched:
@@ -175,14 +175,16 @@ def divide_settings(
             raise _on_server(f"{key}={given[key]!r}", given)
     kind = optimizer_class(optimizer)
     own, of_join = options_of(kind), _keywords(join)
-    found = {_OF_PYTORCH.get(key, key): value for key, value in given.items()}
-    if "betas" in own and found.keys() & {"beta1", "beta2"}:
+    renamed = {_OF_PYTORCH.get(key, key): value for key, value in given.items()}
+    if "betas" in own and renamed.keys() & {"beta1", "beta2"}:
         first, second = inspect.signature(kind).parameters["betas"].default  # type: ignore[arg-type]
-        found["betas"] = found.pop("beta1", first), found.pop("beta2", second)
-    for key in found:
+        renamed["betas"] = renamed.pop("beta1", first), renamed.pop("beta2", second)
+    for key in renamed:
         if key not in own and key not in of_join:
             raise _unknown(key, given, kind, [*_keywords(train), *own, *of_join])
-    return {key: found[key] for key in found if key in own}, {key: found[key] for key in found if key not in own}
+    return {key: renamed[key] for key in renamed if key in own}, {
+        key: renamed[key] for key in renamed if key not in own
+    }
 
 
 def _keywords(function: Callable[..., Any]) -> list[str]:

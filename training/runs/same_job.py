@@ -45,9 +45,9 @@ def open_run(run: str | Path | Literal[False] | None, arguments: Arguments) -> I
         if directory.origin is not None:
             before = directory.origin.identity
             directory.identity = identity_of(arguments, before.first_length)
-            if found := differences(before, directory.identity):
+            if differing := differences(before, directory.identity):
                 if directory.has_work:
-                    raise RequestError(_explain(directory, found))
+                    raise RequestError(_explain(directory, differing))
                 directory.start_over()
         if directory.is_new:
             directory.identity = identity_of(arguments)
@@ -96,31 +96,31 @@ def identity_of(arguments: Arguments, first_length: Mapping[str, float] | None =
 
 def differences(before: Identity, now: Identity) -> list[str]:
     """Describe each difference that keeps a call from continuing a run."""
-    found = []
+    lines = []
     objects = {*before.objects, *now.objects}
     for key in sorted(objects):
         if {*before.objects.get(key, ())}.isdisjoint(now.objects.get(key, ())):
             what = "rows" if key.startswith("data.") else "code or attributes"
             is_both = key in before.objects and key in now.objects
             name = {"task.use": "the model", "data.source": "the data"}.get(key, key)
-            found.append(f"{name} has other {what}" if is_both else f"{name} differs")
+            lines.append(f"{name} has other {what}" if is_both else f"{name} differs")
     for key in sorted({*before.settings, *now.settings} - objects - {"server.partitions"}):
         old, new = (each.settings.get(key, _default(key)) for each in (before, now))
         # If the lengths have different units, the server compares their numbers of steps.
         is_longer = key in _LENGTH and (None in (old, new) or new > old)
         if old != new and not is_longer:
-            found.append(f"{key} = {json.dumps(new)} (the run has {json.dumps(old)})".replace("null", "none"))
+            lines.append(f"{key} = {json.dumps(new)} (the run has {json.dumps(old)})".replace("null", "none"))
     changed = [name for name, version in before.versions.items() if now.versions.get(name, version) != version]
-    return found + [f"{name} has changed" for name in changed]
+    return lines + [f"{name} has changed" for name in changed]
 
 
-def _explain(directory: RunDirectory, found: list[str]) -> str:
+def _explain(directory: RunDirectory, differing: list[str]) -> str:
     assert directory.origin is not None
     ways = "To continue that run, use its settings and files again"
     if directory.origin.identity.objects and directory.can_be_resumed:
         ways += f", or call paramserver.resume({str(directory.path)!r}), which has its model and data"
     return (
-        f"{directory.path} has the run of another job: {'; '.join(found)}. {ways}. To train the new job, give it "
+        f"{directory.path} has the run of another job: {'; '.join(differing)}. {ways}. To train the new job, give it "
         "another directory; the run stays as it is"
     )
 

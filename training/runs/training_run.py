@@ -145,16 +145,16 @@ class TrainingRun:
         """Begin an attempt on this machine. Return the state directory; None if the job keeps no snapshots."""
         directory = self.directory
         state = directory.state if self._job.server.durability != "none" else None
-        found = [] if state is None else stored_jobs(state)
-        if any(job_id != directory.job_id for job_id, _ in found):
+        jobs = [] if state is None else stored_jobs(state)
+        if any(job_id != directory.job_id for job_id, _ in jobs):
             raise RequestError(f"{state} has the state of another job: move it out of the run directory")
-        if state is not None and found:
+        if state is not None and jobs:
             # Afterwards, the snapshots name only the code of this call. That matters because workers are unrestricted.
             continue_in(state, with_partitions(self._job, stored_partitions(state)))
         if state is not None:
             resize(state, self._job.server.partitions, method_loader(self._access))
             self._say_continued(max((steps for _, steps in stored_jobs(state)), default=0))
-        if not found:
+        if not jobs:
             self._check_restart(f"{directory.path} has no snapshot")
         self._begin(stored, workers)
         return state

@@ -152,13 +152,13 @@ class Arguments:
         Raises:
             DataError: if the data are malformed.
         """
-        found = self.code_digests() | {f"data.{key}": table_digest(table) for key, table in self._tables()}
+        by_key = self.code_digests() | {f"data.{key}": table_digest(table) for key, table in self._tables()}
         for (section, key), value in self._objects.items():
             if isinstance(value, Examples):
-                found[f"{section}.{key}"] = examples_digest(value)
+                by_key[f"{section}.{key}"] = examples_digest(value)
             elif key == "start":
-                found[f"{section}.{key}"] = object_digest(value.theta)
-        return found
+                by_key[f"{section}.{key}"] = object_digest(value.theta)
+        return by_key
 
     def code_digests(self) -> dict[str, str]:
         """Return the `digests` of the model and the methods."""

@@ -125,8 +125,8 @@ Loader = Callable[["Job", str], Any]
 
 def custom_methods(job: Job) -> dict[str, str]:
     """Return the names of the user's classes in a job, by key."""
-    found = {key: attrgetter(key)(job) for key in METHODS}
-    return {key: name for key, name in found.items() if is_custom(name)}
+    names = {key: attrgetter(key)(job) for key in METHODS}
+    return {key: name for key, name in names.items() if is_custom(name)}
 
 
 def load_nothing(_job: Job, name: str) -> Any:
@@ -180,13 +180,13 @@ def method_errors(what: str) -> Iterator[None]:
         raise ModelError(f"{what} raised {type(error).__name__}: {error}{where}") from error
 
 
-def checked_result(found: Any, shape: tuple[int, ...], dtype: np.dtype[Any], what: str) -> Array:
+def checked_result(result: Any, shape: tuple[int, ...], dtype: np.dtype[Any], what: str) -> Array:
     """Check the result of a user's method, and return it as an array of this dtype.
 
     Raises:
         ModelError: if it has another shape, or values that are not finite.
     """
-    values = np.asarray(found, dtype, order="C")
+    values = np.asarray(result, dtype, order="C")
     if values.shape != shape:
         raise ModelError(f"{what} returned an array of shape {values.shape}, expected is {shape}")
     if not is_finite(values):

@@ -375,9 +375,9 @@ class Job(Section):
 
     def in_folder(self, folder: Path) -> Self:
         """Return a copy of the job whose relative paths start from `folder`."""
-        found = self.model_copy()
-        found._folder = folder.absolute()
-        return found
+        job = self.model_copy()
+        job._folder = folder.absolute()
+        return job
 
     @model_validator(mode="after")
     def _privacy_fits(self) -> Self:
@@ -390,13 +390,13 @@ class Job(Section):
         if self.data.validation:
             return self
         default = type(self.data).model_fields["validate_every"].default
-        for is_set, found in (
+        for is_set, key in (
             (self.stop.early_stopping, f"stop.early_stopping = {self.stop.early_stopping}"),
             (self.stop.watch != "loss", f"stop.watch = {self.stop.watch!r}"),
             (self.data.validate_every != default, f"data.validate_every = {self.data.validate_every:g}"),
         ):
             if is_set:
-                raise ValueError(f"{found} needs data.validation, the data on which θ is scored during training")
+                raise ValueError(f"{key} needs data.validation, the data on which θ is scored during training")
         return self
 
     @model_validator(mode="after")
@@ -420,15 +420,16 @@ class Job(Section):
                 f"train.backup_workers = {self.train.backup_workers} must be below data.shards = {self.data.shards}:"
                 " a round needs at least one gradient"
             )
-        train, found = self.train, self.data.shards - self.train.backup_workers
-        if 2 * train.trim >= found:
+        train, gradients = self.train, self.data.shards - self.train.backup_workers
+        if 2 * train.trim >= gradients:
             raise ValueError(
-                f"train.trim = {train.trim} drops all {found} gradients of a round; the maximum is {(found - 1) // 2}"
+                f"train.trim = {train.trim} drops all {gradients} gradients of a round; "
+                f"the maximum is {(gradients - 1) // 2}"
             )
-        if train.aggregate in ("krum", "multi_krum") and found < 2 * train.byzantine + 3:
+        if train.aggregate in ("krum", "multi_krum") and gradients < 2 * train.byzantine + 3:
             raise ValueError(
                 f"train.byzantine = {train.byzantine} needs {2 * train.byzantine + 3} gradients in a round"
-                f" for {train.aggregate!r}, found {found}"
+                f" for {train.aggregate!r}, found {gradients}"
             )
         return self
 
@@ -437,7 +438,7 @@ class Job(Section):
         """Refuse settings that would break the averaging of `average` groups, or count their tensors in a norm."""
         train, push = self.train, self.wire.push
         limit = f"train.clip_shard_norm = {train.clip_shard_norm:g}"
-        for is_set, found, instead in (
+        for is_set, key, instead in (
             (train.reduce != "mean", f"train.reduce = {train.reduce!r}", "'mean'"),
             (train.compares_whole_gradients, f"train.aggregate = {train.aggregate!r}", "'median'"),
             (train.clip_shard_norm, limit, "clip_norm, or aggregate='median'"),
@@ -446,7 +447,7 @@ class Job(Section):
         ):
             if is_set and any(group.average for group in self.optimizer.groups):
                 raise ValueError(
-                    f"{found} cannot be combined with optimizer.groups that have average = true, such as the running "
+                    f"{key} cannot be combined with optimizer.groups that have average = true, such as the running "
                     f"statistics of a batch normalisation: use {instead}"
                 )
         return self
@@ -470,7 +471,7 @@ class Job(Section):
         if self.server.partitions == 1:
             return self
         train, name, push = self.train, self.optimizer.name, self.wire.push
-        for is_set, found, instead in (
+        for is_set, key, instead in (
             (train.compares_whole_gradients, f"train.aggregate = {train.aggregate!r}", "'trimmed_mean'"),
             (train.clip_shard_norm, f"train.clip_shard_norm = {train.clip_shard_norm:g}", "optimizer.clip_norm"),
             (train.refuse_norm, f"train.refuse_norm = {train.refuse_norm:g}", "aggregate='trimmed_mean'"),
@@ -485,7 +486,7 @@ class Job(Section):
         ):
             if is_set:
                 raise ValueError(
-                    f"{found} needs whole gradients, but with server.partitions = {self.server.partitions} each server"
+                    f"{key} needs whole gradients, but with server.partitions = {self.server.partitions} each server"
                     f" holds a part of them: use {instead}, or one server"
                 )
         return self
@@ -560,8 +561,8 @@ def _check_private(job: Job) -> None:
         ("optimizer.name", job.optimizer.uses_line_search, "it needs the exact loss"),
     ):
         if is_wrong:
-            found = attrgetter(key)(job)
-            shown = "true" if found is True else repr(found)
+            actual = attrgetter(key)(job)
+            shown = "true" if actual is True else repr(actual)
             raise ValueError(f"{key} = {shown} cannot be combined with privacy: {reason}. Leave out {key}")
     for key in ("validation", "test"):
         # A client replaces "?:?" with the name of data in memory.

@@ -55,8 +55,8 @@ def explain_fault(detail: ErrorDetails, job: type[BaseModel]) -> str:
     """Return a message with the wrong key, its value and the allowed values; `job` is the class of jobs."""
     path = [str(part)[: _shown.maxstring] for part in detail["loc"]]
     key = ".".join(path)
-    found = detail["input"]
-    is_object = not isinstance(found, int | float | dict | None)
+    value = detail["input"]
+    is_object = not isinstance(value, int | float | dict | None)
     match detail["type"]:
         case "extra_forbidden" if key == "privacy.epsilon":
             return "ε is not a setting: paramserver.noise_for returns the privacy.noise that gives the ε you want"
@@ -71,29 +71,29 @@ def explain_fault(detail: ErrorDetails, job: type[BaseModel]) -> str:
             return f"{key!r} is missing"
         case "string_type" if key == "task.use" and is_object:
             return (
-                f"{key!r} is of type {type(found).__name__}; a name is expected. Give the model to train() itself, or "
+                f"{key!r} is of type {type(value).__name__}; a name is expected. Give the model to train() itself, or "
                 f"{NAME_A_CLASS}"
             )
         case "string_type" if key in ("data.source", "data.test", "data.validation") and is_object:
             return (
-                f"{key!r} is of type {type(found).__name__}; a name is expected. Give the data to train() itself, or "
+                f"{key!r} is of type {type(value).__name__}; a name is expected. Give the data to train() itself, or "
                 f"{NAME_ARRAYS}"
             )
-        case "literal_error" if (key, short := str(found)[:20].lower().replace("_", "")) in EXAMPLES:
+        case "literal_error" if (key, short := str(value)[:20].lower().replace("_", "")) in EXAMPLES:
             example = EXAMPLES[key, short]
             rate = f" with learning_rate = {_RATES[short]}" if short in _RATES else ""
             return (
-                f"{key!r} is {found!r}, which is not built in: copy examples/methods/{example.partition(':')[0]} to "
+                f"{key!r} is {value!r}, which is not built in: copy examples/methods/{example.partition(':')[0]} to "
                 f"your folder and set {key} = {example!r}{rate}"
             )
         case "literal_error":
-            hint = did_you_mean(found[: _shown.maxstring], _literals(detail)) if isinstance(found, str) else ""
-            return f"{key!r} is {_shown.repr(found)}{hint or '.'} Allowed: {detail.get('ctx', {}).get('expected', '')}"
+            hint = did_you_mean(value[: _shown.maxstring], _literals(detail)) if isinstance(value, str) else ""
+            return f"{key!r} is {_shown.repr(value)}{hint or '.'} Allowed: {detail.get('ctx', {}).get('expected', '')}"
         case "value_error":
             reason = detail["msg"].removeprefix("Value error, ")
             return f"{key}: {reason}" if key else reason
         case _:
-            return f"{key!r} is {_shown.repr(found)}: {detail['msg'][:1].lower()}{detail['msg'][1:]}"
+            return f"{key!r} is {_shown.repr(value)}: {detail['msg'][:1].lower()}{detail['msg'][1:]}"
 
 
 def _literals(detail: ErrorDetails) -> list[str]:

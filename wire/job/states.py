@@ -32,8 +32,8 @@ def to_enum(enum: Any, word: str) -> Any:
 def to_word(enum: Any, value: int) -> Any:
     """Return the word for the value of an enum; empty if the value is unspecified or from a newer release."""
     descriptor = getattr(enum, "DESCRIPTOR", enum)
-    found = descriptor.values_by_number.get(value) if value else None
-    return "" if found is None else found.name.removeprefix(_prefix(descriptor)).lower()
+    entry = descriptor.values_by_number.get(value) if value else None
+    return "" if entry is None else entry.name.removeprefix(_prefix(descriptor)).lower()
 
 
 def _prefix(enum: EnumDescriptor) -> str:

@@ -44,5 +44,5 @@ class Watched(NamedTuple):
 
     def value(self, loss: float, metrics: dict[str, float]) -> float | None:
         """Return the watched score of a validation, negated if higher is better; None if it has no such score."""
-        found = ({"loss": loss} | metrics).get(self.name)
-        return None if found is None else -found if self.is_higher_better else found
+        score = ({"loss": loss} | metrics).get(self.name)
+        return None if score is None else -score if self.is_higher_better else score

@@ -68,8 +68,8 @@ def new_holder(name: str, role: str, number: int) -> Holder:
 
 def holder_of(subject: str) -> Holder | None:
     """Return the holder that the subject of a certificate names; None if it is not that of a named key."""
-    found = _SUBJECT.fullmatch(subject)
-    return None if found is None else Holder(found[1], cast(Role, found[2]), found[3])
+    match = _SUBJECT.fullmatch(subject)
+    return None if match is None else Holder(match[1], cast(Role, match[2]), match[3])
 
 
 def new_named_key(server_key: bytes, holder: Holder) -> str:

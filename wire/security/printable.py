@@ -19,8 +19,8 @@ _NOT_PRINTED = frozenset({"job_json", "shards"})
 def printable(text: str, keep_lines: bool = False) -> str:
     r"""Return the text with control characters written as `\n` or `\x1b`. With `keep_lines`, line breaks stay."""
 
-    def escape(found: re.Match[str]) -> str:
-        return found[0] if keep_lines and found[0] == "\n" else found[0].encode("unicode_escape").decode()
+    def escape(match: re.Match[str]) -> str:
+        return match[0] if keep_lines and match[0] == "\n" else match[0].encode("unicode_escape").decode()
 
     return _CONTROLS.sub(escape, text)
 

@@ -35,8 +35,8 @@ def distinct_labels(y: NDArray[Any]) -> list[int]:
         return []
     if y.dtype.kind == "f" and not ((np.abs(y) <= _LARGEST) & (y == np.floor(y))).all():
         return []
-    found = np.unique(y)
-    return [int(label) for label in found] if found.size <= MAX_CLASSES else []
+    labels = np.unique(y)
+    return [int(label) for label in labels] if labels.size <= MAX_CLASSES else []
 
 
 def labels_of(stats: pb.ShardStats | pb.DatasetStats) -> Sequence[int]:
@@ -51,12 +51,12 @@ def labels_field(labels: Sequence[int]) -> Sequence[int]:
 
 def merge_labels(shards: Iterable[Sequence[int]]) -> Sequence[int]:
     """Return the distinct labels of all shards; empty if a shard has no classes, or if there are too many."""
-    found: set[int] = set()
+    merged: set[int] = set()
     for labels in shards:
         if not labels:
             return ()
-        found.update(labels)
-    return sorted(found) if len(found) <= MAX_CLASSES else ()
+        merged.update(labels)
+    return sorted(merged) if len(merged) <= MAX_CLASSES else ()
 
 
 def common_type(types: Collection[str]) -> str:

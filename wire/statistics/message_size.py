@@ -37,23 +37,23 @@ def check_size(message: pb.TrainRequest, nbytes: int) -> None:
         raise RequestError(f"the worker's message {kind!r} takes {_mib(nbytes)}; {_mib(MAX_BYTES)} are allowed{advice}")
 
 
-def check_statistics(found: pb.ShardStats | pb.DatasetStats, moments_nbytes: int) -> None:
+def check_statistics(stats: pb.ShardStats | pb.DatasetStats, moments_nbytes: int) -> None:
     """Check the statistics of a shard or of all data, whose means and deviations take `moments_nbytes`.
 
     Raises:
         DataError: if they are too large to send. The message names the largest part.
     """
-    if found.ByteSize() + moments_nbytes <= MAX_BYTES - _MARGIN:
+    if stats.ByteSize() + moments_nbytes <= MAX_BYTES - _MARGIN:
         return
-    if isinstance(found, pb.ShardStats):
-        moments_nbytes += 8 * len(found.counts)
+    if isinstance(stats, pb.ShardStats):
+        moments_nbytes += 8 * len(stats.counts)
     parts = [
         (moments_nbytes, "the means and deviations of the features take", "use fewer features"),
-        (_length(found.columns), "the names of the columns take", "use shorter names"),
-        (_length(found.names), f"the class names of the label {found.label!r} take", "use shorter names"),
+        (_length(stats.columns), "the names of the columns take", "use shorter names"),
+        (_length(stats.names), f"the class names of the label {stats.label!r} take", "use shorter names"),
     ]
-    for each in found.categories:
-        name = repr(found.columns[each.column]) if each.column < len(found.columns) else str(each.column)
+    for each in stats.categories:
+        name = repr(stats.columns[each.column]) if each.column < len(stats.columns) else str(each.column)
         advice = f"leave the column out: ignore = [{name}]"
         parts.append((_length(each.values), f"the categories of column {name} take", advice))
     nbytes, what, advice = max(parts)

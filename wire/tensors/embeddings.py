@@ -156,8 +156,8 @@ def check_job(job: Job, tables: Iterable[str]) -> None:
             optimizer.uses_line_search or is_custom(optimizer.name)
         ),
     }
-    for what, found in wrong.items():
-        if found:
+    for what, is_wrong in wrong.items():
+        if is_wrong:
             raise JobError(
                 f"{what} cannot be combined with a model that has tables, such as embeddings with sparse=True; see "
                 "docs/embeddings.md"

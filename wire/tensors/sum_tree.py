@@ -59,13 +59,13 @@ class SumTree:
 
     def cover(self, shards: Iterable[int]) -> list[Node]:
         """Return the largest subtrees that consist of these shards, in order."""
-        found: list[Node] = []
+        nodes: list[Node] = []
         for shard in sorted(shards):
             node = shard, 1
-            while found and self.halves[self.parent[node]][0] == found[-1]:
-                node = self.parent[found.pop()]
-            found.append(node)
-        return found
+            while nodes and self.halves[self.parent[node]][0] == nodes[-1]:
+                node = self.parent[nodes.pop()]
+            nodes.append(node)
+        return nodes
 
     def plan(self, nodes: tuple[Node, ...]) -> Plan:
         """Return how to add one or more disjoint subtrees, given in order. Missing shards are skipped."""

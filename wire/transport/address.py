@@ -35,9 +35,9 @@ def address_fault(address: str, lowest_port: int = 1) -> str:
     if match is not None:
         fits = lowest_port <= int(match["port"]) <= 65535
         return "" if fits else f"the port must be a number from {lowest_port} to 65535"
-    scheme, found, rest = address.partition("://")
+    scheme, separator, rest = address.partition("://")
     hint = ""
-    if found:
+    if separator:
         hint = f"; leave out '{scheme}://', as in {rest.rstrip('/')!r}"
     elif re.fullmatch(r"[A-Za-z0-9_.\-]+:?", address):
         hint = f"; the port is missing, as in '{address.rstrip(':')}:{DEFAULT_PORT}'"
@@ -165,17 +165,17 @@ def own_host() -> str:
     name = socket.gethostname()
     for family in (socket.AF_INET, socket.AF_INET6):
         with suppress(OSError):
-            found = {ipaddress.ip_address(entry[4][0]) for entry in socket.getaddrinfo(name, None, family)}
+            addresses = {ipaddress.ip_address(entry[4][0]) for entry in socket.getaddrinfo(name, None, family)}
             # Debian gives the machine's own name a loopback address.
-            if usable := [each for each in found if not each.is_loopback and not each.is_link_local]:
+            if usable := [each for each in addresses if not each.is_loopback and not each.is_link_local]:
                 return str(usable[0]) if len(usable) == 1 else name
     return name
 
 
 def is_loopback(address: str) -> bool:
     """Return whether only this machine can connect to `host:port`."""
-    found = socket.getaddrinfo(*split_address(address), type=socket.SOCK_STREAM)
-    return all(ipaddress.ip_address(entry[4][0]).is_loopback for entry in found)
+    entries = socket.getaddrinfo(*split_address(address), type=socket.SOCK_STREAM)
+    return all(ipaddress.ip_address(entry[4][0]).is_loopback for entry in entries)
 
 
 def _unknown(host: str, error: socket.gaierror) -> str:

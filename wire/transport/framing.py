@@ -121,8 +121,8 @@ def _decode(data: Data, kind: type[M]) -> tuple[M, memoryview]:
     try:
         if isinstance(data, InPlaceMessage):
             return kind.FromString(data.header), data.payload
-        if found := _find_payload(data, len(data)):
-            start, stop = found
+        if span := _find_payload(data, len(data)):
+            start, stop = span
             return kind.FromString(bytes(data[:start])), memoryview(data)[stop:]
         message = kind.FromString(bytes(data))
     except (DecodeError, IndexError) as error:

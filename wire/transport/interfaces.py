@@ -18,8 +18,8 @@ def own_hosts() -> list[str]:
 
     entries = [entry for interface in psutil.net_if_addrs().values() for entry in interface]
     families = socket.AF_INET, socket.AF_INET6
-    found = [ipaddress.ip_address(each.address) for family in families for each in entries if each.family == family]
-    return list(dict.fromkeys(str(each) for each in found if not (each.is_loopback or each.is_link_local)))
+    addresses = [ipaddress.ip_address(each.address) for family in families for each in entries if each.family == family]
+    return list(dict.fromkeys(str(each) for each in addresses if not (each.is_loopback or each.is_link_local)))
 
 
 def host_towards(host: str, port: int) -> str:

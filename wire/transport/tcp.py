@@ -63,12 +63,12 @@ async def connect(server: str, port: int, token: bytes) -> Connection:
     """
     loop = asyncio.get_running_loop()
     host, grpc_port = split_address(server)
-    found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    entries = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     # The name may have an address for each interface of the server. The one that gRPC has reached comes first.
     reached = {end.host for end in sockets((grpc_port,))}
-    found = sorted(found, key=lambda entry: plain_ip(str(entry[4][0])) not in reached)
+    entries = sorted(entries, key=lambda entry: plain_ip(str(entry[4][0])) not in reached)
     async with asyncio.timeout(CONNECT_S):
-        for family, kind, protocol, _, address in found:
+        for family, kind, protocol, _, address in entries:
             connection = socket.socket(family, kind, protocol)
             try:
                 prepare(connection)

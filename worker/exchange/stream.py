@@ -279,9 +279,9 @@ class Stream:
 
     def _allocate(self, beginning: memoryview, size: int) -> InPlaceMessage | None:
         """Return the memory for parameters in a large message, if `destination` knows it."""
-        if self.destination is None or (found := find_payload(beginning, size)) is None:
+        if self.destination is None or (span := find_payload(beginning, size)) is None:
             return None
-        start, stop = found
+        start, stop = span
         header = bytes(beginning[:start])
         message, _ = decode_server_message(header)
         payload = self.destination(message.work.offset, size - stop) if message.HasField("work") else None

@@ -85,8 +85,8 @@ class Callee:
             return message.SerializeToString(), moments
         if call.method == "platform":
             return computation.platform.SerializeToString()
-        found = getattr(computation, call.method)
-        return found(*call.arguments) if callable(found) else found
+        member = getattr(computation, call.method)
+        return member(*call.arguments) if callable(member) else member
 
 
 def _packed_gradient(

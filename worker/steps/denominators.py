@@ -92,9 +92,9 @@ def is_additive(loss_of: Callable[[NDArray[np.int64]], tuple[float, float]], row
     a, b = np.split(rows, 2)
 
     def combined(*batches: tuple[NDArray[np.int64], NDArray[np.int64]]) -> float:
-        found = [loss_of(np.concatenate(halves)) for halves in batches]
-        total = sum(count for _, count in found)
-        return sum(loss * count for loss, count in found if count) / total if total else 0.0
+        losses = [loss_of(np.concatenate(halves)) for halves in batches]
+        total = sum(count for _, count in losses)
+        return sum(loss * count for loss, count in losses if count) / total if total else 0.0
 
     mixed, apart = combined((a, b), (b, a)), combined((a, a), (b, b))
     return not math.isfinite(mixed) or math.isclose(mixed, apart, rel_tol=_TOLERANCE, abs_tol=1e-6)

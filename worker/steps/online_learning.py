@@ -94,11 +94,11 @@ class OnlineLearning:
         batch = self.batch(shard, step)
         keys = keys_of(self._model, self._tables, batch)
         # Tables may share an array of keys.
-        found = {id(each): unique_keys(each) for each in keys.values()}
+        by_identity = {id(each): unique_keys(each) for each in keys.values()}
         return IndexedBatch(
             batch,
-            {name: found[id(each)][0] for name, each in keys.items()},
-            {name: found[id(each)][1] for name, each in keys.items()},
+            {name: by_identity[id(each)][0] for name, each in keys.items()},
+            {name: by_identity[id(each)][1] for name, each in keys.items()},
         )
 
 
@@ -111,9 +111,9 @@ def unique_keys(keys: Keys) -> tuple[Keys, NDArray[np.int32]]:
         raise ModelError("learning example by example needs numba, which is missing: pip install 'paramserver[sparse]'")
     bits = max(10, (2 * keys.size).bit_length())
     slots = np.full(1 << bits, -1, np.int32)
-    found, places = np.empty(keys.size, np.uint64), np.empty(keys.size, np.int32)
-    count = _loop()(keys.ravel().view(np.uint64), slots, np.uint64(64 - bits), found, places)
-    different = found[:count].view(np.int64)
+    unique, places = np.empty(keys.size, np.uint64), np.empty(keys.size, np.int32)
+    count = _loop()(keys.ravel().view(np.uint64), slots, np.uint64(64 - bits), unique, places)
+    different = unique[:count].view(np.int64)
     order = np.argsort(different)
     ranks = np.empty(count, np.int32)
     ranks[order] = np.arange(count, dtype=np.int32)
@@ -128,16 +128,16 @@ def _loop() -> Callable[..., Any]:
     return kernels.compiled(_distinct, keys, places, numba.uint64, numba.uint64[::1], places)
 
 
-def _distinct(keys: Any, slots: Any, shift: Any, found: Any, places: Any) -> int:
+def _distinct(keys: Any, slots: Any, shift: Any, unique: Any, places: Any) -> int:
     """Number the unique keys in the order of their first occurrence, and return how many there are."""
     count, mask = 0, slots.size - 1
     for i in range(keys.size):
         slot = np.int64((keys[i] * _GOLDEN) >> shift)
-        while slots[slot] >= 0 and found[slots[slot]] != keys[i]:
+        while slots[slot] >= 0 and unique[slots[slot]] != keys[i]:
             slot = (slot + 1) & mask
         if slots[slot] < 0:
             slots[slot] = count
-            found[count] = keys[i]
+            unique[count] = keys[i]
             count += 1
         places[i] = slots[slot]
     return count

@@ -15,28 +15,28 @@ def digest(value: object) -> bytes:
 
     Other objects count by their type and their attributes.
     """
-    found = hashlib.sha256()
-    _update(found, value, depth=0)
-    return found.digest()
+    hasher = hashlib.sha256()
+    _update(hasher, value, depth=0)
+    return hasher.digest()
 
 
-def _update(found: Any, value: object, depth: int) -> None:
+def _update(hasher: Any, value: object, depth: int) -> None:
     if isinstance(value, torch.Tensor):
         dense = value.detach() if value.layout == torch.strided else value.detach().to_dense()
-        found.update(f"{value.dtype}{list(value.shape)}".encode())
-        found.update(dense.cpu().reshape(-1).contiguous().view(torch.uint8).numpy())
+        hasher.update(f"{value.dtype}{list(value.shape)}".encode())
+        hasher.update(dense.cpu().reshape(-1).contiguous().view(torch.uint8).numpy())
     elif isinstance(value, np.ndarray) and value.dtype != object:
-        found.update(f"{value.dtype}{value.shape}".encode() + value.tobytes())
+        hasher.update(f"{value.dtype}{value.shape}".encode() + value.tobytes())
     elif isinstance(value, str | bytes | int | float | np.generic | None):
-        found.update(f"{value!r},".encode())
+        hasher.update(f"{value!r},".encode())
     elif isinstance(value, Mapping):
-        _update(found, sorted(value.items(), key=lambda item: repr(item[0])), depth)
+        _update(hasher, sorted(value.items(), key=lambda item: repr(item[0])), depth)
     elif isinstance(value, list | tuple | np.ndarray):
-        found.update(f"[{len(value)}".encode())
+        hasher.update(f"[{len(value)}".encode())
         for each in value:
-            _update(found, each, depth)
+            _update(hasher, each, depth)
     else:
-        found.update(type(value).__name__.encode())
+        hasher.update(type(value).__name__.encode())
         # Objects may refer to each other.
         if depth < 2:
-            _update(found, getattr(value, "__dict__", None), depth + 1)
+            _update(hasher, getattr(value, "__dict__", None), depth + 1)

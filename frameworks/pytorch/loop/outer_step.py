@@ -84,9 +84,9 @@ class OuterStep:
         self._momenta: list[float] = []
 
     def _buffers(self, is_averaged: bool) -> dict[str, torch.Tensor]:
-        found = {key: getattr(module, name) for key, (module, name) in self._objects.buffers.items()}
+        buffers = {key: getattr(module, name) for key, (module, name) in self._objects.buffers.items()}
         return {
-            key: b for key, b in found.items() if b.numel() and (b.ndim > 1 and b.is_floating_point()) == is_averaged
+            key: b for key, b in buffers.items() if b.numel() and (b.ndim > 1 and b.is_floating_point()) == is_averaged
         }
 
     def _averaged(self) -> dict[str, torch.Tensor]:

@@ -256,8 +256,8 @@ class Run:
 def _check_same_data(own: dict[str, Any], theirs: dict[str, Any]) -> None:
     differing = [key for key, value in own.items() if None not in (value, theirs[key]) and value != theirs[key]]
     if differing:
-        found = "; ".join(f"{key}: {own[key]} here, {theirs[key]} there" for key in differing)
+        details = "; ".join(f"{key}: {own[key]} here, {theirs[key]} there" for key in differing)
         raise RequestError(
-            f"this process has other data than the run ({found}). Every process needs the same dataset and DataLoader. "
-            "Set the seed before a random split, and let a sampler draw from the global generators"
+            f"this process has other data than the run ({details}). Every process needs the same dataset and "
+            "DataLoader. Set the seed before a random split, and let a sampler draw from the global generators"
         )

@@ -45,19 +45,19 @@ class KeyIndex:
         """Return the place of every key, shape (n,), or −1 where it is absent."""
         slots, mask = self._slots, self._slots.size - 1
         slot = self._home(keys)
-        found = slots[slot].astype(np.int64)
+        places = slots[slot].astype(np.int64)
         # Keys whose slot holds another key probe the next one. Fewer and fewer keys are left.
-        left = np.flatnonzero((found >= 0) & (column.take(found, mode="clip") != keys))
+        left = np.flatnonzero((places >= 0) & (column.take(places, mode="clip") != keys))
         slot = slot[left]
         step = 0
         while left.size:
             step += 1
             slot = (slot + step) & mask
             place = slots[slot].astype(np.int64)
-            found[left] = place
+            places[left] = place
             wrong = np.flatnonzero((place >= 0) & (column.take(place, mode="clip") != keys[left]))
             left, slot = left[wrong], slot[wrong]
-        return found
+        return places
 
     def add(self, column: Array, start: int, stop: int) -> None:
         """Add the keys at the places start … stop − 1, which must be new."""

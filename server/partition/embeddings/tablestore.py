@@ -193,10 +193,10 @@ def exact_sum_terms(values: Sequence[float]) -> list[float]:
     """
     if not all(map(math.isfinite, values)):
         return [math.inf]
-    found = [math.fsum(values)]
-    while math.isfinite(found[-1]) and (rest := math.fsum([*values, *(-part for part in found)])):
-        found.append(rest)
-    return found
+    terms = [math.fsum(values)]
+    while math.isfinite(terms[-1]) and (rest := math.fsum([*values, *(-part for part in terms)])):
+        terms.append(rest)
+    return terms
 
 
 def sum_by_key(parts: Sequence[tuple[Keys, Array]], dim: int, dtype: np.dtype[np.generic]) -> tuple[Keys, Array]:

@@ -17,7 +17,7 @@ def custom_optimizer(method: methods.Optimizer, name: str) -> Optimizer:
     def update(theta: Array, gradient: Array, state: State, step: StepInfo, _scratch: Array) -> None:
         arrays = {key: array.copy() for key, array in state._asdict().items()}
         with method_errors(what):
-            found = method.update(
+            result = method.update(
                 theta.copy(),
                 gradient,
                 arrays,
@@ -25,7 +25,7 @@ def custom_optimizer(method: methods.Optimizer, name: str) -> Optimizer:
                 generator(step.seed, step.number),
             )
         # Check all values before changing θ or the state.
-        values = checked_result(found, theta.shape, theta.dtype, what)
+        values = checked_result(result, theta.shape, theta.dtype, what)
         kept = [
             checked_result(arrays.get(key), theta.shape, theta.dtype, f"{what}: state {key!r}") for key in state._fields
         ]

@@ -48,14 +48,14 @@ def sniff(text: str, named: Collection[str] | None = ()) -> Dialect | None:
     """
     lines = [*io.StringIO(text, newline="")]
     above = next((number for number, line in enumerate(lines) if not ABOVE.fullmatch(line)), len(lines))
-    found = {delimiter: _split(lines[above:], delimiter) for delimiter in DELIMITERS}
-    delimiter = max(DELIMITERS, key=lambda each: _fit([cells for _, cells in found[each]]))
-    if not found[delimiter]:
+    splits = {delimiter: _split(lines[above:], delimiter) for delimiter in DELIMITERS}
+    delimiter = max(DELIMITERS, key=lambda each: _fit([cells for _, cells in splits[each]]))
+    if not splits[delimiter]:
         return None
-    if len(found[delimiter][0][1]) == 1 and (spaced := _split_at_spaces(lines[above:], named)):
-        delimiter, found = " ", {" ": spaced}
-    header_lines, first = found[delimiter][0]
-    rows = [cells for _, cells in found[delimiter] if len(cells) == len(first)]
+    if len(splits[delimiter][0][1]) == 1 and (spaced := _split_at_spaces(lines[above:], named)):
+        delimiter, splits = " ", {" ": spaced}
+    header_lines, first = splits[delimiter][0]
+    rows = [cells for _, cells in splits[delimiter] if len(cells) == len(first)]
     has_header = _has_header(first, rows[1:], named)
     comma = QUOTED_COMMA if delimiter == "," else DECIMAL_COMMA
     return Dialect(
@@ -104,10 +104,10 @@ def _has_header(first: Sequence[str], below: Sequence[Sequence[str]], named: Col
         return True
     if not numbers:
         return named is not None and any(all(row[index] != first[index] for row in below) for index in words)
-    found = [first[index].strip() for index in numbers]
-    if found == [*map(str, range(len(found)))]:
-        return len(found) > 2 - bool(words or not first[0])
-    return all(map(is_year, found)) and not any(is_year(row[index]) for row in below for index in numbers)
+    headings = [first[index].strip() for index in numbers]
+    if headings == [*map(str, range(len(headings)))]:
+        return len(headings) > 2 - bool(words or not first[0])
+    return all(map(is_year, headings)) and not any(is_year(row[index]) for row in below for index in numbers)
 
 
 def is_year(cell: str) -> bool:

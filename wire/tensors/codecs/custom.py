@@ -32,8 +32,8 @@ class CustomCompressor:
         """Decode a vector to `out`."""
         what = f"{self._name}.decode"
         with method_errors(what):
-            found = self._method.decode(coded, self._count, _generator(origin))
-        out[:] = checked_result(found, out.shape, out.dtype, what)
+            decoded = self._method.decode(coded, self._count, _generator(origin))
+        out[:] = checked_result(decoded, out.shape, out.dtype, what)
 
     def _encoded(self, flat: Array, origin: Origin) -> Array:
         with method_errors(f"{self._name}.encode"):
