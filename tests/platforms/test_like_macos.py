@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from tests.platforms.other_system import OtherSystem
-from tests.processes.cluster import elsewhere
+from tests.processes.cluster import subprocess_env
 
 
 @pytest.fixture
 def macos(tmp_path: Path) -> OtherSystem:
-    path = elsewhere(str(Path(__file__).with_name("like_macos")))["PYTHONPATH"]
+    path = subprocess_env(str(Path(__file__).with_name("like_macos")))["PYTHONPATH"]
     return OtherSystem([sys.executable], {"PYTHONPATH": path}, tmp_path)
 
 
@@ -41,3 +41,7 @@ def test_children_end_with_their_parent(macos: OtherSystem) -> None:
 
 def test_a_worker_with_two_processes_trains_beside_a_linux_worker(macos: OtherSystem) -> None:
     macos.check_a_worker_beside_a_linux_worker()
+
+
+def test_a_server_that_is_stopped_saves_a_last_snapshot(macos: OtherSystem) -> None:
+    macos.run("checks.py", "last_snapshot")

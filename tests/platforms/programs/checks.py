@@ -1,4 +1,4 @@
-"""Checks that run in the Python of another system: `python checks.py NAME`, in a folder that also has gated.py."""
+"""Checks that run in the Python of another system: `python checks.py NAME`, in a copy of this folder."""
 
 import os
 import sys
@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 
 import paramserver as ps
+from paramserver.client.local import cluster as local_cluster
 from paramserver.client.local.cluster import LocalCluster
 from paramserver.server.storage.run_state import stored_jobs
 from paramserver.wire.system.processes import kill
@@ -25,7 +26,7 @@ def until(condition):
 
 def train(**settings):
     x = np.random.default_rng(0).normal(size=(200, 3))
-    return ps.train("gated.py:Line", (x, x @ [1.0, 2.0, 3.0]), steps=60, shards=2, progress=False, **settings)
+    return ps.train("small_models.py:Line", (x, x @ [1.0, 2.0, 3.0]), steps=60, shards=2, progress=False, **settings)
 
 
 def survives(victims):
@@ -36,7 +37,9 @@ def survives(victims):
         pids = cluster.pids()
         for name in victims:
             kill(pids[name])
-        until(lambda: all(cluster.pids().get(name) != pids[name] for name in victims))
+        log = Path("run/logs/supervisor.log")
+        until(log.exists)
+        until(lambda: all(f"{name} was killed by signal 9".encode() in log.read_bytes() for name in victims))
         Path("closed").unlink()
 
     def on_start(cluster):
@@ -46,8 +49,7 @@ def survives(victims):
     Path("closed").touch()
     result = train(workers=len(victims), run="run", durability="log", on_start=on_start)
     assert result.theta_sha256 == expected
-    restarts = Path("run/logs/supervisor.log").read_text(encoding="utf-8")
-    assert all(f"{name} was killed by signal 9" in restarts for name in victims), restarts
+    assert not Path("closed").exists()
 
 
 def killed_worker():
@@ -66,23 +68,28 @@ def last_snapshot():
     """Stop a server long before its next snapshot is due."""
     job = ps.Job.from_dict(
         {
-            "task": {"use": "gated.py:Line"},
+            "task": {"use": "small_models.py:Line"},
             "data": {"source": "builtin:linear", "shards": 1},
             "train": {"steps": 60},
             "server": {"snapshot_every_s": 86_400},
         }
     )
     Path("closed").touch()
+    local_cluster.GRACE_S = DEADLINE_S
     with LocalCluster(1, state=Path("state").absolute()) as cluster, ps.Client(cluster.address) as client:
         client.submit(job)
-        until(lambda: client.status().finished_steps == 10)
+        until(lambda: list(client.status().clock) == [10])
     assert max(steps for _, steps in stored_jobs(Path("state"))) == 10
 
 
 def growing_table():
-    rows = (f"u{number},i{number % 700},{number % 5 + 1}" for number in range(3000))
-    Path("ratings.csv").write_text("\n".join(["user,item,rating", *rows]), encoding="utf-8")
-    result = ps.train("matrix_factorization", "ratings.csv", label="rating", steps=20, workers=0, progress=False)
+    """Print the hash of a model whose table outgrows many pages, and whose data passes through the cache."""
+    rows = (f"{number},{number % 5 + 0.5}" for number in range(3000))
+    Path("rows.csv").write_text("\n".join(["x,y", *rows]), encoding="utf-8")
+    result = ps.train(
+        "small_models.py:Lookup", "rows.csv", label="y", epochs=2, standardize=True, workers=0, progress=False
+    )
+    assert len(result.theta["w.keys"]) > 1000
     print(result.theta_sha256)
 
 
