@@ -16,7 +16,7 @@ from paramserver.models.loading.access import Access
 from paramserver.tabular.models.mlp import Mlp
 from paramserver.tabular.readers.formats import open_data
 from paramserver.tabular.shards.conversion import have_missing_values
-from paramserver.tabular.solvers import are_few
+from paramserver.tabular.solvers import prefers_mini_batches
 from paramserver.tabular.training_data import read_encoding
 from paramserver.training.results.trained_model import TrainedModel
 from paramserver.training.settings.arguments import Arguments
@@ -121,7 +121,9 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
             settings.pop("alpha", None)
         is_linear = self.model is None and not self.hidden
         chooses_solver = (
-            are_few(epochs) or {"learning_rate", "optimizer", "mode"} & {*settings} or settings.get("batch_size")
+            prefers_mini_batches(epochs)
+            or {"learning_rate", "optimizer", "mode"} & {*settings}
+            or settings.get("batch_size")
         )
         if is_linear and start is not None and not chooses_solver:
             # In scikit-learn, a warm start only speeds up the search for the minimum of the new data.
@@ -383,9 +385,9 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
     def decision_function(self, X: Any) -> NDArray[np.float64]:
         """Return the log-probabilities, shape (n, classes), or for two classes the log-odds of the second class,
         shape (n,)."""
-        found = self.predict_proba(X)
+        probabilities = self.predict_proba(X)
         # A probability of 0 has no logarithm.
-        logs = np.log(np.maximum(found, np.finfo(found.dtype).tiny), dtype=np.float64)
+        logs = np.log(np.maximum(probabilities, np.finfo(probabilities.dtype).tiny), dtype=np.float64)
         return np.asarray(logs[:, 1] - logs[:, 0] if len(self.classes_) == 2 else logs)
 
 
@@ -473,8 +475,8 @@ def _value_errors() -> Iterator[None]:
 
 def _check_labels(y: NDArray[Any]) -> None:
     """Refuse missing labels (None or NaN), even among strings."""
-    found: list[Any] = y.tolist() if y.dtype.kind in "Of" else []
-    empty = [row for row, each in enumerate(found) if each is None or each != each]
+    labels: list[Any] = y.tolist() if y.dtype.kind in "Of" else []
+    empty = [row for row, each in enumerate(labels) if each is None or each != each]
     if len(empty):
         raise ValueError(
             f"y is empty (NaN) in {len(empty)} of {len(y)} rows, such as row {empty[0]}: leave out these rows"

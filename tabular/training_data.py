@@ -23,9 +23,9 @@ from paramserver.tabular.shards.shard import Shard
 from paramserver.tabular.sparse import hashed
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
-from paramserver.wire.statistics.labels import MANY_CLASSES, kind_of_labels, labels_of, listed
+from paramserver.wire.statistics.labels import MANY_CLASSES, format_labels, kind_of_labels, labels_of
 from paramserver.wire.statistics.moments import Moments
-from paramserver.wire.statistics.notes import left_out
+from paramserver.wire.statistics.notes import left_out_note
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -66,9 +66,9 @@ class TrainingData:
         """Return the data description from the statistics of all shards."""
         classes: tuple[int, ...] | tuple[str, ...] = tuple(stats.names) or tuple(labels_of(stats))
         is_class = predicts_classes(job, stats)
-        notes = [*stats.notes, *filter(None, [one_label(job, stats)])]
+        notes = [*stats.notes, *filter(None, [single_label_warning(job, stats)])]
         if stats.left_out_rows:
-            notes.append(left_out(job.data.missing, stats.left_out_rows))
+            notes.append(left_out_note(job.data.missing, stats.left_out_rows))
         options = job.task.options
         has_guessed = options.get("output", "auto") == "auto" and options.get("loss", "squared") == "squared"
         is_float = stats.label_type == "float"
@@ -117,7 +117,7 @@ class TrainingData:
         if self.features:
             parts.append(f"{self.features} feature{'s' * (self.features != 1)}")
         if self.classes:
-            known = ", ".join(map(str, self.classes)) if len(self.classes) <= 10 else listed(self.classes)
+            known = ", ".join(map(str, self.classes)) if len(self.classes) <= 10 else format_labels(self.classes)
             counted = f"{len(self.classes)} class{'es' * (len(self.classes) != 1)}"
             parts.append(counted if self.classes == tuple(range(len(self.classes))) else f"{counted} ({known})")
         else:
@@ -154,12 +154,12 @@ def scaling_of(status: pb.StatusResponse) -> Standardizer | None:
     return Standardizer.from_moments(Moments.from_flat(status.stats.rows, flat))
 
 
-def one_label(job: Job, stats: pb.DatasetStats) -> str:
+def single_label_warning(job: Job, stats: pb.DatasetStats) -> str:
     """Warn if all labels are the same; this is known before training. Your own model may not need labels."""
     if job.task.use not in BUILT_IN or stats.classes != 1:
         return ""
-    found = repr(stats.names[0]) if stats.names else "the same"
-    return f"all labels are {found}, so there is nothing to learn: check the column of labels"
+    label = repr(stats.names[0]) if stats.names else "the same"
+    return f"all labels are {label}, so there is nothing to learn: check the column of labels"
 
 
 def predicts_classes(job: Job, stats: pb.DatasetStats) -> bool:
@@ -186,12 +186,12 @@ def read_encoding(job: Job, access: Access) -> Encoding:
 
 def _keys(stats: pb.DatasetStats) -> dict[str, int]:
     """Return the keys of the categories of hashed columns."""
-    found: dict[str, int] = {}
+    key_of: dict[str, int] = {}
     for each in stats.categories:
         name = stats.columns[each.column] if each.column < len(stats.columns) else str(each.column)
         keys = hashed(name, each.values, np.arange(len(each.values)))
-        found |= {f"{name}={category}": key for category, key in zip(each.values, keys.tolist(), strict=True)}
-    return found
+        key_of |= {f"{name}={category}": key for category, key in zip(each.values, keys.tolist(), strict=True)}
+    return key_of
 
 
 def scaling_tensors(job: Job, stats: pb.DatasetStats, scaling: Standardizer | None) -> dict[str, NDArray[np.float64]]:

@@ -110,7 +110,7 @@ def test_the_engine_uses_no_clock_no_thread_and_no_network() -> None:
             assert name == module or name.startswith(("engine", *PURE)), f"{module_of(path)} imports {module}"
 
 
-#: Modules that not every system has, and those that are used to ask which system this is or to call it directly.
+#: Modules that are platform-specific, detect the platform, or call the operating system directly.
 SYSTEM_MODULES = {"fcntl", "resource", "termios", "pwd", "grp", "msvcrt", "_winapi", "winreg", "ctypes", "select"}
 #: The names of these modules that all three systems have, as far as the package needs them.
 PORTABLE = {
@@ -126,7 +126,7 @@ NOT_PORTABLE = re.compile(
 )
 
 
-def test_only_one_folder_knows_how_systems_differ() -> None:
+def test_only_one_folder_has_platform_specific_code() -> None:
     wrong = []
     for name, path in MODULES.items():
         if not name.startswith("paramserver.wire.system"):
@@ -145,7 +145,7 @@ def test_only_one_folder_knows_how_systems_differ() -> None:
 def test_only_objects_of_the_users_own_program_are_unpickled() -> None:
     for path in MODULES.values():
         # `calls.py` reads only what its own parent or child has written to their socket pair.
-        if path.name not in ("session_objects.py", "own_code.py", "calls.py"):
+        if path.name not in ("session_objects.py", "custom_code.py", "calls.py"):
             modules = {module.split(".")[0] for module in imports(path)}
             assert not modules & {"pickle", "cloudpickle", "dill", "marshal", "shelve"}, path
             assert not re.search(r"allow_pickle\s*=\s*True", path.read_text(encoding="utf-8")), path

@@ -15,7 +15,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import LOOP_TASK, Job, TrainSection
 from paramserver.wire.security.printable import printable
-from paramserver.wire.transport.address import reached_at
+from paramserver.wire.transport.address import address_for_clients
 
 #: After this time without a worker for a shard, the user is told to start one.
 WITHOUT_WORKER_S = 10.0
@@ -92,25 +92,25 @@ def job_summary(job: JobSummary) -> dict[str, Any]:
 
 def _fields(message: Any, *optional: str) -> dict[str, Any]:
     """Return the fields of a message for JSON; None for those that are unset, or `optional` and empty."""
-    found: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         name, value = field.name, getattr(message, field.name)
         if (field.has_presence and not message.HasField(name)) or (name in optional and not value):
-            found[name] = None
+            fields[name] = None
         elif name.startswith("bytes_"):
-            found.setdefault("bytes", {})[name.removeprefix("bytes_")] = value
+            fields.setdefault("bytes", {})[name.removeprefix("bytes_")] = value
         elif isinstance(value, pb.Platform):
-            found[name] = _fields(value)
+            fields[name] = _fields(value)
         elif isinstance(value, Mapping):
-            found[name] = dict(sorted(value.items()))
+            fields[name] = dict(sorted(value.items()))
         else:
-            found[name] = value if isinstance(value, str | int | float) else list(value)
-    return found
+            fields[name] = value if isinstance(value, str | int | float) else list(value)
+    return fields
 
 
 def _left(worker: WorkerStatus) -> dict[str, Any]:
-    found = _fields(worker, "work") | {"left_s": worker.activity_s}
-    return {key: found[key] for key in ("name", "state", "left_s", "work", "pushes", "rejected", "reasons")}
+    fields = _fields(worker, "work") | {"left_s": worker.activity_s}
+    return {key: fields[key] for key in ("name", "state", "left_s", "work", "pushes", "rejected", "reasons")}
 
 
 def platforms(status: Status) -> list[str]:
@@ -238,9 +238,9 @@ def missing_workers(status: Status, server: str) -> str:
     waits = [wait for wait in status.waiting_for if not wait.worker and wait.since_s >= WITHOUT_WORKER_S]
     if not waits:
         return ""
-    start = f"start one with: paramserver work --server {reached_at(server)}"
+    start = f"start one with: paramserver work --server {address_for_clients(server)}"
     if is_loop(status):
-        start = f"start one with: paramserver launch --server {reached_at(server)} SCRIPT"
+        start = f"start one with: paramserver launch --server {address_for_clients(server)} SCRIPT"
     if not status.workers and status.left:
         # The model may have killed them, and would kill the next one too.
         return f"no worker is connected any more: find out why the last ones ended, then {start}"

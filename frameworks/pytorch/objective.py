@@ -99,10 +99,10 @@ class Objective:
         with self.autocast(forward):
             output = forward(inputs)
             loss, stated = split_loss(output if self.loss is None else self.loss(output, target))
-        loss = _own_loss(loss) if self.loss is None else loss
+        loss = _loss_from_module(loss) if self.loss is None else loss
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
-            found = f"shape {tuple(loss.shape)}" if isinstance(loss, torch.Tensor) else type(loss).__name__
-            raise ModelError(f"the loss is of {found}; a single number is expected, such as loss.mean()")
+            description = f"shape {tuple(loss.shape)}" if isinstance(loss, torch.Tensor) else type(loss).__name__
+            raise ModelError(f"the loss is of {description}; a single number is expected, such as loss.mean()")
         return Computed(loss, None if stated is None else checked_denominator(stated), output)
 
     def for_step(self, forward: Forward, inputs: Any, target: Any, rows: int) -> tuple[torch.Tensor, tuple[float, str]]:
@@ -164,7 +164,7 @@ class Objective:
 
     def _evaluate(self, forward: Forward, blocks: Sequence[Block]) -> tuple[float, dict[str, float]]:
         losses, sizes = list[float](), list[float]()
-        found: list[tuple[NDArray[Any], ...]] = []
+        predictions: list[tuple[NDArray[Any], ...]] = []
         outputs, targets = [], []
         for rows, load in blocks:
             inputs, target = load()
@@ -175,14 +175,14 @@ class Objective:
                 losses.append(float(loss.detach()))
                 sizes.append(size)
             if (predicted := self._predicted(output, target)) is not None:
-                found.append(predicted)
+                predictions.append(predicted)
             if self.metrics:
                 outputs.append(output)
                 targets.append(target)
         scores: dict[str, float] = {}
         # Blocks may be padded to different lengths.
-        if len(found) == len(blocks) and len({each[0].shape[1:] for each in found}) == 1:
-            target, answers, *probabilities = (np.concatenate(each) for each in zip(*found, strict=True))
+        if len(predictions) == len(blocks) and len({each[0].shape[1:] for each in predictions}) == 1:
+            target, answers, *probabilities = (np.concatenate(each) for each in zip(*predictions, strict=True))
             scores = scores_of(target, answers, probabilities[0] if probabilities else None)
         for name, metric in self.metrics.items():
             scores[name] = float(metric(_joined(outputs), _joined(targets)))
@@ -204,7 +204,7 @@ class Objective:
 
     def _predicted(self, output: Any, target: Any) -> tuple[NDArray[Any], ...] | None:
         """Return targets, predictions and, for classes, probabilities; None if they cannot be compared."""
-        scores = scores_in(output)
+        scores = output_tensor(output)
         if scores is None or not isinstance(target, torch.Tensor) or not target.ndim:
             return None
         if scores.ndim == target.ndim + 1 and scores.shape[-1] == 1:
@@ -224,19 +224,19 @@ class Objective:
         return _THRESHOLDS.get(self.loss, _THRESHOLDS.get(type(self.loss)))
 
 
-def scores_in(output: Any) -> torch.Tensor | None:
+def output_tensor(output: Any) -> torch.Tensor | None:
     """Return a module's output tensor, or the logits of a Hugging Face output; None for anything else."""
-    found = getattr(output, "logits", output)
-    return found if isinstance(found, torch.Tensor) else None
+    logits = getattr(output, "logits", output)
+    return logits if isinstance(logits, torch.Tensor) else None
 
 
 def _joined(blocks: Sequence[Any]) -> Any:
     """Concatenate the outputs or the targets of all blocks; anything but tensors stays a list."""
-    scores = [scores_in(each) for each in blocks]
+    scores = [output_tensor(each) for each in blocks]
     return torch.cat(scores).cpu() if all(isinstance(each, torch.Tensor) for each in scores) else [*blocks]
 
 
-def _own_loss(output: Any) -> torch.Tensor:
+def _loss_from_module(output: Any) -> torch.Tensor:
     loss = getattr(output, "loss", output)
     if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
         raise ModelError(

@@ -19,7 +19,7 @@ from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.remote_partition import RemotePartition
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, StateError, Unreachable
-from paramserver.wire.tensors.partitions import Place, parts_of
+from paramserver.wire.tensors.partitions import Place, partition_layouts
 
 log = logging.getLogger(__name__)
 
@@ -114,7 +114,7 @@ class Followers:
     def reconnect(self, error: ParamserverError) -> None:
         """Give up the connections, so that all servers return to their last common version."""
         for remote in self.remotes:
-            remote.break_off(error)
+            remote.disconnect(error)
 
     def describe_missing(self, job_id: str, reaches: Sequence[Sequence[tuple[int, int]]]) -> str:
         """Explain which servers lack the state of a job, and what to do; for `reaches` see `newest_common`."""
@@ -124,13 +124,13 @@ class Followers:
         there = [f"{name} has version {max(r)[1]}" for name, r in zip(names, reaches, strict=True) if r]
         lacking = [name for name, r in zip(names, reaches, strict=True) if not r]
         have = "has" if len(lacking) == 1 else "have"
-        found = (
+        fault = (
             f"{' and '.join(lacking)} {have} no readable state of job {job_id}"
             if lacking
             else f"job {job_id} cannot continue"
         )
         return (
-            f"{found}, while {', '.join(there)}; nothing was deleted: start every server with its own state directory "
+            f"{fault}, while {', '.join(there)}; nothing was deleted: start every server with its own state directory "
             "(--state), or, to give the job up, start the coordinator with an empty one and submit the job again"
         )
 
@@ -138,13 +138,13 @@ class Followers:
         """Describe the job that followers keep while this server has none; empty if they have none either."""
         for remote, following in zip(self.remotes, followings, strict=True):
             if following.versions:
-                found = (
+                warning = (
                     f"the coordinator has no job, but {remote.name} keeps version {max(following.reaches)} of job "
                     f"{following.job_id}: to continue it, start the coordinator with its own state directory "
                     "(--state); the next job replaces it"
                 )
-                log.warning("%s", found)
-                return found
+                log.warning("%s", warning)
+                return warning
         return ""
 
     def describe(self, run: Controller | None, own: pb.PartitionStatus) -> list[pb.PartitionStatus]:
@@ -165,7 +165,7 @@ class Followers:
                 )
             )
         if run is not None and run.store is not None:
-            for status, part in zip(statuses, parts_of(run.store.layout.whole, run.job), strict=False):
+            for status, part in zip(statuses, partition_layouts(run.store.layout.whole, run.job), strict=False):
                 status.start, status.elements = part.start, part.size
         return statuses
 

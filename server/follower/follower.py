@@ -72,10 +72,10 @@ class Follower(WorkerHost):
         if self._directory is not None:
             # In a thread, since reading large snapshots takes seconds.
             loop = asyncio.get_running_loop()
-            for found in await loop.run_in_executor(self._thread, self._directory.reaches):
-                following.job_id = found.job_id
-                following.versions.append(found.version)
-                following.reaches.append(found.last)
+            for reach in await loop.run_in_executor(self._thread, self._directory.reaches):
+                following.job_id = reach.job_id
+                following.versions.append(reach.version)
+                following.reaches.append(reach.last)
         return following
 
     async def _close_wal(self) -> None:
@@ -146,7 +146,7 @@ class Follower(WorkerHost):
         if given is not None:
             run.restore(given, begin.total_steps)
         elif begin.HasField("version"):
-            run.go_back(self._directory, begin.version, begin.total_steps)
+            run.restore_version(self._directory, begin.version, begin.total_steps)
         if begin.HasField("best"):
             run.return_to_best(begin.best)
         run.switch_policy(TrainSection.model_validate_json(begin.train_json))

@@ -9,7 +9,7 @@ from google.protobuf import json_format
 
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import NotAllowed, NotSaved, RequestError, StateError, Unreachable, nearest
+from paramserver.wire.errors import NotAllowed, NotSaved, RequestError, StateError, Unreachable, did_you_mean
 from paramserver.wire.security.named_keys import ROOT, Holder
 from paramserver.wire.system.new_files import PRIVATE, write_text
 
@@ -60,8 +60,8 @@ class KeyList:
             return
         if self._is_copy and int(holder.id, 16) > self._newest():
             raise Unreachable(f"the coordinator has not told this server about the key {holder.name}")
-        found = "is not in the list of this server" if entry is None else "was revoked"
-        raise NotAllowed(f"the key {holder.name} (role {holder.role}) {found}: ask an admin for a new key")
+        problem = "is not in the list of this server" if entry is None else "was revoked"
+        raise NotAllowed(f"the key {holder.name} (role {holder.role}) {problem}: ask an admin for a new key")
 
     def next_number(self) -> int:
         """Return the id for a new key. The clock keeps it apart from those of other servers and of a lost list."""
@@ -103,7 +103,7 @@ class KeyList:
         if name == ROOT:
             raise RequestError(f"{ROOT} is the server's own key: change it with `paramserver key --new` on its machine")
         if (entry := self.entries.get(name)) is None:
-            advice = nearest(name, self.entries) or ": `paramserver key list` shows all keys"
+            advice = did_you_mean(name, self.entries) or ": `paramserver key list` shows all keys"
             raise RequestError(f"the server has no key {name[:80]!r}{advice}")
         entry.revoked_s = entry.revoked_s or time.time()
         self.replace(self.entries.values())

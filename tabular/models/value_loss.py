@@ -19,7 +19,7 @@ from paramserver.models.model import Params
 from paramserver.models.scores import mean_absolute_error, pinball_loss, poisson_deviance, regression
 from paramserver.tabular.models.losses import Loss, Penalty, squared_loss
 from paramserver.tabular.models.option_checks import check_choice
-from paramserver.wire.errors import ModelError, flag
+from paramserver.wire.errors import ModelError, how_to_set
 
 LOSSES = ("squared", "huber", "absolute", "quantile", "poisson")
 
@@ -123,7 +123,7 @@ class ValueLoss:
             return 1.0
         if self.name == "poisson":
             raise ModelError(
-                f"loss = 'poisson' needs the labels as they are: set {flag('data.standardize_label', False)}"
+                f"loss = 'poisson' needs the labels as they are: set {how_to_set('data.standardize_label', False)}"
             )
         _, deviation = batch.label_scaling
         return deviation * deviation if self.name == "squared" else deviation
@@ -132,11 +132,11 @@ class ValueLoss:
         """Return the scores of predicted values that suit the loss."""
         if self.name == "quantile":
             return pinball_loss(predicted, batch, self.quantile)
-        found = regression(predicted, batch)
+        common = regression(predicted, batch)
         if self.name == "poisson":
             _check_counts(batch.y)
-            return found | poisson_deviance(predicted, batch)
-        return found if self.name == "squared" else found | mean_absolute_error(predicted, batch)
+            return common | poisson_deviance(predicted, batch)
+        return common if self.name == "squared" else common | mean_absolute_error(predicted, batch)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -14,7 +14,7 @@ from paramserver.tabular.encoding import Encoding, Standardizer
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import DataSection
-from paramserver.wire.statistics.labels import combined, labels_of, to_send
+from paramserver.wire.statistics.labels import labels_field, labels_of, merge_labels
 from paramserver.wire.statistics.moments import Moments
 
 #: The count given to an earlier category, so that it is never dropped as rare.
@@ -36,8 +36,8 @@ def add_earlier(now: pb.ShardStats, earlier: pb.DatasetStats) -> None:
     # Decides whether features are centred.
     now.sparse = earlier.sparse
     now.names[:] = sorted({*now.names, *earlier.names})
-    labels = () if now.names else combined([labels_of(now), labels_of(earlier)])
-    now.classes, now.labels[:] = len(now.names or labels), to_send(labels)
+    labels = () if now.names else merge_labels([labels_of(now), labels_of(earlier)])
+    now.classes, now.labels[:] = len(now.names or labels), labels_field(labels)
     if earlier.label_deviation or now.HasField("label_variance"):
         # The earlier parameters predict labels that are scaled in the earlier way.
         now.label_mean, now.label_variance = earlier.label_mean, (earlier.label_deviation or 1) ** 2
@@ -107,19 +107,19 @@ def _places(now: Sequence[str | int], earlier: Sequence[str | int]) -> NDArray[n
 
 def _categories(now: Sequence[pb.Categories], earlier: Sequence[pb.Categories]) -> list[pb.Categories]:
     """Merge the new and the earlier categories, column by column."""
-    found = {each.column: each for each in earlier}
+    by_column = {each.column: each for each in earlier}
     for each in now:
         # An earlier category keeps its feature, however rare it has become.
-        known = found.get(each.column, pb.Categories())
+        known = by_column.get(each.column, pb.Categories())
         # The categories of hashed columns are not counted.
         counts = dict(zip(each.values, each.counts or [1] * len(each.values), strict=True))
         counts = dict(sorted((counts | dict.fromkeys(known.values, ALWAYS)).items()))
         many, rest, whole = each.many or known.many, each.rest or known.rest, each.whole and known.whole
         counts = {} if many else counts
-        found[each.column] = pb.Categories(
+        by_column[each.column] = pb.Categories(
             column=each.column, values=counts, counts=counts.values(), many=many, rest=rest, whole=whole
         )
-    return [found[column] for column in sorted(found)]
+    return [by_column[column] for column in sorted(by_column)]
 
 
 def with_earlier_scaling(own: Moments, rows: int, earlier: Standardizer) -> Moments:

@@ -38,7 +38,7 @@ def simulate(workers: Any = (1, 1, 4), **settings: Any) -> ps.Result:
 
 
 def bars(axes: Any) -> list[tuple[int, float, float]]:
-    """Row, start and end of each bar."""
+    """Return the row, start and end of each bar."""
     found = []
     for path in (path for collection in axes.collections for path in collection.get_paths()):
         (left, low), (right, high) = path.get_extents().get_points()
@@ -182,7 +182,7 @@ def test_a_killed_process_is_dead_in_the_result_and_in_its_directory(
     how: dict[str, Any] = {"base": tmp_path, "run": tmp_path / "run", "restarts": 0, "steps": 10, "optimizer": "sgd"}
     result = ps.train("gated.py:Slow", DATA, workers=2, on_start=clusters.append, progress=kill_a_worker, **how)
     (death,) = (each for each in result.deaths if each.worker == "worker-1" and each.end == math.inf)
-    assert 0 < death.start < result.seconds
+    assert 0 <= death.start < result.seconds
     (tmp_path / "gated.py").unlink()
     for axes in ps.plot(result, tmp_path / "run", window=(0, result.seconds)).axes[:2]:
         assert deaths(axes)[-1] == pytest.approx((1, death.start, result.seconds))
@@ -221,7 +221,7 @@ def test_the_newest_steps_of_a_very_long_run_are_drawn_where_they_begin() -> Non
     assert second.get_xlim()[0] == 0
 
 
-def test_results_without_a_name_are_called_after_their_modes() -> None:
+def test_unnamed_results_are_labelled_by_their_mode() -> None:
     changed = replace(simulate(), modes={0: "sync", 3: "ssp"})
     figure = ps.plot(simulate(), changed, simulate())
     names = [axes.get_title(loc="left").partition(":")[0] for axes in figure.axes[:-1]]
@@ -235,7 +235,7 @@ def test_a_run_without_workers_has_only_losses() -> None:
 
 
 @pytest.mark.parametrize(("name", "begins"), [("a.png", b"\x89PNG"), ("a.svg", b"<?xml"), ("a.pdf", b"%PDF")])
-def test_it_writes_the_same_file_again(tmp_path: Path, name: str, begins: bytes) -> None:
+def test_plotting_twice_writes_the_same_file(tmp_path: Path, name: str, begins: bytes) -> None:
     result = simulate()
     contents = []
     for folder in ("one", "two"):

@@ -21,7 +21,7 @@ from paramserver.client.privacy import epsilon_of
 from paramserver.server.partition.noise import Noise
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
-from paramserver.wire.transport.features import OF_OWN_LOOP, needed
+from paramserver.wire.transport.features import CUSTOM_LOOP_FEATURES, required_features
 from tests.in_process import Training, at_once, read_snapshots
 from tests.jobs import make_job
 
@@ -52,7 +52,7 @@ def test_epsilon_agrees_with_published_values(arguments: Any, tight: bool, expec
     assert epsilon_of(*arguments, tight) == pytest.approx(expected, rel=0.01)
 
 
-def test_without_sampling_epsilon_is_that_of_the_closed_form() -> None:
+def test_without_sampling_epsilon_matches_the_closed_form() -> None:
     """Balle and Wang, "Improving the Gaussian Mechanism for Differential Privacy", 2018, theorem 8."""
     epsilon = ps.train("logistic_regression", (X, Y), batch_size=1000, steps=9, privacy=PRIVATE).privacy.epsilon
     mu, cdf = math.sqrt(9) / 2, stats.norm.cdf
@@ -134,7 +134,7 @@ def test_a_membership_attack_is_no_better_than_epsilon_allows() -> None:
         ("mlp", [2, 5, 9], [2, 5, 9]),
     ],
 )
-def test_saved_models_of_neighbours_differ_only_in_their_parameters(
+def test_models_of_neighbouring_data_sets_differ_only_in_their_parameters(
     model: str, labels: Any, classes: Any, tmp_path: Path
 ) -> None:
     saved = []
@@ -157,7 +157,7 @@ def test_a_run_reports_epsilon_but_neither_losses_nor_batch_sizes(tmp_path: Path
     summary = json.loads((result.run / "result.json").read_bytes())
     assert (summary["loss"], summary["privacy"]["epsilon"]) == (None, epsilon_of(0.1, 2.0, 9, 1e-5))
     assert not re.search(r"\bnan\b", result._repr_html_())
-    assert not {*needed(result.job)} <= {*OF_OWN_LOOP}
+    assert not {*required_features(result.job)} <= {*CUSTOM_LOOP_FEATURES}
     with pytest.raises(ps.RequestError, match="plan cannot be combined with privacy"):
         ps.plan(result.job)
 
@@ -238,7 +238,7 @@ def test_the_advice_on_empty_cells_names_no_setting_that_privacy_refuses(key: st
 
 
 @pytest.mark.parametrize("copied", [0, 5, 1000, 5000])
-def test_many_copies_of_rows_get_a_warning(copied: int) -> None:
+def test_many_duplicate_rows_get_a_warning(copied: int) -> None:
     frame = pd.DataFrame(np.random.default_rng(0).normal(size=(5000, 2)), columns=["a", "y"])
     both = pd.concat([frame, frame[:copied]])
     result = ps.train("linear_regression", both, "y", privacy={"noise": 2.0}, steps=1, workers=0)

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.optim import lr_scheduler
 
-from paramserver.wire.errors import RequestError, nearest
+from paramserver.wire.errors import RequestError, did_you_mean
 
 #: For each name of a schedule: the factor of the learning rate, given the share of the steps after the warm-up.
 _SCHEDULES: dict[str, Callable[[float], float]] = {
@@ -49,7 +49,7 @@ def optimizer_class(optimizer: Any) -> type[Any] | None:
         return optimizer if isinstance(optimizer, type) else None
     classes = {name.lower(): each for name, each in vars(torch.optim).items() if _is_optimizer_class(each)}
     if optimizer.lower() not in classes:
-        hint = nearest(optimizer.lower(), classes) or "."
+        hint = did_you_mean(optimizer.lower(), classes) or "."
         raise RequestError(f"torch.optim has no optimizer {optimizer!r}{hint} For any other one, pass the object")
     kind: type[Any] = classes[optimizer.lower()]
     return kind
@@ -107,19 +107,19 @@ def _scheduled(config: Mapping[str, Any], interval: str, watched: str) -> Schedu
             f"a {type(scheduler).__name__} is neither an optimizer nor a scheduler of PyTorch. Pass objects such as "
             "optimizer=torch.optim.AdamW(module.parameters()), scheduler=LambdaLR(optimizer, function)"
         )
-    found = Scheduled(
+    scheduled = Scheduled(
         scheduler, config.get("interval", interval), config.get("frequency", 1), is_stated="interval" in config
     )
-    if found.interval not in ("step", "epoch"):
-        raise RequestError(f"the interval of the scheduler is {found.interval!r}; 'step' or 'epoch' is expected")
-    if not found.needs_score:
-        return found
+    if scheduled.interval not in ("step", "epoch"):
+        raise RequestError(f"the interval of the scheduler is {scheduled.interval!r}; 'step' or 'epoch' is expected")
+    if not scheduled.needs_score:
+        return scheduled
     monitor = config.get("monitor") or ("loss" if scheduler.mode == "min" else watched)
     if scheduler.mode == "max" and monitor == "loss":
         raise RequestError("ReduceLROnPlateau has mode='max', so it needs a score: name one, as in watch='accuracy'")
     for prefix in ("validation_", "val_", "val/"):
         monitor = monitor.removeprefix(prefix)
-    return found._replace(interval="epoch", monitor=monitor)
+    return scheduled._replace(interval="epoch", monitor=monitor)
 
 
 def _check_together(optimizers: Sequence[Any], schedulers: Sequence[Scheduled]) -> None:

@@ -35,8 +35,8 @@ def distinct_labels(y: NDArray[Any]) -> list[int]:
         return []
     if y.dtype.kind == "f" and not ((np.abs(y) <= _LARGEST) & (y == np.floor(y))).all():
         return []
-    found = np.unique(y)
-    return [int(label) for label in found] if found.size <= MAX_CLASSES else []
+    labels = np.unique(y)
+    return [int(label) for label in labels] if labels.size <= MAX_CLASSES else []
 
 
 def labels_of(stats: pb.ShardStats | pb.DatasetStats) -> Sequence[int]:
@@ -44,19 +44,19 @@ def labels_of(stats: pb.ShardStats | pb.DatasetStats) -> Sequence[int]:
     return stats.labels or range(stats.classes)
 
 
-def to_send(labels: Sequence[int]) -> Sequence[int]:
+def labels_field(labels: Sequence[int]) -> Sequence[int]:
     """Return the field `labels` of shard or dataset statistics: empty if they are 0, 1, 2, …"""
     return () if len(labels) > 0 and (labels[0], labels[-1]) == (0, len(labels) - 1) else labels
 
 
-def combined(shards: Iterable[Sequence[int]]) -> Sequence[int]:
+def merge_labels(shards: Iterable[Sequence[int]]) -> Sequence[int]:
     """Return the distinct labels of all shards; empty if a shard has no classes, or if there are too many."""
-    found: set[int] = set()
+    merged: set[int] = set()
     for labels in shards:
         if not labels:
             return ()
-        found.update(labels)
-    return sorted(found) if len(found) <= MAX_CLASSES else ()
+        merged.update(labels)
+    return sorted(merged) if len(merged) <= MAX_CLASSES else ()
 
 
 def common_type(types: Collection[str]) -> str:
@@ -84,7 +84,7 @@ def class_numbers(y: NDArray[Any], labels: Sequence[int]) -> NDArray[np.int64]:
     return np.where(known[codes] == y, codes, -1).astype(np.int64)
 
 
-def listed(labels: Sequence[int] | Sequence[str]) -> str:
+def format_labels(labels: Sequence[int] | Sequence[str]) -> str:
     """Return labels as text, such as `0 to 9`, `2, 4` or `apple, pear`."""
     first, last = labels[0], labels[-1]
     if isinstance(first, int) and isinstance(last, int) and 1 < len(labels) == last - first + 1:

@@ -27,7 +27,7 @@ Server = str | Callable[[], str]
 _PROBE_S = 1.0
 
 
-def fault_of(address: str, lowest_port: int = 1) -> str:
+def address_fault(address: str, lowest_port: int = 1) -> str:
     """Return what is wrong with an address; empty if it is `host:port`, `[ipv6]:port` or `unix:PATH`."""
     if address.startswith("unix:") and len(address) > len("unix:"):
         return "" if HAS_UNIX_SOCKETS else "this system has no Unix sockets; use 'host:port'"
@@ -35,9 +35,9 @@ def fault_of(address: str, lowest_port: int = 1) -> str:
     if match is not None:
         fits = lowest_port <= int(match["port"]) <= 65535
         return "" if fits else f"the port must be a number from {lowest_port} to 65535"
-    scheme, found, rest = address.partition("://")
+    scheme, separator, rest = address.partition("://")
     hint = ""
-    if found:
+    if separator:
         hint = f"; leave out '{scheme}://', as in {rest.rstrip('/')!r}"
     elif re.fullmatch(r"[A-Za-z0-9_.\-]+:?", address):
         hint = f"; the port is missing, as in '{address.rstrip(':')}:{DEFAULT_PORT}'"
@@ -47,12 +47,12 @@ def fault_of(address: str, lowest_port: int = 1) -> str:
 
 
 def check_address(address: str) -> str:
-    """Return the address if it is valid, see `fault_of`.
+    """Return the address if it is valid, see `address_fault`.
 
     Raises:
         RequestError: if it is not.
     """
-    if fault := fault_of(address):
+    if fault := address_fault(address):
         raise RequestError(f"address {address!r}: {fault}")
     return address
 
@@ -150,7 +150,7 @@ def check_name(address: str) -> None:
             raise Unreachable(f"no server answers at {address}: {_unknown(host, error)}") from None
 
 
-def reached_at(address: str) -> str:
+def address_for_clients(address: str) -> str:
     """Return the address that clients use for a server that listens at `address`, such as `0.0.0.0:50051`."""
     host, _, port = address.rpartition(":")
     return join_address(own_host(), port) if host in ("0.0.0.0", "[::]") else address
@@ -165,17 +165,17 @@ def own_host() -> str:
     name = socket.gethostname()
     for family in (socket.AF_INET, socket.AF_INET6):
         with suppress(OSError):
-            found = {ipaddress.ip_address(entry[4][0]) for entry in socket.getaddrinfo(name, None, family)}
+            addresses = {ipaddress.ip_address(entry[4][0]) for entry in socket.getaddrinfo(name, None, family)}
             # Debian gives the machine's own name a loopback address.
-            if usable := [each for each in found if not each.is_loopback and not each.is_link_local]:
+            if usable := [each for each in addresses if not each.is_loopback and not each.is_link_local]:
                 return str(usable[0]) if len(usable) == 1 else name
     return name
 
 
 def is_loopback(address: str) -> bool:
     """Return whether only this machine can connect to `host:port`."""
-    found = socket.getaddrinfo(*split_address(address), type=socket.SOCK_STREAM)
-    return all(ipaddress.ip_address(entry[4][0]).is_loopback for entry in found)
+    entries = socket.getaddrinfo(*split_address(address), type=socket.SOCK_STREAM)
+    return all(ipaddress.ip_address(entry[4][0]).is_loopback for entry in entries)
 
 
 def _unknown(host: str, error: socket.gaierror) -> str:

@@ -25,7 +25,7 @@ CHECKED_STEPS = (0, 16)
 _CHECKED_SHARDS, _CHECKED_ROWS = 4, 64
 
 
-def inexact(reason: str) -> str:
+def inexact_loss_note(reason: str) -> str:
     """Return the note for a loss that depends on the number of shards."""
     return (
         f"{reason}, so a step may differ from the gradient of the whole batch: let the loss return "
@@ -44,7 +44,7 @@ def last_denominator(job: Job, model: FrameworkModel, samples: int) -> float | N
             stacklevel=1,
         )
     elif doubt and job.data.shards > 1:
-        warnings.warn(inexact(doubt), stacklevel=1)
+        warnings.warn(inexact_loss_note(doubt), stacklevel=1)
     return denominator if is_mean and denominator != samples else None
 
 
@@ -76,7 +76,7 @@ def check_additive(model: FrameworkModel, data: JobData, theta: Params, shard: i
     except Exception:
         # Training itself never sees these batches, so their errors must not end it.
         return
-    warnings.warn(inexact(NOT_ADDITIVE), stacklevel=1)
+    warnings.warn(inexact_loss_note(NOT_ADDITIVE), stacklevel=1)
 
 
 def is_additive(loss_of: Callable[[NDArray[np.int64]], tuple[float, float]], rows: NDArray[np.int64]) -> bool:
@@ -92,9 +92,9 @@ def is_additive(loss_of: Callable[[NDArray[np.int64]], tuple[float, float]], row
     a, b = np.split(rows, 2)
 
     def combined(*batches: tuple[NDArray[np.int64], NDArray[np.int64]]) -> float:
-        found = [loss_of(np.concatenate(halves)) for halves in batches]
-        total = sum(count for _, count in found)
-        return sum(loss * count for loss, count in found if count) / total if total else 0.0
+        losses = [loss_of(np.concatenate(halves)) for halves in batches]
+        total = sum(count for _, count in losses)
+        return sum(loss * count for loss, count in losses if count) / total if total else 0.0
 
     mixed, apart = combined((a, b), (b, a)), combined((a, a), (b, b))
     return not math.isfinite(mixed) or math.isclose(mixed, apart, rel_tol=_TOLERANCE, abs_tol=1e-6)

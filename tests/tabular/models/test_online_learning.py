@@ -1,4 +1,4 @@
-"""Learning example by example: against the same formulas in numpy, with gradients from `loss_and_grad`."""
+"""Online learning, compared with the same formulas in numpy that use the gradients of `loss_and_grad`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from scipy.sparse import csr_array
 from paramserver.models.batches import Batch, RowWeights
 from paramserver.models.embeddings import declared_tables, keys_of
 from paramserver.models.loading.model_names import load_model
-from paramserver.worker.steps.online_learning import distinct
+from paramserver.worker.steps.online_learning import unique_keys
 
 CASES: list[tuple[str, dict[str, Any], int]] = [
     ("sparse_logistic_regression", {}, 2),
@@ -45,7 +45,7 @@ def test_every_example_is_a_step_of_adagrad(use: str, options: dict[str, Any], c
     model: Any = load_model(use, options)
     batch, tables = make_batch(use, classes), declared_tables(model, learns=True)
     rng = np.random.default_rng(1)
-    found = {name: distinct(keys) for name, keys in keys_of(model, tables, batch).items()}
+    found = {name: unique_keys(keys) for name, keys in keys_of(model, tables, batch).items()}
     params = {name: np.array([1.0 if name == "deviation" else 0.3]) for name in model.init(rng, batch)}
     for name, (keys, _) in found.items():
         table = tables[name]
@@ -64,7 +64,7 @@ def test_every_example_is_a_step_of_adagrad(use: str, options: dict[str, Any], c
         losses.append(loss)
         for name, table in tables.items():
             width = table.dim - table.memory
-            # The bias of a user or an item has a sum of its own.
+            # The bias of a user or an item has a separate Adagrad accumulator.
             parts = [(0, 1, -2), (1, width, -1)] if table.memory == 2 else [(0, width, -1)]
             for place, each in zip(places[name], gradient[name].reshape(-1, width), strict=True):
                 values = expected[name][place]
