@@ -168,7 +168,7 @@ def test_accounting_is_exact_with_several_servers_and_the_worker_library(
     for earlier in pulled:
         assert earlier.items() <= final.items()
     assert "replayed" in cluster.logs()
-    assert "begins anew" not in cluster.logs()
+    assert "starts again" not in cluster.logs()
 
 
 def test_the_accounting_check_detects_lost_gradients(cluster: Cluster) -> None:

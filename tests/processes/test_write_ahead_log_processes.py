@@ -77,7 +77,7 @@ def test_several_servers_resume_from_the_last_version_seen_under_any_policy(clus
     with Client(servers.coordinator.address) as client:
         client.stop("that will do")
     assert visible_version(servers.coordinator) == servers.coordinator.status().version
-    assert "begins anew" not in cluster.logs()
+    assert "starts again" not in cluster.logs()
 
 
 def visible_version(control: Control) -> int:
@@ -137,7 +137,7 @@ def test_a_full_disk_on_one_server_pauses_all_servers_until_space_is_free(cluste
     coordinator.when_open()
     assert coordinator.status().version >= acknowledged
     coordinator.when(lambda s: s.version > acknowledged + 4)
-    assert "begins anew" not in cluster.logs()
+    assert "starts again" not in cluster.logs()
 
 
 def can_mount() -> bool:
