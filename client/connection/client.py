@@ -243,7 +243,8 @@ class Client(AbstractContextManager["Client"]):
 
         Args:
             job_id: by default a random one. Submitting the same id again does not start a second job.
-            name: by default that of the model. If another job has this name, the server adds a number.
+            name: by default that of the model, with a number if that is taken. You can use the name of a job of yours
+                again once it has ended.
 
         Raises:
             RequestError: if the server rejects the job.

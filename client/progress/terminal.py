@@ -93,6 +93,8 @@ class PlainLines:
         """Process an update, and print a line if one is due."""
         status = update.status
         self._rate.add(status)
+        if self._server and status.name and not self._state:
+            print(f"job {status.name}", file=sys.stderr, flush=True)
         before, self._advice = self._advice, missing_workers(status, self._server) if self._server else ""
         if self._advice and not before:
             print(self._advice, file=sys.stderr, flush=True)

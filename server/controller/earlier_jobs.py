@@ -82,6 +82,15 @@ class EarlierJobs:
         self._list.forget_end(job_id)
         self._results.pop(job_id, None)
 
+    async def remove(self, job_id: str) -> None:
+        """Remove the results with an id that a new job is about to get, so that they are never taken for its own.
+
+        Raises:
+            StateError: if that fails.
+        """
+        if self._directory is not None:
+            await asyncio.get_running_loop().run_in_executor(None, self._directory.remove_finished, job_id)
+
     def reload(self, job_id: str) -> None:
         """Drop the result in memory, because the job has ended in another way now."""
         self._results.pop(job_id, None)

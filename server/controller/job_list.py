@@ -15,7 +15,7 @@ from paramserver.server.storage.job_records import End, JobRecord, JobRecords
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import RequestError, StateError
-from paramserver.wire.job.names import check_job_name, default_name, unique_name
+from paramserver.wire.job.names import check_job_name, default_name, is_same_user, unique_name
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.system.logs import event
@@ -34,6 +34,7 @@ class Caller(NamedTuple):
     #: The name of the key, which decides the rights.
     key: str = ROOT
     address: str = ""
+    is_admin: bool = True
 
     def __str__(self) -> str:
         return ", ".join(filter(None, (self.user, self.address, f"key {self.key}")))
@@ -41,11 +42,16 @@ class Caller(NamedTuple):
 
 def log_event(name: str, record: JobRecord, what: str, caller: Caller | None = None, **fields: str) -> None:
     """Write one line about a job, such as "job mlp (5965a5916f70) was stopped by alice@laptop"."""
-    fields |= {"job": record.name, "job_id": record.job_id, "owner": record.key}
-    fields |= {} if caller is None else caller._asdict()
+    fields |= {"job": record.name, "job_id": record.job_id, "owner_key": record.key}
+    fields |= {} if caller is None else {"user": caller.user, "key": caller.key, "address": caller.address}
     level = logging.ERROR if fields.get("state") == "failed" else logging.INFO
     by = "" if caller is None else f" by {caller}"
     log.log(level, "job %s (%s) %s%s", record.name, record.job_id, what, by, extra=event(name, **fields))
+
+
+def log_end(record: JobRecord, end: End) -> None:
+    """Write the line that says how a job has ended."""
+    log_event("job_ended", record, f"is {end.status}: {end.reason}", state=end.status, reason=end.reason)
 
 
 class JobList:
@@ -65,6 +71,7 @@ class JobList:
 
     def __init__(self, directory: StateDirectory | None = None, current: Snapshot | None = None) -> None:
         self._files = JobRecords(directory)
+        self._current_id = "" if current is None else current.job_id
         #: By job id. Finished jobs are in the order in which they began, and waiting ones in which they will.
         self._records = {record.job_id: record for record in self._files.read()}
         # A directory has no list if it comes from a training in the user's process, or from a client's copy.
@@ -108,8 +115,11 @@ class JobList:
         """Return whether a job waits for its turn."""
         return (record := self.get(job_id)) is not None and bool(record.waiting)
 
-    def new_record(self, job_id: str, job: Job, caller: Caller, name: str = "") -> JobRecord:
+    def new_record(self, job_id: str, job: Job, caller: Caller, name: str = "", running: str = "") -> JobRecord:
         """Return the record for a submission, without adding it. A job that continues keeps its name and its owner.
+
+        A user who gives a name again gets it for the new job, so that the name leads to their newest model.
+        `running` is the id of the running job, if there is one.
 
         Raises:
             RequestError: if the name or the id cannot be used.
@@ -118,9 +128,18 @@ class JobList:
         if (record := self.get(job_id)) is None:
             if job_id in (taken := self._taken()):
                 raise RequestError(f"the id {job_id!r} is the name of another job: choose another id")
-            name = unique_name(name or default_name(job), taken)
+            if name in taken:
+                self._check_reusable(name, caller, running)
+            name = name or unique_name(default_name(job), taken)
             record = JobRecord(job_id=job_id, name=name, key=caller.key, submitted_by=caller.user)
-        return _changed(record, model=job.task.use, submitted_at=time.time())
+        return _changed(record, model=job.task.use, job_json=job.to_json(), submitted_at=time.time())
+
+    def _check_reusable(self, name: str, caller: Caller, running: str) -> None:
+        other = self._records[self.id_of(name)]
+        is_mine = other.name == name and other.key == caller.key and is_same_user(other.submitted_by, caller.user)
+        if not is_mine or other.waiting or other.job_id == running:
+            whose = "a job of yours that has not ended" if is_mine else f"a job of {other.submitted_by or other.key}"
+            raise RequestError(f"the name {name!r} is taken by {whose}: choose another name")
 
     def _taken(self) -> set[str]:
         return {*self._records, *(record.name for record in self._records.values())}
@@ -144,7 +163,7 @@ class JobList:
         """
         record = _changed(self._records[job_id], waiting=(), end=end, ended_at=time.time())
         await self._save_change(record, is_last=False)
-        log_event("job_ended", record, f"is {end.status}: {end.reason}", state=end.status, reason=end.reason)
+        self._forget_oldest()
 
     async def _save_change(self, record: JobRecord, is_last: bool) -> None:
         records = [*_with(self._records, record, is_last).values()]
@@ -164,7 +183,7 @@ class JobList:
         """Log the end of the current job, and note its time."""
         record, engine = _changed(self._records[run.job_id], ended_at=time.time()), run.engine
         self._put(record)
-        log_event("job_ended", record, f"is {engine.phase}: {engine.reason}", state=engine.phase, reason=engine.reason)
+        log_end(record, End(engine.phase, engine.reason))
 
     def prepare_start(self, record: JobRecord, before: Controller | None) -> None:
         """Write the owner of the next job and the end of the last one, before the next job's first snapshot.
@@ -178,19 +197,27 @@ class JobList:
         """Make a job the current one. Its first snapshot must be on disk."""
         self._records = self._with_start(record, before)
         self._put(_changed(self._records[record.job_id], waiting=(), end=None, ended_at=0.0))
-        for old in [each for each in self._records.values() if not each.waiting][: -MOST_FINISHED - 1]:
-            del self._records[old.job_id]
+        self._current_id = record.job_id
+        self._forget_oldest()
         try:
             self._files.write(self.records)
         except StateError as error:
             # A restart finds the job's snapshot, and so knows that it does not wait any more.
             log.warning("the list of jobs is not saved: %s", error)
 
+    def _forget_oldest(self) -> None:
+        """Limit the list. Jobs that never began go first, so that cancelling many of them removes nobody's result."""
+        finished = [each for each in self._records.values() if not each.waiting and each.job_id != self._current_id]
+        finished.sort(key=lambda each: bool(each.started_at or each.steps))
+        for old in finished[:-MOST_FINISHED]:
+            del self._records[old.job_id]
+
     def _with_start(self, record: JobRecord, before: Controller | None) -> dict[str, JobRecord]:
         records = self._records
         if before is not None and before.job_id != record.job_id:
             end = End(before.engine.phase, before.engine.reason, before.engine.failure)
-            records = _with(records, _changed(with_progress(records[before.job_id], before), end=end))
+            last = _changed(with_progress(records[before.job_id], before), end=end)
+            records = _with(records, _changed(last, job_json="") if last.steps else last)
         if record.waiting:
             return _with(records, _changed(record, started_at=time.time()))
         return _with(records, _changed(record, started_at=time.time()), is_last=True)
@@ -217,6 +244,13 @@ def _changed(record: JobRecord, **fields: Any) -> JobRecord:
 
 
 def _with(records: dict[str, JobRecord], record: JobRecord, is_last: bool = False) -> dict[str, JobRecord]:
-    """Return the records with a new or changed one, which keeps its place unless `is_last`."""
-    others = {job_id: each for job_id, each in records.items() if job_id != record.job_id} if is_last else records
-    return others | {record.job_id: record}
+    """Return the records with a new or changed one, which keeps its place unless `is_last`.
+
+    An earlier job with the same name gets the beginning of its id added to that name.
+    """
+    changed = {job_id: each for job_id, each in records.items() if not (is_last and job_id == record.job_id)}
+    for each in records.values():
+        if each.name == record.name and each.job_id != record.job_id:
+            taken = {*records, *(other.name for other in records.values())}
+            changed[each.job_id] = _changed(each, name=unique_name(f"{each.name}-{each.job_id[:6]}", taken))
+    return changed | {record.job_id: record}

@@ -13,11 +13,11 @@ from paramserver.server.controller.continuation import check_same_problem, conti
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.earlier_jobs import EarlierJobs
 from paramserver.server.controller.followers import Followers
-from paramserver.server.controller.job_list import Caller, JobList, log_event, with_progress
+from paramserver.server.controller.job_list import Caller, JobList, log_end, log_event, with_progress
 from paramserver.server.engine import events as ev
 from paramserver.server.storage.job_records import End, JobRecord
 from paramserver.server.storage.snapshot import Snapshot
-from paramserver.wire.errors import Busy, NotReady, ParamserverError, RequestError, StateError
+from paramserver.wire.errors import Busy, NotAllowed, NotReady, ParamserverError, RequestError, StateError
 from paramserver.wire.job.schema import Job
 
 log = logging.getLogger(__name__)
@@ -84,6 +84,7 @@ class JobQueue:
         host = self._host
         host.followers.check()
         async with self._lock:
+            self._check_owner(job_id, caller)
             if (run := self._current(job_id)) is not None and run.submitted == job:
                 return
             if (is_waiting := self._list.is_waiting(job_id)) and (await self._list.snapshots(job_id))[0].job == job:
@@ -92,8 +93,10 @@ class JobQueue:
                 raise RequestError(f"another job with the id {job_id} has not ended yet: choose a new id")
             if self._list.end_of(job_id) and (await host.earlier.result(job_id)).submitted == job:
                 return
+            host.check_job(job)
             await self._yield_to_next_job(job_id)
-            record = self._list.new_record(job_id, job, caller, name)
+            record = self._new_record(job_id, job, caller, name)
+            await host.earlier.remove(job_id)
             await self._admit(record, Snapshot.first(job_id, job, record.submitted_by), (), caller)
 
     async def resume(
@@ -126,13 +129,22 @@ class JobQueue:
             if not sent:
                 return False
             _checked(sent[0], job)
-            # Without a job, the next attempt to lead the followers succeeds. No waiting job may take the place.
-            async with self._lock:
-                host.run, host.lacks_state = None, False
-                await host.followers.wait_briefly()
-                return await self._resume(job_id, job, caller, steps, sent, name)
+            self._check_owner(job_id, caller)
+            # Without a job, the next attempt to lead the followers succeeds. This job then waits like any other.
+            host.run, host.lacks_state = None, False
+            await host.followers.wait_briefly()
         async with self._lock:
+            self._check_owner(job_id, caller)
             return await self._resume(job_id, job, caller, steps, sent, name)
+
+    def _check_owner(self, job_id: str, caller: Caller) -> None:
+        """Check the owner again: another key may have submitted this id since the request arrived."""
+        if (record := self._list.get(job_id)) is not None and record.key != caller.key and not caller.is_admin:
+            raise NotAllowed(f"job {record.name} belongs to the key {record.key}, and yours is {caller.key}")
+
+    def _new_record(self, job_id: str, job: Job, caller: Caller, name: str) -> JobRecord:
+        run = self._host.run
+        return self._list.new_record(job_id, job, caller, name, "" if run is None or run.engine.ended else run.job_id)
 
     async def _resume(
         self, job_id: str, job: Job, caller: Caller, steps: int, sent: Sequence[Snapshot], name: str
@@ -168,7 +180,9 @@ class JobQueue:
         if run is None and _is_done(own) and _is_done(first) and self._is_known_as_done(job_id):
             # Clients can read its result among the earlier jobs.
             return True
-        record = self._list.new_record(job_id, job, caller, name)
+        record = self._new_record(job_id, job, caller, name)
+        if self._list.get(job_id) is None:
+            await host.earlier.remove(job_id)
         first = replace(first, submitted_by=record.submitted_by)
         if run is None:
             await self._admit(record, first, sent, caller)
@@ -236,10 +250,12 @@ class JobQueue:
                 async with self._lock:
                     if self._host.run is before:
                         await self._start_next()
-            except ParamserverError as error:
-                if self.obstacle != str(error):
-                    self.obstacle = str(error)
-                    log.warning("the next job cannot start yet: %s", error)
+            except Exception as error:
+                # Even a bug or a lack of memory must not end this task, or no job would ever start again.
+                is_expected = isinstance(error, ParamserverError)
+                if (obstacle := str(error) if is_expected else repr(error)) != self.obstacle:
+                    self.obstacle = obstacle
+                    log.warning("the next job cannot start yet: %s", obstacle, exc_info=not is_expected)
                 await asyncio.sleep(RETRY_S)
         self.obstacle = ""
 
@@ -257,7 +273,9 @@ class JobQueue:
             host.check_job(snapshots[0].current_job)
             run = host.controller(snapshots[0], record)
         except RequestError as error:
-            await self._list.end_waiting(record.job_id, End("failed", f"the job could not start: {error}", "job"))
+            end = End("failed", f"the job could not start: {error}", "job")
+            await self._list.end_waiting(record.job_id, end)
+            log_end(record, end)
             host.publish_change()
             return
         await host.start(run, snapshots[0], snapshots, record)
@@ -274,8 +292,9 @@ class JobQueue:
         if self._list.is_waiting(job_id):
             async with self._lock:
                 if (record := self._list.get(job_id)) is not None and record.waiting:
-                    await self._list.end_waiting(job_id, End("stopped", _why_stopped(reason, caller, record)))
+                    await self._list.end_waiting(job_id, end := End("stopped", _why_stopped(reason, caller, record)))
                     log_event("job_stopped", record, "was stopped", caller)
+                    log_end(record, end)
                     self._host.publish_change()
                     return 0
         run = self._current(job_id) if job_id else self._host.run

@@ -12,6 +12,7 @@ import numpy as np
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.job_list import Caller, log_event
 from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.controller.readers import Readers
 from paramserver.server.rpc.caller import LONGEST_USER, AbortOnError, Context, caller, meter_of
 from paramserver.server.rpc.permissions import check_owner, identity_of
 from paramserver.server.rpc.status import SharedStatus, add_data, describe, describe_waiting, list_jobs
@@ -89,12 +90,9 @@ class ControlService(rpc.ControlServiceServicer):
             first = await _next(messages, meter) or pb.ResumeRequest()
             request, who = first.job, _caller(context, first.job.user)
             job_id = self._owned(context, self._id_of(request.job_id))
-            if request.job_json or not request.job_id:
-                job = _job_of(request)
-            elif self._jobs.job_list.is_waiting(job_id):
-                return pb.ResumeResponse(resumed=True)
-            else:
-                job = (await self._jobs.find(job_id)).submitted
+            if request.job_id and not request.job_json:
+                return pb.ResumeResponse(resumed=await asyncio.shield(self._resume_as_saved(job_id, who)))
+            job = _job_of(request)
             steps, sent = first.finished_steps if first.HasField("finished_steps") else -1, []
             if (second := await _next(messages, meter)) is not None:
                 async with self._uploading:
@@ -103,6 +101,19 @@ class ControlService(rpc.ControlServiceServicer):
             # As in `Submit`.
             resumed = await asyncio.shield(self._jobs.queue.resume(job_id, job, who, steps, sent, request.name))
         return pb.ResumeResponse(resumed=resumed)
+
+    async def _resume_as_saved(self, job_id: str, who: Caller) -> bool:
+        jobs, record = self._jobs, self._jobs.job_list.get(job_id)
+        if record is not None and record.waiting:
+            return True
+        if record is None or record.steps or not record.job_json:
+            return await jobs.queue.resume(job_id, (await jobs.find(job_id)).submitted, who)
+        job = Job.from_json(record.job_json)
+        is_resumed = await jobs.queue.resume(job_id, job, who)
+        if not is_resumed and record.end is not None:
+            # It has ended before its first step, so it loses nothing if it starts from the beginning.
+            await jobs.queue.submit(job_id, job, who)
+        return is_resumed or record.end is not None
 
     async def ListJobs(self, _request: pb.ListJobsRequest, _context: Context) -> pb.ListJobsResponse:
         """Return the finished, running and waiting jobs."""
@@ -153,7 +164,7 @@ class ControlService(rpc.ControlServiceServicer):
             step, validated = request.after_step, request.after_validation
             #: What the client knows about the data.
             stats: pb.DatasetStats | None = None
-            with self._jobs.readers.watching() as sent:
+            with self._readers_of(run).watching() as sent:
                 while True:
                     run = self._continued(run)
                     if run.engine.ended or self._jobs.run is not run:
@@ -186,6 +197,11 @@ class ControlService(rpc.ControlServiceServicer):
                     if not ended:
                         await _ends_within(WATCH_EVERY_S, changed.wait())
 
+    def _readers_of(self, run: Controller) -> Readers:
+        """Return where to count a reader. Those of earlier jobs do not hold the next job back."""
+        current = self._jobs.run
+        return self._jobs.readers if current is not None and current.job_id == run.job_id else Readers()
+
     def _continued(self, run: Controller) -> Controller:
         """Return the current run of a job. When a follower is lost, a new run takes over the job."""
         current = self._jobs.run
@@ -201,7 +217,7 @@ class ControlService(rpc.ControlServiceServicer):
                     "in your script, with `if run.is_main: torch.save(…)`"
                 )
             start, itemsize = 0, np.dtype(run.job.train.dtype).itemsize
-            with self._jobs.readers.pulling() as sent:
+            with self._readers_of(run).pulling() as sent:
                 captured = await run.capture(request.best)
                 async for piece in captured.theta:
                     yield pb.PullResponse(
@@ -260,7 +276,8 @@ class ControlService(rpc.ControlServiceServicer):
 
 
 def _caller(context: Context, user: str) -> Caller:
-    return Caller(user[:LONGEST_USER], identity_of(context).name, caller(context))
+    key = identity_of(context)
+    return Caller(user[:LONGEST_USER], key.name, caller(context), key.role == "admin")
 
 
 def _job_of(request: pb.SubmitRequest) -> Job:

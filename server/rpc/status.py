@@ -109,7 +109,7 @@ def list_jobs(jobs: JobManager) -> pb.ListJobsResponse:
 
 
 def _summary(record: JobRecord, state: str, reason: str) -> pb.JobSummary:
-    fields = {name: value for name, value in record if name not in ("waiting", "end")}
+    fields = {name: value for name, value in record if name not in ("waiting", "end", "job_json")}
     return pb.JobSummary(state=to_enum(pb.JobState, state), reason=reason, **fields)
 
 

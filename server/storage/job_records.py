@@ -17,7 +17,7 @@ from pydantic import BaseModel, TypeAdapter, ValidationError
 
 from paramserver.server.storage.snapshot import Snapshot, parse
 from paramserver.server.storage.state_directory import StateDirectory
-from paramserver.wire.errors import StateError
+from paramserver.wire.errors import Busy, StateError
 
 RECORDS = "jobs.json"
 
@@ -43,6 +43,8 @@ class JobRecord(BaseModel, frozen=True):
     key: str
     submitted_by: str = ""
     model: str = ""
+    #: The job as it was submitted, until the snapshot of a finished job has it.
+    job_json: str = ""
     submitted_at: float = 0.0
     started_at: float = 0.0
     ended_at: float = 0.0
@@ -125,6 +127,7 @@ class JobRecords:
 
         Raises:
             StateError: if one is missing or damaged.
+            Busy: if the disk fails, which may pass.
         """
         return [parse(memoryview(self._bytes_of(checksum))) for checksum in checksums]
 
@@ -135,7 +138,8 @@ class JobRecords:
         try:
             data = file.read_bytes()
         except OSError as error:
-            raise StateError(f"{file} cannot be read: {error.strerror}") from None
+            kind = StateError if isinstance(error, FileNotFoundError) else Busy
+            raise kind(f"{file} cannot be read: {error.strerror}") from None
         if hashlib.sha256(data).hexdigest() != checksum:
             raise StateError(f"{file} is damaged")
         return data

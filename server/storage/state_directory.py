@@ -230,6 +230,18 @@ class StateDirectory:
             except StateError as error:
                 log.warning("%s", error)
 
+    def remove_finished(self, job_id: str) -> None:
+        """Remove the last snapshots of an earlier job durably.
+
+        Raises:
+            StateError: if that fails.
+        """
+        with self._as_state_error():
+            if files := [file for file, about in self.finished() if about["job_id"] == job_id]:
+                for file in files:
+                    file.unlink()
+                disk.sync_folder(self.path / FINISHED)
+
     def read_finished(self, job_id: str) -> Snapshot | None:
         """Return the last snapshot of an earlier job; None if there is none, or it is damaged.
 

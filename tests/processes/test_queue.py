@@ -217,6 +217,8 @@ def test_a_colleagues_job_is_stopped_only_by_name_and_continues_after_the_waitin
             said = team.run("bob", *command, status=2)
             assert re.search(f"belongs to somebody else .alice@.*name it: paramserver {command[0]} first", said)
         assert states(client) == [("first", "train"), ("second", "waiting")]
+        team.run("bob", "stop", "second")
+        assert "job second is waiting" in team.run("bob", "resume", "second")
         team.run("bob", "stop", "first")
         assert "job first is waiting: job second of bob@" in team.run("alice", "resume", "first")
         assert [name for name, _ in states(client)] == ["second", "first"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import shutil
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from paramserver.server.rpc.status import describe, describe_waiting, list_jobs
 from paramserver.server.storage.job_records import RECORDS
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Busy, JobError, JobFailed, JobLost, RequestError, StateError
+from paramserver.wire.errors import Busy, JobError, JobFailed, JobLost, NotAllowed, RequestError, StateError
 from paramserver.wire.job.schema import LOOP_TASK
 from paramserver.wire.job.states import to_word
 from tests.jobs import make_job
@@ -53,14 +54,35 @@ def test_jobs_run_in_order_and_a_failed_one_does_not_hold_up_the_next(tmp_path: 
     asyncio.run(scenario())
 
 
+def test_a_name_leads_to_the_newest_job_of_its_owner(tmp_path: Path) -> None:
+    alice, bob = Caller("alice@laptop"), Caller("bob@laptop")
+
+    async def scenario() -> None:
+        async with serving(tmp_path) as jobs:
+            await jobs.queue.submit("first", ENDLESS, alice, "wider")
+            with pytest.raises(RequestError, match="'wider' is taken by a job of yours that has not ended"):
+                await jobs.queue.submit("second", job(), alice, "wider")
+            await jobs.queue.stop("")
+            for other in (bob, alice._replace(key="another")):
+                with pytest.raises(RequestError, match="'wider' is taken by a job of alice@laptop"):
+                    await jobs.queue.submit("second", job(), other, "wider")
+            await jobs.queue.submit("second", job(), alice, "wider")
+        async with serving(tmp_path) as jobs:
+            assert [*map(jobs.job_list.id_of, ("wider-first", "wider"))] == ["first", "second"]
+
+    asyncio.run(scenario())
+
+
 def test_names_are_unique_and_never_the_id_of_another_job() -> None:
     async def scenario() -> None:
         async with serving(None) as jobs:
-            for job_id, name in (("a", ""), ("b", ""), ("c", "a"), ("d", "linear_regression-2")):
+            for job_id, name in (("a", ""), ("b", ""), ("c", "a-2"), ("d", "")):
                 await jobs.queue.submit(job_id, ENDLESS, name=name)
             names = [each.name for each in list_jobs(jobs).jobs]
-            assert names == ["linear_regression", "linear_regression-2", "a-2", "linear_regression-2-2"]
+            assert names == ["linear_regression", "linear_regression-2", "a-2", "linear_regression-3"]
             assert [*map(jobs.job_list.id_of, names)] == [*"abcd"]
+            with pytest.raises(RequestError, match="the name 'a' is taken"):
+                await jobs.queue.submit("e", ENDLESS, name="a")
             with pytest.raises(RequestError, match="the id 'a-2' is the name of another job"):
                 await jobs.queue.submit("a-2", ENDLESS)
             for job_id in "ab":
@@ -234,5 +256,77 @@ def test_a_damaged_job_list_stops_the_server_and_results_are_readable_without_th
         async with serving(tmp_path) as jobs:
             assert states(jobs) == {"a": "done", "b": "done"}
             assert (await jobs.find("a")).engine.version == 3
+
+    asyncio.run(scenario())
+
+
+def test_many_cancelled_jobs_push_neither_a_result_nor_the_next_job_out_of_the_list(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(job_list, "MOST_FINISHED", 2)
+
+    async def scenario() -> None:
+        async with serving(tmp_path) as jobs:
+            await ended(jobs, "a", job())
+            await jobs.queue.submit("b", ENDLESS)
+            await jobs.queue.submit("c", job())
+            for job_id in "wxyz":
+                await jobs.queue.submit(job_id, job())
+                await jobs.queue.stop("", job_id=job_id)
+            await jobs.queue.stop("")
+            await until(lambda: states(jobs).get("c") == "done")
+            assert [*states(jobs)] == [*"abc"]
+
+    asyncio.run(scenario())
+
+
+def test_a_new_job_never_gets_the_result_of_an_earlier_one_with_its_id(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(job_list, "MOST_FINISHED", 2)
+
+    async def scenario() -> None:
+        async with serving(tmp_path) as jobs:
+            for job_id in "abcd":
+                await ended(jobs, job_id, job())
+            # The list has forgotten `a`, and still knows `c`.
+            for job_id in "ca":
+                await ended(jobs, job_id, job(5, durability="none"))
+                await ended(jobs, f"after {job_id}", job())
+                with pytest.raises(JobFailed, match="no longer has its parameters"):
+                    await jobs.find(job_id)
+
+    asyncio.run(scenario())
+
+
+def test_the_queue_checks_the_owner_of_an_id_that_was_free_when_the_request_arrived() -> None:
+    async def scenario() -> None:
+        async with serving(None) as jobs:
+            await jobs.queue.submit("nightly", ENDLESS, Caller(key="alice", is_admin=False))
+            for request in (jobs.queue.submit, jobs.queue.resume):
+                with pytest.raises(NotAllowed, match="belongs to the key alice"):
+                    await request("nightly", ENDLESS, Caller(key="bob", is_admin=False))
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("error", [OSError(errno.EIO, "Input/output error"), MemoryError()])
+def test_a_temporary_error_delays_the_next_job_and_does_not_end_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception
+) -> None:
+    monkeypatch.setattr(job_queue, "RETRY_S", 0.01)
+
+    def fail(_path: Path) -> bytes:
+        raise error
+
+    async def scenario() -> None:
+        async with serving(tmp_path) as jobs:
+            await jobs.queue.submit("a", ENDLESS)
+            await jobs.queue.submit("b", job())
+            with monkeypatch.context() as patch:
+                patch.setattr(Path, "read_bytes", fail)
+                await jobs.queue.stop("")
+                await until(lambda: bool(jobs.queue.obstacle))
+            await until(lambda: states(jobs)["b"] == "done")
 
     asyncio.run(scenario())
