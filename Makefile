@@ -11,7 +11,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo test test-all oldest accounting simulate long machines compose kubernetes monitoring browser windows bench network memory clicks durability peers frameworks experiments chaos kills large-csv leaks soak check lint types proto check-proto clean
-.PHONY: portable check-links workflow
+.PHONY: portable check-links workflow docs
 
 # Targets marked with ### are those that a newcomer needs first.
 help:
@@ -163,6 +163,16 @@ check-links: ## fail if the subpackages in src/paramserver are not symbolic link
 	@for name in $(LINKS); do [ -L src/paramserver/$$name ] || { \
 	    echo "src/paramserver/$$name must be a symbolic link, or type checkers cannot find the package." \
 	        "CONTRIBUTING.md says how to restore the links." >&2; exit 1; }; done
+
+$(VENV)/.docs: $(READY)
+	$(BIN)/python -m pip install --quiet --no-compile --group docs
+	touch $@
+
+docs: $(VENV)/.docs ## build the guides and the reference of the Python API as a site: build/site/index.html
+	rm -rf build/site
+	$(BIN)/python -m docs.site.pages build/pages
+	$(BIN)/python -m sphinx --quiet --jobs auto --fail-on-warning --conf-dir docs/site build/pages build/site
+	@echo "Open build/site/index.html in a browser."
 
 workflow: ## check the workflow for GitHub Actions; needs actionlint
 	actionlint
