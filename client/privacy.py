@@ -67,6 +67,11 @@ def noise_for(epsilon: float, *, rows: int, batch_size: int, epochs: float, delt
 
     Pass the same `batch_size`, `epochs` and `delta` to `train`. `rows` is the number of training rows.
 
+    Example:
+        >>> import paramserver as ps
+        >>> round(ps.noise_for(1.0, rows=1000, batch_size=1000, epochs=10), 1)
+        11.8
+
     Raises:
         RequestError: if an argument is out of range, or no allowed noise is enough.
     """

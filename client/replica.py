@@ -57,7 +57,20 @@ def loop_job(identity: Mapping[str, str], layout: Layout, shards: int, save_ever
 
 
 class Replica:
-    """`Peers` for a run on a server; `job` comes from `loop_job`, and `sample` from the loop's framework."""
+    """The connection of one process of a user's loop to its server. It implements `Peers` for a `Run`.
+
+    The server only adds vectors: the model and the optimizer are in the processes. In each round, the loop takes
+    shards from `next_shard` and pushes their gradients, and every process receives the same sum.
+
+    Invariants:
+        - Any process submits the job if the server has none, so the processes can start in any order. A process
+          refuses to join a running job of another script or model.
+        - A process never skips the sum of a round. If it has missed one, it raises `FellBehind`.
+
+    Args:
+        job: the result of `loop_job`.
+        sample: a sample of the framework's arithmetic, which shows whether all processes compute alike.
+    """
 
     def __init__(self, server: Server, job: Job, layout: Layout, sample: Sample, transport: str = "auto") -> None:
         self.is_main = False

@@ -38,10 +38,16 @@ def plot(
 ) -> Figure:
     """Draw which worker computed when, and the losses over time; return the matplotlib figure.
 
-        ps.plot({"sync": one, "async": other}, file="who-waits.png")
-
     Each bar is a gradient that a worker computed; in the gaps it waited. Results of runs without worker processes have
     no bars, only losses. This needs matplotlib: `pip install 'paramserver[plot]'`.
+
+    Example:
+        >>> import paramserver as ps
+        >>> results = {
+        ...     mode: ps.simulate("linear_regression", "builtin:linear", workers=[1, 5], mode=mode, steps=5)
+        ...     for mode in ("sync", "async")
+        ... }
+        >>> figure = ps.plot(results)
 
     Args:
         results: the results to compare. A dictionary gives them names; otherwise they are named after their modes.

@@ -53,6 +53,15 @@ Duration: TypeAlias = float | Sequence[float] | Callable[[np.random.Generator], 
 class SimulatedWorker:
     """A worker for `simulate`.
 
+    Example:
+        A step takes one second, and the pull and the push take half a second each.
+
+        >>> import paramserver as ps
+        >>> far = ps.SimulatedWorker(seconds=1, latency=0.5)
+        >>> result = ps.simulate("linear_regression", "builtin:linear", workers=[1, far], optimizer="sgd", steps=10)
+        >>> round(result.seconds / result.steps)
+        2
+
     Args:
         seconds: how long a step takes, or each local step with `local_steps`. Given several numbers, each step draws
             one at random: `[1] * 9 + [10]` is ten times slower in one step of ten. A function gets a random
@@ -139,13 +148,19 @@ def simulate(
 ) -> Result:
     """Train in virtual time in this process, and return the result, whose seconds are virtual.
 
-        ps.simulate("mlp", (X, y), workers=[1, 1, 1, 5], mode="async")
-
     The server's decisions are the real ones. In mode `sync`, the parameters are bit-identical to those of `train` with
     as many shards. `result.timeline` says which worker computed when, and `plot` draws it.
 
     One default differs from `train`: with `balance="processes"`, a slow worker keeps its shards, so `sync` waits for it
     as in the textbooks. With `balance="speed"`, the server moves them to faster workers, as it does in a real run.
+
+    Example:
+        In `sync`, every step waits for the worker that needs five seconds.
+
+        >>> import paramserver as ps
+        >>> result = ps.simulate("linear_regression", "builtin:linear", workers=[1, 1, 5], optimizer="sgd", steps=10)
+        >>> round(result.seconds)
+        50
 
     Args:
         model, data, labels, validation, test, options, base, progress, settings: as for `train`. In `async` and `ssp`,

@@ -66,6 +66,22 @@ class Model(Protocol):
 
     A step must not change the state of the model: two workers must compute the same gradient from the same parameters
     and batch. A worker calls one method at a time, but not always from the same thread.
+
+    Example:
+        >>> import numpy as np
+        >>> import paramserver as ps
+        >>> class Mean:
+        ...     def init(self, rng, batch):
+        ...         return {"mean": np.zeros(1)}
+        ...
+        ...     def loss_and_grad(self, params, batch):
+        ...         error = params["mean"] - batch.y
+        ...         return np.mean(error**2), {"mean": 2 * error.mean(keepdims=True)}
+        >>> X = np.linspace(-1, 1, 40).reshape(40, 1)
+        >>> y = 2 * X[:, 0] + 1
+        >>> result = ps.train(Mean(), (X, y), optimizer="sgd", learning_rate=0.25, batch_size=0, steps=20, workers=0)
+        >>> print(result.theta["mean"].round(2))
+        [1.]
     """
 
     def init(self, rng: np.random.Generator, batch: Batch) -> Params:

@@ -271,6 +271,12 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
 class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
     """A classifier that can train on several processes.
 
+    Example:
+        >>> import paramserver as ps
+        >>> X, y = [[1.0], [2.0], [8.0], [9.0]], ["small", "small", "large", "large"]
+        >>> ps.Classifier(hidden=()).fit(X, y).predict([[0.0], [10.0]]).tolist()
+        ['small', 'large']
+
     Args:
         hidden: sizes of the hidden layers; empty for a linear model (logistic regression).
         model: your own model, an object with the methods of `Model`. It replaces `hidden`, and gets the labels as
@@ -394,6 +400,14 @@ class Regressor(RegressorMixin, _Estimator):  # type: ignore[misc]
     """A regressor that can train on several processes.
 
     The arguments are those of `Classifier`, without `class_weight`. With `hidden=()`, it is a linear regression.
+
+    Example:
+        >>> import numpy as np
+        >>> import paramserver as ps
+        >>> X = np.linspace(-1, 1, 40).reshape(40, 1)
+        >>> y = 2 * X[:, 0] + 1
+        >>> print(ps.Regressor(hidden=(), alpha=0).fit(X, y).predict([[3.0]]).round(2))
+        [7.]
 
     Args:
         loss: `"squared"`, `"huber"`, `"absolute"`, `"quantile"` or `"poisson"`. Your own `model` has its own loss.

@@ -75,11 +75,18 @@ def train(
 ) -> Result:
     """Train a model on data and return the result.
 
-        train(Huber(), (X, y), workers=4, epochs=20)
-
     In mode `sync`, the result is bit-identical for any number of workers, including 0. Notes about the data and
     warnings of the model are logged, and `result.data.notes` has them too. Ctrl-C stops the training, and `train`
     returns the model so far. A second Ctrl-C interrupts the program, and with `server` the first one does.
+
+    Example:
+        >>> import numpy as np
+        >>> import paramserver as ps
+        >>> X = np.linspace(-1, 1, 40).reshape(40, 1)
+        >>> y = 2 * X[:, 0] + 1
+        >>> result = ps.train("linear_regression", (X, y))
+        >>> print(result.predict([[0.0], [3.0]]).round(2))
+        [1. 7.]
 
     Args:
         model: an object or a class with the methods of `Model`, the name of a built-in model such as `"mlp"`,

@@ -107,14 +107,28 @@ class Step:
 class Worker:
     """A worker for your own training loop.
 
-    Example:
-        with Worker("127.0.0.1:50051") as worker:
-            for step in worker.steps():
-                loss, gradient = compute(step.theta, step.batch)
-                step.push(gradient, loss=loss, samples=step.batch.n)
-
     Your program's BLAS and OpenMP threads are not limited, so the last bits of a gradient may depend on the number of
     cores. To get the same bits on every machine, limit the threads to one with `threadpoolctl`.
+
+    Example:
+        >>> import numpy as np
+        >>> import paramserver as ps
+        >>> job = ps.Job.from_dict({
+        ...     "task": {"use": "linear_regression"},
+        ...     "data": {"source": "builtin:linear"},
+        ...     "optimizer": {"name": "sgd"},
+        ...     "train": {"steps": 5},
+        ... })
+        >>> with ps.LocalCluster(workers=0) as cluster, ps.Client(cluster.address) as client:
+        ...     job_id = client.submit(job)
+        ...     with ps.Worker(cluster.address) as worker:
+        ...         for step in worker.steps():
+        ...             x, y = step.batch.x, step.batch.y
+        ...             error = x @ step.theta["w"] + step.theta["b"] - y
+        ...             gradient = {"w": 2 * x.T @ error / len(y), "b": 2 * error.mean(keepdims=True)}
+        ...             step.push(gradient, loss=np.mean(error**2), samples=len(y))
+        >>> worker.reason
+        'all 5 steps are complete'
 
     Args:
         server: `host:port` or `unix:PATH`; if several servers share θ, all of them, the coordinator first:

@@ -160,6 +160,9 @@ class Checkpoint(NamedTuple):
 class Client(AbstractContextManager["Client"]):
     """A connection to the server at `address`, which is `host:port` or `unix:PATH`.
 
+    A client submits a job, watches it and fetches its parameters. The job belongs to the server: it continues if the
+    client is closed or dies, and another client can `follow` it.
+
     If the server may move, `address` is `@FILE`, a file that contains the address, or a function that returns it. Both
     are read again whenever the server does not answer. If several servers share θ, the first address is used.
 
@@ -174,6 +177,18 @@ class Client(AbstractContextManager["Client"]):
     The server runs one job at a time, and the others wait in order. Calls refer to the job that this client has
     submitted or that you name with `follow`, and otherwise to the server's current job. `status` describes the current
     job unless you name another.
+
+    Example:
+        >>> import paramserver as ps
+        >>> job = ps.Job.from_dict(
+        ...     {"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear"}, "train": {"steps": 5}}
+        ... )
+        >>> with ps.LocalCluster(workers=1) as cluster, ps.Client(cluster.address) as client:
+        ...     job_id = client.submit(job)
+        ...     updates = list(client.watch())
+        ...     theta, version = client.pull()
+        >>> updates[-1].state, sorted(theta)
+        ('done', ['b', 'w'])
 
     Raises:
         RequestError: if the address is malformed.

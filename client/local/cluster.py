@@ -74,6 +74,13 @@ class LocalCluster:
     The processes run any code that a job names, so they accept only a key of their own, `key`. This program uses it
     by itself. Other programs of yours find it if they connect to `@LOGS/server.address`.
 
+    Example:
+        >>> import paramserver as ps
+        >>> with ps.LocalCluster(workers=2) as cluster:
+        ...     result = ps.train("linear_regression", "builtin:linear", steps=5, server=cluster.address)
+        >>> result.status
+        'done'
+
     Args:
         workers: number of worker processes.
         logs: an existing directory for one log file per process; by default a temporary one.

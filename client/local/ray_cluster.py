@@ -60,7 +60,8 @@ _POLL_S = 0.1
 class RayCluster:
     """A context manager that runs a server and workers on a Ray cluster, and stops them at the end.
 
-    Example:
+    Example::
+
         ray.init(runtime_env={"working_dir": "."})
         with ps.RayCluster(workers=32) as cluster:
             result = ps.train("mlp", "train.csv", server=cluster)

@@ -43,14 +43,19 @@ def compare(
 ) -> Comparison:
     """Compare methods by the virtual time that they need to reach a score, over several seeds and on all cores.
 
-        found = ps.compare(
-            {"sync": {}, "async": {"mode": "async"}}, "mlp", (X, y), workers=[1, 1, 1, 5], target=0.9, watch="accuracy"
-        )
-        print(found)
-        found.to_csv("modes.csv")
-        found.plot("modes.pdf")
-
     Set `max_seconds`, so that all methods get equal time. The table says how many runs did not reach the target.
+
+    Example:
+        >>> import numpy as np
+        >>> import paramserver as ps
+        >>> X = np.linspace(-1, 1, 40).reshape(40, 1)
+        >>> y = 2 * X[:, 0] + 1
+        >>> methods = {"sync": {}, "async": {"mode": "async"}}
+        >>> comparison = ps.compare(
+        ...     methods, "linear_regression", (X, y), workers=[1, 1, 5], target=0.1, seeds=1, optimizer="sgd"
+        ... )
+        >>> comparison.spread("async").median < comparison.spread("sync").median  # seconds to the target
+        True
 
     Args:
         methods: maps the name of each method to the arguments of `simulate` that are specific to it.

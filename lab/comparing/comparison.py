@@ -35,6 +35,8 @@ class Spread(NamedTuple):
 class Comparison:
     """The runs of several methods, as `compare` returns them. It prints as a table. Notebooks also show a plot.
 
+    `to_csv` and `plot` write the runs to files.
+
     Attributes:
         runs: the runs, by method and seed.
         target: the score that ended a run; None: every run trained to its end.

@@ -165,9 +165,14 @@ def plan(
 ) -> Plan:
     """Find out which mode and how many workers train a job fastest. This takes about half a minute.
 
-        print(ps.plan(ps.Job.from_toml("job.toml")))
-
     The job trains for a few seconds in several set-ups. The result says how long each takes to reach the same loss.
+
+    Example:
+        The output depends on the machine.
+
+        >>> import paramserver as ps
+        >>> job = ps.Job.from_dict({"task": {"use": "mlp"}, "data": {"source": "builtin:digits"}})
+        >>> print(ps.plan(job, workers=4))  # doctest: +SKIP
 
     Args:
         job: the job.

@@ -52,9 +52,33 @@ _OF_ONE_WORKER = (ev.Pushed, ev.Pulled, ev.Heartbeat, ev.Transferred)
 
 
 class Engine:
-    """The state machine of one job.
+    """The state machine of one job: it decides who computes what, which gradients count, and when θ changes.
 
-    `term` is the last lease term that the server has issued. It fences off the leases of earlier jobs too.
+    The `Controller` reports each event to `handle`, together with the time, and carries out the effects that it
+    returns. The engine does no I/O and holds no arrays, so a test can put it through any order of pushes and failures.
+
+    A job passes through the phases `statistics`, `initialise` and `train`, and ends as `done`, `stopped` or `failed`.
+    In training, a step of a shard takes this path:
+
+    1. A worker pulls. Once the policy lets one of its shards proceed, the worker gets a `Grant`.
+    2. The worker pushes. The engine returns `Refuse` with a reason, or `Accept` and advances the shard's clock.
+    3. The engine returns `Apply`: in `sync` when the round is complete, and otherwise at once.
+
+    Invariants:
+        - Only `handle` changes state, and the same events at the same times give the same effects.
+        - `clocks[s]` is the next step that shard s may push. A push of an earlier step changes nothing, so a retry
+          never counts twice.
+        - A shard has at most one holder, and each new lease has a higher term. A push with an old term is refused, so
+          a worker that was thought dead cannot disturb its successor.
+        - `version` counts the updates of θ. In `sync`, the open round has at most one gradient of each shard.
+        - `state` describes θ at `version`. It leaves out the open round, whose steps are repeated after a restart.
+        - A pull that must wait is a flag on its worker. It is answered by the event that lets the worker proceed.
+        - After the job has ended, every push is refused.
+
+    Args:
+        job: the job, with the policy that it starts with.
+        methods: the user's classes that the job names, such as a consistency policy.
+        term: the last lease term that the server has issued. It fences off the leases of earlier jobs too.
     """
 
     def __init__(self, job: Job, methods: Methods, term: int = 0) -> None:

@@ -45,6 +45,17 @@ def train(
 
     This call trains on this machine. For the workers of a running server, name a `Model` in a job file.
 
+    Example:
+        >>> import jax.numpy as jnp
+        >>> from paramserver.jax import train
+        >>> def loss(params, x, y):
+        ...     return jnp.mean((params["slope"] * x[:, 0] - y) ** 2)
+        >>> X = jnp.linspace(-1, 1, 40).reshape(40, 1)
+        >>> y, params = 2 * X[:, 0], {"slope": jnp.zeros(())}
+        >>> params, result = train(loss, params, (X, y), optimizer="sgd", learning_rate=0.5, steps=30, workers=0)
+        >>> round(float(params["slope"]), 2)
+        2.0
+
     Args:
         loss: a function (params, x, y) that returns the mean loss of a batch. If it has a fourth parameter, it also
             gets a random key, which is the same in every process that computes this step. If the mean is over

@@ -31,6 +31,14 @@ def check(method: Any) -> None:
     The method is called with unusual values, such as all-zero gradients, and then trains a small model in simulation.
     Identical calls must give identical results, since a restarted server repeats them.
 
+    Example:
+        >>> import numpy as np
+        >>> from paramserver.testing import check
+        >>> class Median:
+        ...     def aggregate(self, gradients, samples, rng):
+        ...         return np.median(gradients, axis=0)
+        >>> check(Median)
+
     Args:
         method: a class, or an instance.
 

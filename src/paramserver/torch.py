@@ -73,14 +73,22 @@ def join(
     the same bits. Without a server, the loop runs alone.
 
     Example:
-        run = join(model, optimizer, scheduler)
-        for epoch in run.epochs(3):
-            for step in run.steps(loader):
-                for x, y in step:
-                    step.backward(loss_function(model(x), y))
-                optimizer.step()
-                scheduler.step()
-                optimizer.zero_grad()
+        >>> import torch
+        >>> from torch.utils.data import DataLoader, TensorDataset
+        >>> from paramserver.torch import join
+        >>> X = torch.linspace(-1, 1, 40).reshape(40, 1)
+        >>> loader = DataLoader(TensorDataset(X, 2 * X + 1), batch_size=40)
+        >>> model = torch.nn.Linear(1, 1)
+        >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+        >>> run = join(model, optimizer)
+        >>> for epoch in run.epochs(30):
+        ...     for step in run.steps(loader):
+        ...         for x, y in step:
+        ...             step.backward(torch.nn.functional.mse_loss(model(x), y))
+        ...         optimizer.step()
+        ...         optimizer.zero_grad()
+        >>> round(model.weight.item(), 2), round(model.bias.item(), 2)
+        (2.0, 1.0)
 
     Args:
         objects: everything that the loop changes: modules, optimizers, schedulers, a `GradScaler`, a moving average,
@@ -154,7 +162,13 @@ def train(
     For `async`, `ssp`, embeddings with `sparse=True` and privacy, pass the module to `paramserver.train` instead.
 
     Example:
-        result = train(module, torch.nn.CrossEntropyLoss(), loader, optimizer=optimizer, epochs=5, workers=4)
+        >>> import torch
+        >>> from paramserver.torch import train
+        >>> X = torch.linspace(-1, 1, 40).reshape(40, 1)
+        >>> model = torch.nn.Linear(1, 1)
+        >>> result = train(model, torch.nn.MSELoss(), (X, 2 * X + 1), optimizer="SGD", lr=0.5, epochs=30)
+        >>> round(model.weight.item(), 2), round(model.bias.item(), 2)
+        (2.0, 1.0)
 
     Args:
         module: the module. Parts that are in evaluation mode while the module is in training mode stay so.
@@ -237,6 +251,18 @@ def load(
     run: str | Path | Result | None = None, *, server: Server | None = None, base: str | Path | None = None
 ) -> torch.nn.Module:
     """Return a trained module in evaluation mode, with all its layers.
+
+    Example:
+        >>> from tempfile import TemporaryDirectory
+        >>> import torch
+        >>> from paramserver.torch import load, train
+        >>> X = torch.linspace(-1, 1, 40).reshape(40, 1)
+        >>> model = torch.nn.Linear(1, 1)
+        >>> with TemporaryDirectory() as run:
+        ...     result = train(model, torch.nn.MSELoss(), (X, 2 * X + 1), epochs=1, run=run)
+        ...     loaded = load(run)
+        >>> torch.equal(loaded.weight, model.weight)
+        True
 
     Args:
         run: a result or a run directory. With `server`, the name or id of a job; by default the current job.

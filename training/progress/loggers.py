@@ -20,7 +20,8 @@ _MLFLOW_STATUS = {"done": "FINISHED", "failed": "FAILED", "stopped": "KILLED"}
 class TensorBoardLogger:
     """Writes the history of a job for TensorBoard.
 
-    Example:
+    Example::
+
         ps.train(job, progress=ps.TensorBoardLogger("tensorboard/first"))
 
     Args:
@@ -46,7 +47,8 @@ class TensorBoardLogger:
 class MLflowLogger:
     """Records a job as an MLflow run. Its parameters are the keys of the job that differ from their defaults.
 
-    Example:
+    Example::
+
         ps.train(job, progress=ps.MLflowLogger("flowers"))
 
     Args:

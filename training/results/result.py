@@ -34,6 +34,16 @@ from paramserver.wire.system.new_files import write_text
 class Result:
     """The result of a run. In a notebook, it shows the loss curve, the scores, and what each worker did.
 
+    Example:
+        >>> import paramserver as ps
+        >>> result = ps.train("linear_regression", "builtin:linear", optimizer="sgd", steps=20, workers=0)
+        >>> result.status, result.cause, result.steps
+        ('done', 'steps', 20)
+        >>> sorted(result.theta)
+        ['b', 'w']
+        >>> result.history[-1].loss < result.history[0].loss
+        True
+
     Attributes:
         status: `done`, or `stopped` if a client stopped the job. The file `result.json` can also say `failed` or
             `interrupted`.

@@ -76,6 +76,15 @@ class TrainedModel:
 
     New data can be an array, a scipy matrix, a pandas, polars or pyarrow table, or the name of a file. If the new data
     and the training data both have column names, columns are matched by name, and additional columns are ignored.
+
+    Example:
+        >>> import paramserver as ps
+        >>> X, y = [[1.0], [2.0], [8.0], [9.0]], ["small", "small", "large", "large"]
+        >>> model = ps.train("logistic_regression", (X, y), workers=0).model
+        >>> model.predict([[0.0], [10.0]]).tolist()
+        ['small', 'large']
+        >>> model.evaluate((X, y))["accuracy"]
+        1.0
     """
 
     def __init__(self, model: Model, job: Job, encoding: Encoding, theta: dict[str, Array]) -> None:
@@ -397,6 +406,18 @@ def load(
     """Load a trained model from a directory that `Result.save` has written, from a run directory, or from a server.
 
     If the run is not finished, the model has its newest parameters, and a warning names the step.
+
+    Example:
+        >>> from tempfile import TemporaryDirectory
+        >>> import numpy as np
+        >>> import paramserver as ps
+        >>> X = np.linspace(-1, 1, 40).reshape(40, 1)
+        >>> y = 2 * X[:, 0] + 1
+        >>> with TemporaryDirectory() as folder:
+        ...     ps.train("linear_regression", (X, y)).save(folder)
+        ...     model = ps.load(folder)
+        >>> print(model.predict([[3.0]]).round(2))
+        [7.]
 
     Args:
         run: the directory. With `server`, the name or id of a job; by default the current job, if it is yours.

@@ -37,6 +37,15 @@ def resume(
     Repeating the original call of `train` has the same effect. Use `resume` if you cannot repeat that call, for
     example because its data were split without a seed. If the run is finished, its result is returned again.
 
+    Example:
+        >>> from tempfile import TemporaryDirectory
+        >>> import paramserver as ps
+        >>> with TemporaryDirectory() as run:
+        ...     first = ps.train("linear_regression", "builtin:linear", optimizer="sgd", steps=20, workers=0, run=run)
+        ...     again = ps.resume(run)
+        >>> again.status, again.steps, again.theta_sha256 == first.theta_sha256
+        ('done', 20, True)
+
     Args:
         run: the run directory.
         workers: number of worker processes; by default the same number as before.

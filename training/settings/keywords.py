@@ -54,23 +54,23 @@ FAMILIAR_NAMES = {
 class Settings(TypedDict, total=False):
     """The settings of `train`, described in docs/job-file.md.
 
-    Length: epochs, steps, target_loss, tolerance, patience, max_seconds, early_stopping, watch, validate_every.
-    Columns: label, features, ignore, categories, max_categories, numbers, hash, weight, class_weight, missing,
-        standardize, standardize_label.
-    Batches: batch_size, batch_of, shards, shard_weights, sites, seed, dtype.
-    Built-in models: hidden, activation, output, alpha, l2, classes, rank, scale, loss, quantile.
-    Optimizer: optimizer, learning_rate, momentum, nesterov, weight_decay, beta1, beta2, epsilon, rho,
-        initial_accumulator, l1, l2, beta, curvature, clip_norm, groups.
-    Learning rate: schedule, warmup_steps, decay_steps, decay_rate, final_learning_rate.
-    Workers: mode, backup_workers, staleness, max_delay, staleness_scaling, reduce, aggregate, trim, byzantine,
-        clip_shard_norm, refuse_norm, local_steps, local_update, local_learning_rate.
-    Messages: push, pull, exact_every.
-    Servers: partitions, durability, snapshot_every_s, lease_s, stuck_s, absent_s, balance, max_bad_pushes,
-        table_max_rows, table_max_age.
-    Differential privacy, as a dict with noise, clip, delta and classes: privacy.
-    PyTorch modules: loss, metrics, device, amp.
-    An earlier model to start from: start.
-    Whole sections of a job file, as dicts: task, train, stop, wire.
+    - Length: epochs, steps, target_loss, tolerance, patience, max_seconds, early_stopping, watch, validate_every.
+    - Columns: label, features, ignore, categories, max_categories, numbers, hash, weight, class_weight, missing,
+      standardize, standardize_label.
+    - Batches: batch_size, batch_of, shards, shard_weights, sites, seed, dtype.
+    - Built-in models: hidden, activation, output, alpha, l2, classes, rank, scale, loss, quantile.
+    - Optimizer: optimizer, learning_rate, momentum, nesterov, weight_decay, beta1, beta2, epsilon, rho,
+      initial_accumulator, l1, l2, beta, curvature, clip_norm, groups.
+    - Learning rate: schedule, warmup_steps, decay_steps, decay_rate, final_learning_rate.
+    - Workers: mode, backup_workers, staleness, max_delay, staleness_scaling, reduce, aggregate, trim, byzantine,
+      clip_shard_norm, refuse_norm, local_steps, local_update, local_learning_rate.
+    - Messages: push, pull, exact_every.
+    - Servers: partitions, durability, snapshot_every_s, lease_s, stuck_s, absent_s, balance, max_bad_pushes,
+      table_max_rows, table_max_age.
+    - Differential privacy, as a dict with noise, clip, delta and classes: privacy.
+    - PyTorch modules: loss, metrics, device, amp.
+    - An earlier model to start from: start.
+    - Whole sections of a job file, as dicts: task, train, stop, wire.
     """
 
     task: Mapping[str, Any]

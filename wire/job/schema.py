@@ -339,6 +339,16 @@ NEEDED_BY_SEARCH: dict[str, str | int] = {
 class Job(Section):
     """One training run: model, data, policy, optimizer, stop rule and seed.
 
+    Its attributes are the sections of a job file, which docs/job-file.md describes.
+
+    Example:
+        >>> import paramserver as ps
+        >>> job = ps.Job.from_dict(
+        ...     {"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear"}, "train": {"steps": 5}}
+        ... )
+        >>> job.train.mode, job.train.steps
+        ('sync', 5)
+
     Raises:
         JobError: from `from_toml` and `from_dict`, with the key, its value and the allowed values.
     """

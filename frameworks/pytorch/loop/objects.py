@@ -22,10 +22,11 @@ class Variables:
     A process that joins late gets their current values. Plain variables would keep their first ones.
 
     Example:
-        best = Variables(loss=math.inf, epochs_without_progress=0)
-        run = join(model, optimizer, best)
-        ...
-        best.loss = min(best.loss, loss)
+        >>> from paramserver.torch import Variables
+        >>> best = Variables(loss=1.0, epochs_without_progress=0)  # then: join(model, optimizer, best)
+        >>> best.loss = min(best.loss, 0.25)
+        >>> best.loss
+        0.25
     """
 
     def __init__(self, **values: Any) -> None:

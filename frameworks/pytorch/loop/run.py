@@ -55,8 +55,12 @@ class Run:
     after its loop, which would validate or save a stale model. So a process that has missed a step starts its script
     again, and joins like a new one.
 
-    Args:
-        restart: starts the script again, given the reason.
+    The processes stay equal only if your loop keeps these rules:
+
+    - Pass everything that the loop changes to `join`. Nothing else is saved, or sent to a late process.
+    - Call `optimizer.step()` after the loop over the parts of a step, never inside it.
+    - Loop over `epochs` only once. The run ends with that loop.
+    - Write logs and files only if `is_main` is true. Do not let the training itself depend on it.
     """
 
     def __init__(
