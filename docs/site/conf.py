@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from pkgutil import resolve_name
 
 from docutils import nodes
@@ -29,18 +30,18 @@ suppress_warnings = ["misc.highlighting_failure"]
 # A name in backticks links to its entry in the reference, if it has one.
 default_role = "py:obj"
 autodoc_mock_imports = ["torch", "jax"]
-# scikit-learn and pydantic add these members to our classes.
-autodoc_default_options = {
-    "exclude-members": "set_fit_request, set_partial_fit_request, set_score_request, model_config, model_post_init"
-}
 autodoc_member_order = "bysource"
 autodoc_inherit_docstrings = False
 autodoc_preserve_defaults = True
-autodoc_typehints = "description"
-autodoc_typehints_description_target = "documented_params"
+python_maximum_signature_line_length = 100
 napoleon_numpy_docstring = False
 napoleon_use_ivar = True
+# Arguments that share a description stay on one line.
+napoleon_use_param = False
 toc_object_entries_show_parents = "hide"
+
+#: Users do not call the constructors of these classes, so their arguments are not shown.
+_WITHOUT_SIGNATURE = "Batch Comparison Job Model Moment Plan Privacy Result Step TrainedModel torch.Run torch.Step"
 
 
 class Public(SphinxDirective):
@@ -56,8 +57,23 @@ class Public(SphinxDirective):
             return self.parse_text_to_nodes(f".. autofunction:: {name}")
         if issubclass(value, Exception):
             return self.parse_text_to_nodes(f".. autoexception:: {name}\n   :show-inheritance:")
-        return self.parse_text_to_nodes(f".. autoclass:: {name}\n   :members:")
+        signature = "()" if name.removeprefix("paramserver.") in _WITHOUT_SIGNATURE.split() else ""
+        return self.parse_text_to_nodes(f".. autoclass:: {name}{signature}\n   :members:")
+
+
+def skip_generated(_app: Sphinx, _kind: str, name: str, *_: object) -> bool | None:
+    """Leave out the members that scikit-learn and pydantic add to our classes."""
+    return True if re.fullmatch(r"set_\w+_request|model_config|model_post_init", name) else None
+
+
+def drop_generated_text(
+    _app: Sphinx, _kind: str, _name: str, _member: object, _options: object, lines: list[str]
+) -> None:
+    """Python gives every field of a `NamedTuple` a docstring that says nothing."""
+    lines[:] = [line for line in lines if not line.startswith("Alias for field number")]
 
 
 def setup(app: Sphinx) -> None:
     app.add_directive("public", Public)
+    app.connect("autodoc-skip-member", skip_generated)
+    app.connect("autodoc-process-docstring", drop_generated_text)

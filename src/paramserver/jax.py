@@ -27,7 +27,8 @@ from paramserver.frameworks.jax_function import JaxFunction, JaxPredictor, tree_
 
 __all__ = ["Model", "train"]
 
-#: `Model(loss, params)` is what a function returns that a job file names in `task.use`.
+#: `Model(loss, params)` is what a function returns that a job file names in `task.use`. Its arguments are those
+#: of `train`.
 Model = JaxFunction
 
 
