@@ -361,9 +361,15 @@ MUTATIONS = (
         "self.clocks[i] - (i in open_round)",
         "self.clocks[i]",
         RESTARTS,
+        seed=9,
     ),
     Mutation(
-        "use a torn snapshot", "server.storage.state_directory:_read", "if digest != promised:", "if False:", BIT_FLIPS
+        "use a torn snapshot",
+        "server.storage.state_directory:_read",
+        "if digest != promised:",
+        "if False:",
+        BIT_FLIPS,
+        seed=12,
     ),
     Mutation(
         "no sync before the rename",
@@ -415,7 +421,7 @@ MUTATIONS = (
         'await self._jobs.until_saved("the mode has changed")',
         "pass",
         SWITCHES,
-        seed=18,
+        seed=7,
     ),
     Mutation(
         "accept a job without saving it",
@@ -430,6 +436,7 @@ MUTATIONS = (
         "if not held and needed <= self.durable:",
         "if is_promise or (not held and needed <= self.durable):",
         LOGGED,
+        seed=8,
     ),
     Mutation(
         "hand out work however far the disk is behind",
@@ -447,7 +454,7 @@ MUTATIONS = (
         "min(self._on_disk)",
         "self._on_disk[0]",
         LOGGED_SERVERS,
-        seed=11,
+        seed=7,
     ),
     Mutation(
         "keep log records after a rollback",
@@ -463,7 +470,7 @@ MUTATIONS = (
             faults=("cut power after a promise",),
             validates=0.0,
         ),
-        seed=47,
+        seed=160,
     ),
     Mutation(
         "roll back to the end of one server's log",
@@ -487,6 +494,7 @@ MUTATIONS = (
         "not worker.alive or now < worker.last_seen + limit_s",
         "True",
         WORKER_FAULTS,
+        seed=9,
     ),
     Mutation(
         "keep the leases of a worker whose stream broke",
@@ -567,7 +575,7 @@ MUTATIONS = (
         "keeps_gradients=True",
         "keeps_gradients=False",
         ROUND_SWITCHES,
-        seed=33,
+        seed=17,
     ),
     Mutation(
         "roll back to a version that some servers lack",
@@ -628,7 +636,7 @@ MUTATIONS = (
         "if self.lost is not None:",
         "return\n    if self.lost is not None:",
         KILLS_IN_LAST_SNAPSHOT,
-        seed=27,
+        seed=8,
     ),
     Mutation(
         "forget the policy when the job restarts from scratch",
@@ -636,7 +644,7 @@ MUTATIONS = (
         "train=before.job.train",
         "train=None",
         RESTARTS_FROM_SCRATCH,
-        seed=37,
+        seed=34,
     ),
     Mutation(
         "keep gradients that closed rounds left out",
@@ -759,7 +767,7 @@ MUTATIONS = (
         "sorted(busy) if shard in busy else [shard]",
         "[shard]",
         PINS,
-        seed=11,
+        seed=44,
     ),
     Mutation(
         "mistake a sum on a follower for another that begins at the same shard",
