@@ -180,9 +180,11 @@ class Client(AbstractContextManager["Client"]):
 
     Example:
         >>> import paramserver as ps
-        >>> job = ps.Job.from_dict(
-        ...     {"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear"}, "train": {"steps": 5}}
-        ... )
+        >>> job = ps.Job.from_dict({
+        ...     "task": {"use": "linear_regression"},
+        ...     "data": {"source": "builtin:linear"},
+        ...     "train": {"steps": 5},
+        ... })
         >>> with ps.LocalCluster(workers=1) as cluster, ps.Client(cluster.address) as client:
         ...     job_id = client.submit(job)
         ...     updates = list(client.watch())

@@ -50,7 +50,7 @@ def navigation() -> str:
             if path not in listed and place_of(path).suffix == ".md":
                 listed.add(path)
                 title = " ".join(title.split())
-                entries += f"{title[0].upper()}{title[1:]} <{place_of(path).as_posix()}>\n"
+                entries += f"{title.capitalize() if title.islower() else title} <{place_of(path).as_posix()}>\n"
         tables.append(f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n{entries}```\n")
     return "".join(tables)
 

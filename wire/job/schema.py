@@ -343,9 +343,11 @@ class Job(Section):
 
     Example:
         >>> import paramserver as ps
-        >>> job = ps.Job.from_dict(
-        ...     {"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear"}, "train": {"steps": 5}}
-        ... )
+        >>> job = ps.Job.from_dict({
+        ...     "task": {"use": "linear_regression"},
+        ...     "data": {"source": "builtin:linear"},
+        ...     "train": {"steps": 5},
+        ... })
         >>> job.train.mode, job.train.steps
         ('sync', 5)
 
