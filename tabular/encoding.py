@@ -221,8 +221,8 @@ def log_unknown(unknown: Counter[tuple[str, str]]) -> None:
     for name in dict.fromkeys(name for name, _ in unknown):
         counts = {category: count for (each, category), count in unknown.items() if each == name}
         log.warning(
-            "column %r: %d rows have a category that the training data did not have, such as %s. It has no effect on "
-            "the prediction",
+            "column %r: %d of the rows have a category that the training data did not have, such as %s. The model "
+            "predicts them without this column",
             name,
             sum(counts.values()),
             quote(next(iter(counts))),

@@ -69,6 +69,7 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
     alpha: float | None = None
     l2: float | None = None
     categories: Sequence[str | int] | None = None
+    ignore: Sequence[str | int] | None = None
     standardize: bool | None = None
     missing: str = "error"
     workers: int | None = None
@@ -89,6 +90,7 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         given = {
             "standardize": self.standardize,
             "categories": None if self.categories is None else [*self.categories],
+            "ignore": None if self.ignore is None else [*self.ignore],
             "learning_rate": self.learning_rate,
             "epochs": epochs,
             "start": start,
@@ -204,8 +206,8 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
     def _checked(self, x: Any, *y: Any, reset: bool) -> Any:
         """Return x, and y if given, as arrays. A table with text or dates stays a table."""
         x, y = _unmasked(x), tuple(map(_unmasked, y))
-        # `categories` names columns of a table.
-        if _is_mixed(x) or (self.categories is not None and hasattr(x, "columns")):
+        # `categories` and `ignore` name columns of a table.
+        if _is_mixed(x) or ((self.categories is not None or self.ignore is not None) and hasattr(x, "columns")):
             validate_data(self, x, *y, reset=reset, skip_check_array=True)
             check_consistent_length(x, *y)
             return (x, column_or_1d(y[0], warn=True)) if y else x
@@ -290,6 +292,7 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
         alpha: penalty on the squared weights, added to the sum of all losses, as in scikit-learn's `Ridge`.
         l2: the same penalty, but added to the mean loss.
         categories: numeric columns to treat as categories.
+        ignore: columns to leave out, such as ids.
         standardize: scale each feature to mean 0 and variance 1. On by default, except for sparse features.
         missing: what to do with empty cells: `"error"`, `"drop"` the row, or use the `"mean"`.
         workers: number of worker processes. By default, short trainings run in this process. The result is the same.

@@ -155,6 +155,6 @@ class Column:
             start, stop = (middle, stop) if self._fit(self._typed(strings[start:middle])) else (start, middle)
         others = "dates such as 2024-12-31" if self.kind == "date" else "numbers"
         return DataError(
-            f"{place(start)}: column {self.name!r} holds {others}, but also {quote(strings[start].as_py())}: name the "
-            "column in `numbers`, `categories` or `ignore`, or correct the cell"
+            f"{place(start)}: column {self.name!r} holds {others}, but also {quote(strings[start].as_py())}: correct "
+            "the cell, or train with this column in `numbers`, `categories` or `ignore`"
         )

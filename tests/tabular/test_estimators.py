@@ -278,3 +278,10 @@ def test_a_linear_regression_has_the_coefficients_of_scikit_learn() -> None:
     found = model.model_.coefficients
     assert [*found.index] == [*x.columns, "intercept"]
     np.testing.assert_array_equal(found, [*model.coef_, model.intercept_])
+
+
+def test_ignored_columns_do_not_affect_the_model() -> None:
+    x = pd.DataFrame({"id": np.arange(40) * 7 % 11, "size": np.linspace(0, 1, 40)})
+    y = 2 * x["size"] + x["id"]
+    ignoring, without = ps.Regressor(ignore=["id"]).fit(x, y), ps.Regressor().fit(x[["size"]], y)
+    np.testing.assert_allclose(ignoring.predict(x.assign(id=0)), without.predict(x[["size"]]), rtol=1e-5)
