@@ -20,6 +20,7 @@ from paramserver.wire.security.keys import FILE_VARIABLE, use_no_key
 from paramserver.wire.system.cores import automatic_processes
 from paramserver.wire.system.linux.malloc import keep_freed_memory
 from paramserver.wire.system.logs import add_log_format, log_to_stderr, report_error
+from paramserver.wire.system.processes import CAN_PASS_SOCKETS
 from paramserver.wire.system.signals import exit_now
 from paramserver.wire.system.sockets import run
 from paramserver.wire.system.streams import tolerate_any_encoding
@@ -143,6 +144,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         log.warning("--insecure: any server that answers at %s can decide what this worker runs", arguments.server)
     identity = Identity(arguments.name, accepts, pinned)
     keep_freed_memory()
+    if arguments.processes > 1 and not CAN_PASS_SOCKETS:
+        log.warning("--processes has no effect on this system; to use more cores, start several workers")
+        arguments.processes = 1
     try:
         runner = ProcessRunner(arguments.processes) if arguments.processes > 1 else Runner()
         worker_session = WorkerSession(identity, access, on_end=leave, transport=arguments.transport, runner=runner)

@@ -76,5 +76,5 @@ def test_children_end_with_their_parent(windows: OtherSystem) -> None:
     windows.check_that_children_end_with_their_parent()
 
 
-def test_a_worker_with_two_processes_trains_beside_a_linux_worker(windows: OtherSystem) -> None:
+def test_a_worker_trains_beside_a_linux_worker(windows: OtherSystem) -> None:
     windows.check_a_worker_beside_a_linux_worker()

@@ -23,6 +23,9 @@ if sys.platform == "win32":
 #: How long a Python process may take to start. On Windows, a virus scanner reads each library when it is first loaded.
 LONGEST_START_S = 180.0 if sys.platform == "win32" else 30.0
 
+#: Whether a child can inherit a socket through `pass_fds`.
+CAN_PASS_SOCKETS = sys.platform != "win32"
+
 #: Options of `Popen` for a child that Ctrl-C in the terminal does not reach.
 OWN_SESSION: dict[str, Any]
 if sys.platform == "win32":
