@@ -171,7 +171,7 @@ $(VENV)/.docs: $(READY)
 	$(BIN)/python -m pip install --quiet --no-compile --group docs
 	touch $@
 
-docs: $(VENV)/.docs ## build the guides and the reference of the Python API as a site: build/site/index.html
+docs: $(VENV)/.docs ### build the guides and the reference of the Python API as a site: build/site/index.html
 	rm -rf build/site
 	$(BIN)/python -m docs.site.pages build/pages
 	$(BIN)/python -m sphinx --quiet --jobs auto --fail-on-warning --conf-dir docs/site build/pages build/site

@@ -38,6 +38,17 @@ if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) is signal.SIG_I
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Leave all but the first combination of an `exhaustive` test to `make long`."""
+    seen = set()
+    for item in items:
+        if item.get_closest_marker("exhaustive") and not item.get_closest_marker("long"):
+            if (test := item.nodeid.partition("[")[0]) in seen:
+                item.add_marker(pytest.mark.long)
+            seen.add(test)
+
+
 def pytest_collection_finish() -> None:
     """Exclude the libraries and the collected tests from garbage collection. They live until the end anyway."""
     gc.collect()

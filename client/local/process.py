@@ -23,8 +23,8 @@ ONE_THREAD = dict.fromkeys(
     ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "MKL_NUM_THREADS", "BLIS_NUM_THREADS", "VECLIB_MAXIMUM_THREADS"), "1"
 )
 
-#: Cuts the time of a round by a tenth if messages are small. A gRPC version without these switches logs a warning.
-_GRPC = {"GRPC_EXPERIMENTS": "-event_engine_client,-event_engine_listener"}
+#: Makes small gRPC messages faster. A gRPC version without this switch logs a warning.
+_GRPC = {"GRPC_EXPERIMENTS": "-event_engine_client"}
 
 log = logging.getLogger(__name__)
 
