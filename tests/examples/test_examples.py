@@ -54,7 +54,7 @@ def test_a_custom_model_trains_with_the_documented_command(tmp_path: Path) -> No
 
 def test_a_custom_model_with_tables_finds_the_informative_columns(tmp_path: Path) -> None:
     pytest.importorskip("scipy", reason="hashed columns are a sparse matrix")
-    found = trained("clicks.toml", tmp_path, "--run", str(tmp_path / "run"))
+    found = trained("clicks.toml", tmp_path, "--run", str(tmp_path / "run"), "--workers", "2")
     # Guessing costs one bit per example. Predicting the mean click rate costs almost as much.
     assert found["loss"] < 0.55 * np.log(2)
     theta = np.load(tmp_path / "run" / "theta.npz")

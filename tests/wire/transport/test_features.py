@@ -56,7 +56,7 @@ def test_a_new_key_is_a_feature_unless_it_is_listed(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(schema, "Job", NewJob)
     later = runpy.run_path(module.__file__)
     job = NewJob.from_dict({"task": {"use": "mlp"}, "data": {"source": "a", "augment": True}})
-    assert later["needed"](job) == ["data.augment"]
+    assert later["required_features"](job) == ["data.augment"]
     assert set(later["FEATURES"]) - set(FEATURES) == {"data.augment"}
 
 
