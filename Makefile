@@ -63,7 +63,7 @@ simulate: $(READY) ## simulate training under faults: SEEDS=10000, or SEED=7 wit
 	@$(BIN)/python -m tests.simulation \
 	    $(if $(SEED),--seed $(SEED),--seeds $(SEEDS) --first $(FIRST))
 
-long: $(READY) ## the tests that take long: planted errors, every feature over every transport (ten minutes)
+long: $(READY) ## the tests that take long: planted errors, kills, and every combination (a quarter of an hour)
 	$(BIN)/python -m pytest $(PARALLEL) -m long
 
 test-all: $(READY) ## `test` and `long` in one run

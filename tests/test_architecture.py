@@ -73,6 +73,7 @@ def imports(path: Path) -> Iterator[str]:
                 yield submodule if submodule in MODULES else str(node.module)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("package", ALLOWED)
 def test_a_package_imports_only_the_layers_below_it(package: str) -> None:
     wrong = [
@@ -86,10 +87,12 @@ def test_a_package_imports_only_the_layers_below_it(package: str) -> None:
     assert not wrong, "\n".join(sorted({*wrong}))
 
 
+@pytest.mark.long
 def test_imports_have_no_cycle() -> None:
     TopologicalSorter({name: {*imports(path)} & MODULES.keys() for name, path in MODULES.items()}).prepare()
 
 
+@pytest.mark.long
 def test_a_subpackage_of_the_server_imports_only_those_below_it() -> None:
     server = PACKAGE / "server"
     assert {path.parent.name for path in server.glob("*/__init__.py")} == {*SERVER_LAYERS}
@@ -126,6 +129,7 @@ NOT_PORTABLE = re.compile(
 )
 
 
+@pytest.mark.long
 def test_only_one_folder_has_platform_specific_code() -> None:
     wrong = []
     for name, path in MODULES.items():
@@ -142,6 +146,7 @@ def test_only_one_folder_has_platform_specific_code() -> None:
     assert not wrong, "\n".join([*wrong, "move it to wire/system/, or add it to PORTABLE if all systems have it"])
 
 
+@pytest.mark.long
 def test_only_objects_of_the_users_own_program_are_unpickled() -> None:
     for path in MODULES.values():
         # `calls.py` reads only what its own parent or child has written to their socket pair.
@@ -169,6 +174,7 @@ def cloned(tmp_path: Path, has_links: bool) -> Path:
     return clone
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("has_links", [True, False])
 def test_the_wheel_has_all_modules_even_if_a_clone_has_no_links(tmp_path: Path, has_links: bool) -> None:
     builders = pytest.importorskip("hatchling.builders.wheel", reason="hatchling builds the wheel")
@@ -185,6 +191,7 @@ def test_the_wheel_has_all_modules_even_if_a_clone_has_no_links(tmp_path: Path, 
         assert {name: archive.read(name) for name in archive.namelist() if ".dist-info/" not in name} == expected
 
 
+@pytest.mark.long
 def test_an_editable_install_works_in_a_clone_without_links(tmp_path: Path) -> None:
     clone = cloned(tmp_path, has_links=False)
     program = (
@@ -222,6 +229,7 @@ def uses_default_encoding(call: ast.Call) -> bool:
     return "text" in keywords if name.startswith("subprocess.") else is_method and name.endswith(_TEXT_METHODS)
 
 
+@pytest.mark.long
 def test_text_is_read_and_written_with_an_explicit_encoding() -> None:
     """The default is cp1252 or the like on Windows. Ruff's rule for this misses most calls of the methods of `Path`."""
     others = [path for folder in ("examples", "experiments", "benchmarks") for path in (ROOT / folder).rglob("*.py")]
@@ -240,6 +248,7 @@ def test_the_portable_tests_use_nothing_that_only_linux_has() -> None:
         assert not re.findall(_ONLY_LINUX, path.read_text(encoding="utf-8")), path
 
 
+@pytest.mark.long
 def test_the_core_loads_without_the_extras() -> None:
     extras = {"scipy", "sklearn", "pandas", "polars", "matplotlib", "numba", "torch", "jax"}
     for path in (path for package in _CORE for path in sources(package)):

@@ -22,6 +22,7 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
         ps.Cleint  # type: ignore[attr-defined]  # noqa: B018
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("module", ["server.__main__", "worker.__main__"])
 def test_a_server_or_worker_process_does_not_load_the_client(module: str) -> None:
     code = f"import sys, paramserver.{module}; print([m for m in sys.modules if m.startswith('paramserver.client')])"

@@ -28,6 +28,7 @@ def test_workers_of_timed_rounds_write_their_gradient_once(tmp_path: Path) -> No
         out["theta"].flags.writeable = False
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("transport", ["shm", "stream"])
 def test_the_command_times_rounds_and_bare_sockets(transport: str, capsys: pytest.CaptureFixture[str]) -> None:
     if transport == "shm" and not shared_memory.AVAILABLE:

@@ -53,6 +53,7 @@ class Wide:
 """
 
 
+@pytest.mark.long
 def test_lost_and_repeated_messages_do_not_change_the_bits_on_either_transport(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

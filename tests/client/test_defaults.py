@@ -24,6 +24,7 @@ def job(use: str = "mlp", **sections: Any) -> ps.Job:
     return ps.Job.from_dict({"task": {"use": use}, "data": DATA} | sections)
 
 
+@pytest.mark.long
 def test_a_call_a_job_a_file_a_command_and_a_server_train_the_same_model(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -86,6 +87,7 @@ def test_naming_a_default_changes_nothing(use: str) -> None:
     )
 
 
+@pytest.mark.long
 def test_every_optimizer_learns_at_its_default_rate() -> None:
     # L-BFGS chooses its step size itself.
     assert {*RATES, "lbfgs"} == OPTIMIZER_OPTIONS.keys()
@@ -143,6 +145,7 @@ def test_estimators_use_the_same_defaults() -> None:
         }
 
 
+@pytest.mark.long
 def test_a_logistic_regression_has_one_name_for_all_kinds_of_data() -> None:
     x = np.random.default_rng(0).integers(0, 50, 400)
     table = {"word": [f"w{each}" for each in x], "y": (x > 20).tolist()}

@@ -3,8 +3,8 @@
 A cell is a feature of `conformance.table` in one setup: the transport is `grpc`, `stream` or `shm`, and θ is on 1, 2 or
 3 servers. Every feature runs in all nine setups. The fault rotates with the feature and the setup: none, a killed
 server or a killed worker, each after a snapshot and a few more steps. So every feature meets each fault three times,
-and every setup meets each fault with a third of the features. The server that is killed rotates too. `make test` runs a
-third of the cells, and `make long` runs all.
+and every setup meets each fault with a third of the features. The server that is killed rotates too. `make test` runs
+one cell of each feature, and `make long` the others.
 
 `REFUSED` lists the cells that the product refuses. They pass only if they are refused with the listed message.
 
@@ -163,10 +163,7 @@ def cells() -> Iterator[pytest.param]:
             recovery = RECOVERIES[(number + place + place // 3) % 3] if feature.recovers else "undisturbed"
             victim = (number // 3 + place) % partitions
             name = f"{feature.name}-{transport}-{partitions}-{recovery}"
-            # A third of the cells run by default. They cover every feature once with each transport, number of servers
-            # and recovery, in varying combinations.
-            is_usual = (place // 3 + 2 * place + number + number // 3) % 3 == 0
-            marks = () if is_usual else pytest.mark.long
+            marks = () if place == number % len(SETUPS) else pytest.mark.long
             yield pytest.param(number, transport, partitions, recovery, victim, id=name, marks=marks)
 
 
@@ -203,6 +200,7 @@ def test_every_cell_gives_the_bits_of_the_reference(
     assert {each[0] for each in loop.sharing} == {transport == "shm"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("near", [0, 1, 2])
 @pytest.mark.parametrize("name", ["adam", "bf16", "int8", "odd-int8", "tables-int8", "async-int8-log"])
 def test_a_worker_that_shares_memory_with_one_of_three_servers_gives_the_same_bits(
@@ -242,6 +240,7 @@ def moves() -> Iterator[pytest.param]:
             yield pytest.param(number, before, after, id=f"{feature.name}-{before}-{after}", marks=marks)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("number", "before", "after"), list(moves()))
 def test_a_snapshot_continues_on_another_number_of_servers_with_the_same_bits(
     tmp_path: Path, number: int, before: int, after: int

@@ -58,6 +58,7 @@ def test_every_exercise_has_an_answer(name: str) -> None:
         assert text.count("**Exercise.**") == text.count("<summary>Answer</summary>")
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_the_notebooks_run(tmp_path: Path) -> None:
     # They share one kernel, because starting it and importing the libraries takes longer than most cells.

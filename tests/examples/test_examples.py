@@ -43,6 +43,7 @@ def test_a_custom_model_takes_at_most_15_lines(model: str) -> None:
     assert sum(bool(line.strip()) for line in lines) <= 15
 
 
+@pytest.mark.long
 def test_a_custom_model_trains_with_the_documented_command(tmp_path: Path) -> None:
     pytest.importorskip("sklearn", reason="builtin:diabetes comes with scikit-learn")
     found = trained("huber.toml", tmp_path)
@@ -52,6 +53,7 @@ def test_a_custom_model_trains_with_the_documented_command(tmp_path: Path) -> No
     assert found["metrics"]["test_mean_absolute_error"] < 0.75 * best_constant
 
 
+@pytest.mark.long
 def test_a_custom_model_with_tables_finds_the_informative_columns(tmp_path: Path) -> None:
     pytest.importorskip("scipy", reason="hashed columns are a sparse matrix")
     found = trained("clicks.toml", tmp_path, "--run", str(tmp_path / "run"), "--workers", "2")
@@ -66,6 +68,7 @@ def test_a_custom_model_with_tables_finds_the_informative_columns(tmp_path: Path
     assert losses.lines[0].get_ydata()[-1] == found["loss"]
 
 
+@pytest.mark.long
 def test_the_modes_are_drawn(tmp_path: Path) -> None:
     subprocess.run([sys.executable, EXAMPLES / "modes.py"], cwd=tmp_path, check=True)
     assert "<svg" in (tmp_path / "modes.svg").read_text(encoding="utf-8")
@@ -81,6 +84,7 @@ def trained(job: str, folder: Path, *options: str) -> dict[str, Any]:
     return result
 
 
+@pytest.mark.long
 def test_the_notebook_scores_like_a_pipeline_of_scikit_learn(tmp_path: Path) -> None:
     nbformat, nbclient = pytest.importorskip("nbformat"), pytest.importorskip("nbclient")
     notebook = nbformat.read(EXAMPLES / "penguins.ipynb", as_version=4)

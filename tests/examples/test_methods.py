@@ -42,6 +42,7 @@ def test_an_example_is_short() -> None:
         assert len(file.read_text(encoding="utf-8").splitlines()) <= 25
 
 
+@pytest.mark.long
 def test_a_custom_aggregation_is_bit_identical_everywhere() -> None:
     settings = LINE | MEDIAN | {"base": METHODS}
     simulated = ps.simulate("linear_regression", (X, Y), workers=[1, 1, 5], **settings)
@@ -57,6 +58,7 @@ def test_the_geometric_median_withstands_a_hostile_shard() -> None:
     assert error_of(ps.simulate("linear_regression", (X, Y), **settings)) > 1
 
 
+@pytest.mark.long
 def test_a_custom_policy_lies_between_sync_and_async() -> None:
     workers = [1, 1, 1, 1, 1, 1, 1, 20]
     settings = LINE | {"shards": 8, "steps": 10_000, "max_seconds": 400, "learning_rate": 0.01, "base": METHODS}
@@ -69,6 +71,7 @@ def test_a_custom_policy_lies_between_sync_and_async() -> None:
     assert runs[1].theta_sha256 == runs[2].theta_sha256
 
 
+@pytest.mark.long
 def test_a_custom_policy_works_with_processes_and_several_servers() -> None:
     for servers in (1, 2):
         result = ps.train("linear_regression", (X, Y), workers=2, servers=servers, base=METHODS, **LINE | BARRIER)
@@ -103,6 +106,7 @@ def test_a_staleness_aware_rate_is_smaller_for_older_gradients() -> None:
     assert np.abs(aware - plain).max() > 0.01
 
 
+@pytest.mark.long
 def test_an_optimizer_works_with_processes() -> None:
     settings = LINE | AWARE | {"mode": "async", "learning_rate": 0.05}
     assert error_of(ps.train("linear_regression", (X, Y), workers=2, base=METHODS, **settings)) < 0.1
@@ -124,6 +128,7 @@ class Momentum:
         return theta - step.learning_rate * state["velocity"]
 
 
+@pytest.mark.long
 def test_a_killed_server_continues_with_the_state_of_the_optimizer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -148,6 +153,7 @@ def test_a_killed_server_continues_with_the_state_of_the_optimizer(
     assert own.theta_sha256 == undisturbed.theta_sha256
 
 
+@pytest.mark.long
 def test_a_custom_compressor_is_bit_identical_everywhere() -> None:
     digits = load_digits(return_X_y=True)
     settings: dict[str, Any] = {"shards": 4, "steps": 100, "base": METHODS, "standardize": True}
@@ -182,6 +188,7 @@ class First:
         return gradients[0]
 
 
+@pytest.mark.long
 def test_a_class_defined_in_the_program_can_be_passed() -> None:
     here, there = (
         ps.train("linear_regression", (X, Y), workers=workers, aggregate=method, **LINE)
@@ -207,6 +214,7 @@ class Needy(First):
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("key", "name", "message"),
     [
@@ -245,6 +253,7 @@ def serving(folder: Path, *arguments: str) -> Iterator[str]:
             process.process.wait(30)
 
 
+@pytest.mark.long
 def test_a_server_loads_methods_only_from_the_folder_of_its_owner(tmp_path: Path) -> None:
     shutil.copytree(METHODS, tmp_path, dirs_exist_ok=True)
     np.savez(tmp_path / "line.npz", x=X, y=Y)

@@ -118,12 +118,14 @@ def theta_of_paramserver(tmp_path_factory: pytest.TempPathFactory) -> list[float
     return [result.theta["w"].item(), result.theta["b"].item()]
 
 
+@pytest.mark.long
 def test_sync_computes_the_theta_of_paramserver(textbook: Textbook, theta_of_paramserver: list[float]) -> None:
     textbook.server()
     textbook.finish(*(textbook.worker(shard, "--steps", str(FEW_STEPS)) for shard in (0, 1)))
     assert textbook.pull(FEW_STEPS) == pytest.approx(theta_of_paramserver, abs=1e-12)
 
 
+@pytest.mark.long
 def test_sync_reaches_the_closed_form_and_prints_what_the_page_shows(textbook: Textbook) -> None:
     server = textbook.server()
     textbook.finish(textbook.worker(0), textbook.worker(1))
@@ -132,6 +134,7 @@ def test_sync_reaches_the_closed_form_and_prints_what_the_page_shows(textbook: T
     assert shown <= set(textbook.output(server).splitlines())
 
 
+@pytest.mark.long
 def test_async_has_no_barrier_applies_every_push_and_converges(textbook: Textbook) -> None:
     server = textbook.server("--mode", "async")
     assert textbook.pull(7) == [0, 0]
@@ -141,6 +144,7 @@ def test_async_has_no_barrier_applies_every_push_and_converges(textbook: Textboo
     assert "update 600:" in textbook.output(server)
 
 
+@pytest.mark.long
 def test_a_dead_worker_blocks_the_other_at_the_barrier(textbook: Textbook) -> None:
     server = textbook.server()
     survivor = textbook.worker(0)
@@ -160,6 +164,7 @@ def test_a_repeated_push_closes_the_round_and_gives_a_wrong_line(textbook: Textb
     assert blocks("text")[1] in textbook.output(server)
 
 
+@pytest.mark.long
 def test_the_repair_counts_a_repeated_push_once(textbook: Textbook, theta_of_paramserver: list[float]) -> None:
     for diff in blocks("diff"):
         textbook.edit(diff)
@@ -172,6 +177,7 @@ def test_the_repair_counts_a_repeated_push_once(textbook: Textbook, theta_of_par
     assert textbook.pull(FEW_STEPS) == pytest.approx(theta_of_paramserver, abs=1e-12)
 
 
+@pytest.mark.long
 def test_a_crashed_server_ends_the_workers_and_loses_theta(textbook: Textbook) -> None:
     server = textbook.server()
     # Worker 1 leaves early, so the job cannot finish before the crash.

@@ -18,6 +18,7 @@ report = importlib.import_module("experiments.report")
 EXPERIMENTS = ("byzantine", "delays", "local_steps", "stragglers", "compression")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", EXPERIMENTS)
 def test_an_experiment_writes_runs_table_and_picture(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -43,6 +44,7 @@ def test_an_experiment_writes_runs_table_and_picture(
     assert shown.endswith(capsys.readouterr().out), "the same table from the file as from the runs"
 
 
+@pytest.mark.long
 def test_the_study_of_backup_workers_writes_runs_table_and_picture(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -58,6 +60,7 @@ def test_the_study_of_backup_workers_writes_runs_table_and_picture(
     assert "| 1 of 1 " in page.read_text()
 
 
+@pytest.mark.long
 def test_the_rules_of_thumb_produce_the_pictures_on_their_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     rules = importlib.import_module("experiments.rules_of_thumb")
     for name, value in {"REPEATS": 1, "STEPS": [2], "BATCHES": [16], "WORKERS": [1], "FAR_BATCHES": [256]}.items():

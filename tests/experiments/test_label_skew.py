@@ -8,6 +8,7 @@ from paramserver.wire.job.schema import DataSection
 from paramserver.worker.data.batch_order import dealt_rows, shard_range
 
 
+@pytest.mark.long
 @given(
     labels=st.lists(st.integers(-1, 6), min_size=1, max_size=80),
     shards=st.integers(1, 9),
@@ -42,6 +43,7 @@ def test_a_small_concentration_gives_each_shard_one_label():
     assert np.median(mostly) > 0.99
 
 
+@pytest.mark.long
 def test_the_first_shards_vary_as_a_dirichlet_distribution_does():
     """The variance of a share p is p(1 − p)/(α + 1)."""
     first = np.array([shares(4.0, seed)[0] for seed in range(300)])

@@ -29,6 +29,7 @@ class Line:
         return float(np.mean(error**2)), {"w": 2 * batch.x.T @ error / len(error)}
 
 
+@pytest.mark.long
 def test_the_time_to_a_target_is_that_of_the_first_version_that_reaches_it(tmp_path: Path) -> None:
     methods = {
         "sync": {},
@@ -72,6 +73,7 @@ def test_the_time_to_a_target_is_that_of_the_first_version_that_reaches_it(tmp_p
         assert (tmp_path / name).read_bytes().startswith(start)
 
 
+@pytest.mark.long
 def test_each_method_gets_its_best_learning_rate_on_other_seeds() -> None:
     methods = {"sync": {}, "fixed": {"learning_rate": 0.02}}
     settings = {key: value for key, value in LINE.items() if key != "learning_rate"} | {"steps": 20}
@@ -83,6 +85,7 @@ def test_each_method_gets_its_best_learning_rate_on_other_seeds() -> None:
     assert "loss at the end" in str(found)
 
 
+@pytest.mark.long
 def test_a_wrong_setting_of_a_method_is_refused_by_its_name() -> None:
     with pytest.raises(ps.RequestError, match=r"odd: .*no argument 'quorom'"):
         ps.compare({"odd": {"quorom": 3}}, "linear_regression", (X, Y), workers=[1], seeds=1, progress=False)

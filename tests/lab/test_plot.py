@@ -164,6 +164,7 @@ def test_a_run_directory_is_drawn_like_its_result_without_loading_code(tmp_path:
     assert drawn.count([each.loss for each in result.validations]) == 3
 
 
+@pytest.mark.long
 def test_a_killed_process_is_dead_in_the_result_and_in_its_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -201,6 +202,7 @@ def test_a_directory_without_a_readable_run_is_refused(tmp_path: Path) -> None:
         ps.plot(tmp_path / "model")
 
 
+@pytest.mark.long
 def test_a_long_run_with_many_workers_shows_a_part_of_both() -> None:
     result = simulate([*[1] * 20, *[2] * 10], shards=30, mode="async", max_seconds=100)
     axes = ps.plot(result).axes[0]
@@ -234,6 +236,7 @@ def test_a_run_without_workers_has_only_losses() -> None:
     assert axes.get_ylabel() == "loss"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "begins"), [("a.png", b"\x89PNG"), ("a.svg", b"<?xml"), ("a.pdf", b"%PDF")])
 def test_plotting_twice_writes_the_same_file(tmp_path: Path, name: str, begins: bytes) -> None:
     result = simulate()
@@ -264,11 +267,13 @@ def test_errors_say_what_is_expected(tmp_path: Path, monkeypatch: pytest.MonkeyP
         ps.plot(result)
 
 
+@pytest.mark.long
 def test_matplotlib_is_loaded_only_to_draw() -> None:
     code = "import sys, paramserver; paramserver.plot, paramserver.train; print('matplotlib' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "False\n"
 
 
+@pytest.mark.long
 def test_a_notebook_shows_the_picture_once() -> None:
     nbformat = pytest.importorskip("nbformat")
     nbclient = pytest.importorskip("nbclient")

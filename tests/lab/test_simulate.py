@@ -57,6 +57,7 @@ def test_the_processes_of_a_worker_compute_at_the_same_time_and_push_one_sum() -
     assert ps.simulate("linear_regression", (X, Y), workers=[*pairs, 1], steps=1).job.data.shards == 5
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("slow", [5, 100, ps.SimulatedWorker(1, latency=20)])
 def test_a_slow_worker_keeps_its_shard_unless_shards_are_balanced_by_speed(slow: Any) -> None:
     kept, moved = (simulate([1, 1, 1, slow], steps=60, **settings) for settings in ({}, {"balance": "speed"}))

@@ -22,6 +22,7 @@ ROOT = Path(__file__).parents[2]
 EXAMPLES, DOCUMENT = ROOT / "examples/methods", ROOT / "docs/extending.md"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "name",
     [
@@ -35,6 +36,7 @@ def test_the_examples_pass(name: str) -> None:
     check(load_object(name, Access.unrestricted(EXAMPLES), ps.ModelError))
 
 
+@pytest.mark.long
 def test_the_classes_in_the_documentation_pass() -> None:
     blocks = re.findall(r"```python\n(.*?)```", DOCUMENT.read_text(encoding="utf-8"), re.DOTALL)
     found: dict[str, Any] = {}
@@ -68,6 +70,7 @@ class Adam:
         return theta
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", [Median, Mean(), Adam])
 def test_built_in_methods_pass(method: Any) -> None:
     check(method)

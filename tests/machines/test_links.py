@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from benchmarks.deployment import Deployment
 from benchmarks.machines import Network
 from benchmarks.page import ROOT
@@ -23,6 +25,7 @@ def job(size: int, shards: int, **server: object) -> Job:
     ).with_all_set()
 
 
+@pytest.mark.long
 def test_a_message_may_take_longer_than_a_lease(network: Network, tmp_path: Path) -> None:
     server, far = network.add(), network.add()
     with Deployment([server], tmp_path, BASE) as deployment:
@@ -34,6 +37,7 @@ def test_a_message_may_take_longer_than_a_lease(network: Network, tmp_path: Path
         assert deployment.train(job(50_000, 2, lease_s=0.8)).state == "done"
 
 
+@pytest.mark.long
 def test_ipv6_and_a_second_interface_work_and_a_closed_port_is_reported(network6: Network, tmp_path: Path) -> None:
     first, second, third = (network6.add() for _ in range(3))
     # The coordinator's name also has an address that only its own machine reaches.

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+
+import pytest
 
 import paramserver as ps
 from benchmarks.machines import Machine, Network, Process
@@ -58,6 +61,7 @@ def outcome(folder: Path, ranks: Sequence[Process], run: str) -> tuple[str, int]
     return json.loads((folder / run / "result.json").read_text())["theta_sha256"], job.server.partitions
 
 
+@pytest.mark.long
 def test_without_a_shared_disk_the_same_command_continues_after_a_machine_is_lost(
     network: Network, tmp_path: Path
 ) -> None:
@@ -77,6 +81,7 @@ def test_without_a_shared_disk_the_same_command_continues_after_a_machine_is_los
     assert "continuing the run in run-machine0 at step" in (tmp_path / "rank-0.log").read_text()
 
 
+@pytest.mark.long
 def test_ranks_find_rank_0_over_ipv6_although_its_name_and_first_interface_are_unreachable(
     network6: Network, tmp_path: Path
 ) -> None:
@@ -88,4 +93,4 @@ def test_ranks_find_rank_0_over_ipv6_although_its_name_and_first_interface_are_u
     network6.hosts.write_text("127.0.0.1 localhost\n172.17.0.1 machine0 machine1\n")
     ranks = start(tmp_path, machines, "run", dict.fromkeys((KEY_VARIABLE, FILE_VARIABLE), ""))
     assert outcome(tmp_path, ranks, "run") == (undisturbed, 2)
-    assert "worker-1 joined" in (tmp_path / "run/logs/server.log").read_text()
+    assert re.search("worker worker-1 at .* joined", (tmp_path / "run/logs/server.log").read_text())

@@ -132,6 +132,7 @@ def check_kill(running: Running, codecs: tuple[str, str], victim: str) -> None:
     assert found == running.in_process(job)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("running", [ONE_SERVER, SERVER_ON_EACH], indirect=True, ids=str)
 def test_machines_keep_the_bits_and_send_one_sum(running: Running) -> None:
     """One test, because starting the processes takes longer than all its jobs."""

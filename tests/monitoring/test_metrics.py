@@ -33,6 +33,7 @@ def counters(values: dict[str, float]) -> dict[str, float]:
     return {name: value for name, value in values.items() if "_total" in name}
 
 
+@pytest.mark.long
 def test_counters_add_up_over_jobs_and_workers(cluster: Cluster) -> None:
     data(cluster.folder)
     control = cluster.server("127.0.0.1:0", *METRICS)
@@ -83,6 +84,7 @@ def test_a_restarted_server_counts_only_its_own_steps(cluster: Cluster) -> None:
     assert (values["job_state:train"], values["steps_total"], values["examples_total"]) == (1, 0, 0)
 
 
+@pytest.mark.long
 def test_a_full_disk_and_a_frozen_worker_are_visible(cluster: Cluster) -> None:
     data(cluster.folder)
     control = cluster.server("127.0.0.1:0", "--state", "state", *METRICS)
@@ -132,6 +134,7 @@ def test_the_metrics_have_no_names_and_no_loss_of_a_private_job(cluster: Cluster
     assert not re.search("secret|data.npz|linear", scraper.text())
 
 
+@pytest.mark.long
 def test_a_follower_has_health_and_bytes(cluster: Cluster) -> None:
     data(cluster.folder)
     servers = Servers(cluster, 2, arguments=METRICS)
@@ -178,6 +181,7 @@ def test_the_health_check_fails_while_the_event_loop_hangs(cluster: Cluster) -> 
     assert request(address, "/health") == (200, "up\n")
 
 
+@pytest.mark.long
 def test_an_unusable_address_is_an_error_that_leaves_no_state(cluster: Cluster) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         used = f"127.0.0.1:{taken.getsockname()[1]}"

@@ -91,6 +91,7 @@ def nonzero(theta: Array) -> dict[int, float]:
     return {int(i): float(theta[i]) for i in theta.nonzero()[0]}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_theta_is_the_sum_of_exactly_what_was_acknowledged(cluster: Cluster, seed: int) -> None:
     chance = random.Random(seed)
@@ -123,6 +124,7 @@ def test_theta_is_the_sum_of_exactly_what_was_acknowledged(cluster: Cluster, see
     assert control.status().version == SHARDS * STEPS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [1, 2, 3])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_accounting_is_exact_with_several_servers_and_the_worker_library(

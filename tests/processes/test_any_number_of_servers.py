@@ -34,6 +34,7 @@ def start(cluster: Cluster, count: int) -> Servers:
     return servers
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("count", "is_switched"), [(1, True), (2, True), (2, False)])
 def test_a_killed_server_continues_with_a_custom_mode(cluster: Cluster, count: int, is_switched: bool) -> None:
     servers, mode = start(cluster, count), "methods.py:Close"
@@ -49,6 +50,7 @@ def test_a_killed_server_continues_with_a_custom_mode(cluster: Cluster, count: i
     assert (Job.from_json(status.job_json).train.mode, status.version > saved) == (mode, True)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("count", [1, 2])
 def test_an_error_in_a_custom_mode_fails_the_job_and_names_its_line(cluster: Cluster, count: int) -> None:
     servers = start(cluster, count)
@@ -78,6 +80,7 @@ def test_an_earlier_result_needs_none_of_the_users_code(cluster: Cluster) -> Non
         assert finish(client) == expected
 
 
+@pytest.mark.long
 def test_an_earlier_job_on_several_servers_is_fetched_and_continued(cluster: Cluster) -> None:
     servers, folder = start(cluster, 2), cluster.folder
     with Client(servers.coordinator.address, DEADLINE_S) as client:

@@ -46,6 +46,7 @@ def test_a_client_without_the_key_gets_no_answer(
                 call()
 
 
+@pytest.mark.exhaustive
 @WRONG_KEYS
 def test_a_worker_reveals_nothing_to_a_fake_server(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, theirs: str
@@ -67,6 +68,7 @@ def old_key_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "key.old"
 
 
+@pytest.mark.long
 def test_a_running_server_accepts_a_changed_key_and_the_old_one_until_that_is_deleted(
     cluster: Cluster, old_key_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -109,6 +111,7 @@ def test_a_running_client_and_worker_learn_that_their_key_has_become_invalid(
     assert "has a different key" in cluster.logs()
 
 
+@pytest.mark.long
 def test_a_running_client_uses_the_new_key_of_its_user(cluster: Cluster, old_key_file: Path) -> None:
     control = cluster.server()
     with Client(control.address) as client:
@@ -165,6 +168,7 @@ class Marked:
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("transport", ["grpc", "stream"])
 @pytest.mark.parametrize("key", [INSECURE, new_key()], ids=["insecure", "key"])
 def test_an_eavesdropper_sees_no_parameters(
@@ -218,6 +222,7 @@ def start_restricted_worker(cluster: Cluster) -> Control:
     return control
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "use",
     [
@@ -244,6 +249,7 @@ def test_a_job_runs_no_code_that_the_worker_did_not_allow(
     assert not mark.exists()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("source", ["/etc/passwd", "../secret.csv"])
 def test_a_job_reads_nothing_outside_the_base_and_no_cell_leaves_the_worker(
     cluster: Cluster, start_restricted_worker: Control, source: str
@@ -261,6 +267,7 @@ def test_a_job_reads_nothing_outside_the_base_and_no_cell_leaves_the_worker(
     assert "hidden" not in json.dumps(last.reason)
 
 
+@pytest.mark.long
 def test_readers_of_one_version_share_a_copy(cluster: Cluster) -> None:
     """A client that pulls and never reads costs the server no extra memory."""
     data(cluster.folder)

@@ -45,6 +45,7 @@ def restorable_version(backup: Path) -> int | None:
     return newest_common(ranges)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("recipe", "count", "mode"),
     [

@@ -52,6 +52,7 @@ def has_begun(run: Path) -> bool:
     return (run / "history.jsonl").exists() and (run / "history.jsonl").stat().st_size > 0
 
 
+@pytest.mark.long
 def test_a_client_that_reconnects_after_other_jobs_gets_its_result_without_training_again(cluster: Cluster) -> None:
     write_job(cluster)
     state = ("--state", str(cluster.folder / "state"))
@@ -94,6 +95,7 @@ def test_a_client_that_reconnects_after_other_jobs_gets_its_result_without_train
     assert control.status().job_id == before
 
 
+@pytest.mark.long
 def test_a_job_without_saved_state_starts_from_scratch_and_says_so(cluster: Cluster) -> None:
     write_job(cluster, durability="none")
     control = cluster.server()
@@ -114,6 +116,7 @@ def test_a_job_without_saved_state_starts_from_scratch_and_says_so(cluster: Clus
     assert read_result(run)["steps"] == len((run / "history.jsonl").read_text().splitlines()) == STEPS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_local", [False, True])
 def test_programs_started_with_nohup_survive_their_terminal(cluster: Cluster, is_local: bool) -> None:
     write_job(cluster)

@@ -134,6 +134,7 @@ def assert_as_in_process(cluster: Cluster, control: Control, tables: dict[str, A
     assert control.status().loss == alone.run.engine.loss
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "changes",
     [
@@ -150,12 +151,14 @@ def test_several_computing_processes_match_one_process_bit_for_bit(
     assert_as_in_process(cluster, control, job(train__steps=12, optimizer__learning_rate=0.001, **changes))
 
 
+@pytest.mark.long
 def test_a_killed_process_is_replaced_and_repeats_its_step(cluster: Cluster, control: Control) -> None:
     assert_as_in_process(cluster, control, job(task__use="models.py:DiesOnce", train__steps=12))
     assert sorted(mark.name for mark in cluster.folder.glob("rank-*")) == ["rank-0", "rank-1"]
     assert not control.status().rejected
 
 
+@pytest.mark.long
 def test_a_process_that_is_killed_between_keys_and_learn_is_replaced(cluster: Cluster, control: Control) -> None:
     pytest.importorskip("numba")
     tables = job(task__use="models.py:LearnsAndDiesOnce", train__steps=4)

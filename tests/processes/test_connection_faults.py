@@ -78,6 +78,7 @@ def test_a_proxy_sees_no_plain_text_even_if_worker_and_server_share_memory(
     assert b"linear_regression" not in proxy.seen
 
 
+@pytest.mark.long
 def test_each_corrupted_packet_costs_one_connection_and_does_not_change_the_result(
     cluster: Cluster, control: Control, proxy: Proxy
 ) -> None:
@@ -98,6 +99,7 @@ def test_each_corrupted_packet_costs_one_connection_and_does_not_change_the_resu
     assert started.poll() is None
 
 
+@pytest.mark.long
 def test_a_silently_dropped_data_channel_is_replaced_before_the_next_job(
     cluster: Cluster, control: Control, proxy: Proxy
 ) -> None:
@@ -107,6 +109,7 @@ def test_a_silently_dropped_data_channel_is_replaced_before_the_next_job(
     control.train(job(train__steps=20))
 
 
+@pytest.mark.long
 def test_a_client_reconnects_after_its_connection_was_silently_dropped(
     proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -118,6 +121,7 @@ def test_a_client_reconnects_after_its_connection_was_silently_dropped(
         assert client.status().state == "idle"
 
 
+@pytest.mark.long
 def test_a_client_follows_its_job_despite_a_corrupted_packet(cluster: Cluster, control: Control, proxy: Proxy) -> None:
     cluster.workers(control, "near")
     cluster.gate.hold(99)
@@ -134,6 +138,7 @@ def test_a_client_follows_its_job_despite_a_corrupted_packet(cluster: Cluster, c
     assert not proxy.is_about_to_damage
 
 
+@pytest.mark.long
 def test_idle_connections_stop_neither_snapshots_nor_clients(cluster: Cluster, control: Control) -> None:
     cluster.workers(control, "near")
     control.submit(job(task__use="slow.py:Slow", train__steps=10**6))

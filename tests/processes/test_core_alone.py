@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 
 from tests.processes.cluster import Cluster
 
@@ -62,6 +63,7 @@ JOB = {
 }
 
 
+@pytest.mark.long
 def test_the_core_trains_without_tables_and_frameworks(cluster: Cluster) -> None:
     (site := cluster.folder / "site").mkdir()
     (site / "sitecustomize.py").write_text(BLOCKER)

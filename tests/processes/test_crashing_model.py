@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from paramserver.server.engine.no_progress import MAX_DEATHS
 from tests.processes.cluster import Cluster, until
 from tests.processes.test_training_processes import data, job
@@ -22,6 +24,7 @@ class Killer:
 """
 
 
+@pytest.mark.long
 def test_a_model_that_kills_its_workers_fails_and_the_server_takes_the_next_job(cluster: Cluster) -> None:
     data(cluster.folder)
     (cluster.folder / "killer.py").write_text(KILLER, encoding="utf-8")

@@ -58,6 +58,7 @@ def test_an_overview_has_only_what_was_asked_for(cluster: Cluster) -> None:
     assert [each.step for each in timeline.validations] == [*range(4, 101, 4)]
 
 
+@pytest.mark.long
 def test_the_poller_survives_server_restarts(cluster: Cluster) -> None:
     file = cluster.folder / "moving"
     poller = Poller(f"@{file}", timeout_s=1)
@@ -94,6 +95,7 @@ def test_a_viewers_key_is_enough_until_it_is_revoked(cluster: Cluster) -> None:
         assert "revoked" in diagnose(poller.view)[0].evidence
 
 
+@pytest.mark.long
 def test_other_sites_cannot_read_the_page(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BOKEH_RESOURCES", "cdn")
     link, _ = start_dashboard(cluster, cluster.server().address)
@@ -107,6 +109,7 @@ def test_other_sites_cannot_read_the_page(cluster: Cluster, monkeypatch: pytest.
     assert "choose another address with --listen" in output
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_server", [False, True])
 def test_the_dashboard_of_a_run_ends_with_it(
     cluster: Cluster, caplog: pytest.LogCaptureFixture, has_server: bool

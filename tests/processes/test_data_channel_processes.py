@@ -168,6 +168,7 @@ def test_only_a_local_connection_is_unencrypted(control: Control, is_honest: boo
     until(lambda: not control.status().workers, "the worker to be gone")
 
 
+@pytest.mark.long
 def test_a_connection_without_a_valid_ticket_is_refused(control: Control) -> None:
     worker = DataChannelWorker(control)
     for token in (b"x" * 16, worker.welcome.token[:TOKEN_BYTES], b"short"):
@@ -179,6 +180,7 @@ def test_a_connection_without_a_valid_ticket_is_refused(control: Control) -> Non
     worker.close()
 
 
+@pytest.mark.long
 def test_a_worker_that_has_not_connected_to_the_data_channel_continues_on_the_stream(control: Control) -> None:
     worker = RawWorker(control, "raw", pb.Join())
     worker.send(join=pb.Join(protocol=PROTOCOL, worker="raw"))
@@ -189,6 +191,7 @@ def test_a_worker_that_has_not_connected_to_the_data_channel_continues_on_the_st
     worker.close()
 
 
+@pytest.mark.long
 def test_a_broken_data_channel_ends_the_stream_so_that_the_worker_reconnects(control: Control) -> None:
     worker = DataChannelWorker(control)
     worker.connection.close()

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.processes.cluster import Cluster, Control, until
@@ -83,6 +84,7 @@ def test_a_local_worker_that_is_killed_is_noticed_without_waiting_for_heartbeats
     assert left.pushes > 0
 
 
+@pytest.mark.long
 def test_a_frozen_worker_is_noticed_after_three_heartbeats_that_fit_its_steps(cluster: Cluster) -> None:
     control = cluster.server()
     frozen, _ = cluster.workers(control, "w0", "w1")

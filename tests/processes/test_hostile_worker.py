@@ -308,6 +308,7 @@ def test_a_partial_push_of_a_dead_worker_does_not_count(control: Control, join: 
     assert control.bits() == (np.ones(size) - 0.5 * gradient(0, 0, size)).tobytes()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("lie", ["nan in the last chunk", "last chunk too short", "offset skipped"])
 def test_chunks_before_an_invalid_chunk_are_rolled_back(

@@ -29,6 +29,7 @@ class Mine(SoftmaxRegression):
 """
 
 
+@pytest.mark.long
 def test_the_commands_of_the_pods_train_the_job(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     job = (EXAMPLE / "job.toml").read_text(encoding="utf-8").replace("softmax_regression", "model.py:Mine")
     # A ConfigMap is mounted as links to a hidden folder.
@@ -104,6 +105,7 @@ START, END, FAIL = "'replicas': 3", "'replicas': 0", "'backoffLimit': 0"
 EVICTED = "trap 'exit 1' TERM; kill $PPID; while :; do sleep 0.01; done"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("command", "status", "changes"),
     [
@@ -118,6 +120,7 @@ def test_only_the_end_of_training_ends_the_pods(tmp_path: Path, command: str, st
     assert run_pod(tmp_path, command) == (status, changes)
 
 
+@pytest.mark.long
 def test_six_crashes_in_a_row_end_the_pods(tmp_path: Path) -> None:
     crash = "kill -9 $$"
     for command in (*[crash] * 5, EVICTED, *[crash] * 6):

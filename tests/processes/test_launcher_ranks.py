@@ -78,6 +78,7 @@ def has_reached_step(client: ps.Client, step: int) -> bool:
     return [worker.name for worker in status.workers] == ["worker-2"] and min(status.clock, default=0) >= step
 
 
+@pytest.mark.long
 def test_ranks_that_are_killed_and_restarted_end_with_identical_parameters(cluster: Cluster, start: Start) -> None:
     calm = ps.train(ps.Job.from_toml(write_job(cluster.folder, "linear_regression")), workers=0)
     write_job(cluster.folder)
@@ -100,6 +101,7 @@ def test_ranks_that_are_killed_and_restarted_end_with_identical_parameters(clust
     assert not (run / KEY).exists()
 
 
+@pytest.mark.long
 def test_if_rank_0_refuses_the_job_the_other_ranks_say_so(cluster: Cluster, start: Start) -> None:
     (cluster.folder / "picky.py").write_text(FAILS_ON_RANK_0)
     write_job(cluster.folder, "picky.py:Picky")
@@ -109,6 +111,7 @@ def test_if_rank_0_refuses_the_job_the_other_ranks_say_so(cluster: Cluster, star
     assert re.search("error: rank 0 has failed: .*: no GPU here", cluster.logs())
 
 
+@pytest.mark.long
 def test_a_rank_whose_worker_is_still_loading_ends_with_the_job(
     cluster: Cluster, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -130,6 +133,7 @@ def test_the_run_directory_is_private_whichever_rank_creates_it(cluster: Cluster
     assert (cluster.folder / "run").stat().st_mode & 0o777 == 0o700
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_shared_disk", [True, False])
 def test_a_run_refuses_the_key_of_its_user_and_is_reached_through_its_address_file(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, has_shared_disk: bool
@@ -154,6 +158,7 @@ def test_a_run_refuses_the_key_of_its_user_and_is_reached_through_its_address_fi
     assert [rank.wait(DEADLINE_S) for rank in ranks] == [1, 0], cluster.logs()
 
 
+@pytest.mark.long
 def test_a_second_start_in_the_same_directory_is_refused(cluster: Cluster, start: Start) -> None:
     write_job(cluster.folder)
     first = start(0)

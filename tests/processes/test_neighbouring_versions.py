@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 import paramserver as ps
 from tests.processes.accounting_worker import SHARDS, STEPS
 from tests.processes.cluster import Cluster, until
@@ -48,6 +50,7 @@ def next_version(folder: Path) -> list[str]:
     return [root]
 
 
+@pytest.mark.long
 def test_nothing_is_lost_whichever_process_is_upgraded_first(cluster: Cluster, tmp_path: Path) -> None:
     newer = next_version(tmp_path / "newer")
     # An old server with an old worker gets a job from a new client.

@@ -110,6 +110,7 @@ def has_snapshot(coordinator: Control) -> bool:
         return False
 
 
+@pytest.mark.long
 def test_killing_servers_and_workers_does_not_change_the_result(cluster: Cluster) -> None:
     tables = slow_job(cluster)
     expected = undisturbed(cluster, tables)
@@ -137,6 +138,7 @@ def test_killing_servers_and_workers_does_not_change_the_result(cluster: Cluster
     assert cluster.logs().count("continues at version 0") == 0
 
 
+@pytest.mark.long
 def test_a_backup_worker_a_switched_policy_and_a_stop_reach_all_servers(cluster: Cluster) -> None:
     tables = slow_job(cluster, train__backup_workers=1, train__steps=10_000)
     servers = Servers(cluster, 2, keep=True)
@@ -174,6 +176,7 @@ def try_pull(pull: Any) -> Any:
         return None
 
 
+@pytest.mark.long
 def test_messages_between_servers_and_to_workers_use_data_channels(cluster: Cluster) -> None:
     servers = Servers(cluster, 2)
     servers.workers("streaming", transport="stream")
@@ -186,6 +189,7 @@ def test_messages_between_servers_and_to_workers_use_data_channels(cluster: Clus
         assert said.count(f"messages for {control.address} use port") == 1
 
 
+@pytest.mark.long
 def test_a_job_without_snapshots_fails_when_a_server_dies(cluster: Cluster) -> None:
     tables = slow_job(cluster, train__steps=10**6)
     servers = Servers(cluster, 2)
@@ -201,6 +205,7 @@ def test_a_job_without_snapshots_fails_when_a_server_dies(cluster: Cluster) -> N
     assert servers.coordinator.train(partitioned({**tables, "train": {"steps": 3}}, 2)).version == 3
 
 
+@pytest.mark.long
 def test_a_worker_that_expects_another_partition_is_refused(cluster: Cluster) -> None:
     data(cluster.folder)
     servers = Servers(cluster, 2)

@@ -22,6 +22,7 @@ pytestmark = pytest.mark.skipif(
 WARNING = "workers compute differently"
 
 
+@pytest.mark.long
 def test_two_different_kernels_in_one_job_give_one_warning_and_a_note_in_the_result(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -54,6 +55,7 @@ def test_two_different_kernels_in_one_job_give_one_warning_and_a_note_in_the_res
     assert (len(unpromised.platforms), unpromised.unrepeatable) == (2, "")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kernel", ["", "Nehalem"])
 def test_a_job_that_continues_after_a_restart_is_compared_with_its_earlier_workers(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, kernel: str

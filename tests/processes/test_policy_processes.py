@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
@@ -46,6 +47,7 @@ def start_workers(cluster: Cluster, control: Control, count: int) -> list[Any]:
     return processes
 
 
+@pytest.mark.long
 def test_a_backup_worker_replaces_a_frozen_worker_which_rejoins_later(cluster: Cluster) -> None:
     control = cluster.server()
     workers = start_workers(cluster, control, SHARDS)
@@ -79,6 +81,7 @@ def test_ssp_with_max_delay_and_staleness_scaling_reaches_the_solution(cluster: 
     assert_solved(control.theta())
 
 
+@pytest.mark.long
 def test_the_policy_of_a_running_job_is_set_from_the_command_line(cluster: Cluster) -> None:
     control = cluster.server()
     start_workers(cluster, control, 2)

@@ -14,6 +14,7 @@ from tests.processes.test_recovery_processes import STEPS, kill, slow_job, start
 from tests.processes.test_training_processes import ROWS
 
 
+@pytest.mark.long
 def test_kills_change_neither_the_parameters_nor_epsilon(cluster: Cluster) -> None:
     tables = slow_job(cluster, data__batch_size=6, data__batch_of="step", server__snapshot_every_s=0.5)
     control = start(cluster)

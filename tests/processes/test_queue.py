@@ -109,6 +109,7 @@ def is_held(client: ps.Client) -> bool:
     return client.status().version == 5
 
 
+@pytest.mark.long
 def test_simultaneous_jobs_finish_in_order_across_a_crash_and_each_owner_gets_their_model(team: Team) -> None:
     server, rates = team.serve(), {"alice": 0.01, "bob": 0.02, "carol": 0.03}
     team.cluster.workers(server, "w")
@@ -178,6 +179,7 @@ def test_the_state_of_a_loop_belongs_to_the_key_that_has_submitted_it(team: Team
             assert client.status().durability == durability
 
 
+@pytest.mark.long
 def test_a_detached_job_is_listed_watched_exported_and_fetched_by_the_same_command(team: Team) -> None:
     team.cluster.workers(team.serve(), "w")
     first, second = (["train", str(team.job_file(rate))] for rate in (0.01, 0.02))
@@ -207,6 +209,7 @@ def test_a_detached_job_is_listed_watched_exported_and_fetched_by_the_same_comma
     assert len(json.loads(team.run("carol", "jobs", "--json"))["jobs"]) == 2
 
 
+@pytest.mark.long
 def test_a_colleagues_job_is_stopped_only_by_name_and_continues_after_the_waiting_jobs(team: Team) -> None:
     team.cluster.workers(team.serve(), "w")
     team.run("alice", "train", str(team.job_file(0.01)), "--detach", "--name", "first")
@@ -229,6 +232,7 @@ def test_a_colleagues_job_is_stopped_only_by_name_and_continues_after_the_waitin
     assert re.search(r"job first \(\w+\) has started at version 5\n", team.cluster.logs())
 
 
+@pytest.mark.long
 def test_ctrl_c_removes_a_waiting_job_from_the_queue_and_the_same_command_submits_it_again(team: Team) -> None:
     team.cluster.workers(team.serve(), "w")
     command = ["train", str(team.job_file(0.02)), "--run", "run", "--name", "mine"]
@@ -246,6 +250,7 @@ def test_ctrl_c_removes_a_waiting_job_from_the_queue_and_the_same_command_submit
     np.testing.assert_allclose(ps.load(team.folder / "run").theta["w"], team.descent(0.02), rtol=1e-12)
 
 
+@pytest.mark.long
 def test_a_job_of_two_servers_waits_with_both_parts_of_its_parameters(team: Team) -> None:
     servers = Servers(team.cluster, 2, keep=True)
     servers.workers("w")

@@ -13,6 +13,7 @@ from tests.processes.cluster import DEADLINE_S, Cluster
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.long
 def test_the_loop_ends_with_its_job(cluster: Cluster) -> None:
     text = (ROOT / "docs/own-model.md").read_text(encoding="utf-8")
     found = re.search(r"## Your own training loop.*?```python\n(.*?)```.*?paramserver train (\S+)", text, re.DOTALL)

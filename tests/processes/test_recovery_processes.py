@@ -61,6 +61,7 @@ def undisturbed(cluster: Cluster, tables: dict[str, Any]) -> bytes:
     return bits
 
 
+@pytest.mark.long
 def test_a_server_that_is_killed_repeatedly_ends_with_identical_parameters(cluster: Cluster) -> None:
     tables = slow_job(cluster)
     expected = undisturbed(cluster, tables)
@@ -81,6 +82,7 @@ def test_a_server_that_is_killed_repeatedly_ends_with_identical_parameters(clust
     assert control.bits() == expected
 
 
+@pytest.mark.long
 def test_random_kills_of_servers_and_workers_do_not_change_the_result(cluster: Cluster) -> None:
     tables = slow_job(cluster, server__lease_s=1.0)
     expected = undisturbed(cluster, tables)
@@ -103,6 +105,7 @@ def test_random_kills_of_servers_and_workers_do_not_change_the_result(cluster: C
     assert control.bits() == expected
 
 
+@pytest.mark.long
 def test_async_resumes_after_a_restart_and_counts_every_step_once(cluster: Cluster) -> None:
     tables = slow_job(cluster, train__mode="async")
     control = start(cluster)
@@ -119,6 +122,7 @@ def test_async_resumes_after_a_restart_and_counts_every_step_once(cluster: Clust
     assert sum(last.staleness.values()) == 4 * STEPS
 
 
+@pytest.mark.long
 def test_a_switched_policy_survives_a_restart_and_the_job_still_matches_its_submission(cluster: Cluster) -> None:
     tables = slow_job(cluster, server__snapshot_every_s=3600.0)
     control = start(cluster)
@@ -138,6 +142,7 @@ def test_a_switched_policy_survives_a_restart_and_the_job_still_matches_its_subm
     assert control.finish().state == "done"
 
 
+@pytest.mark.long
 def test_lease_epochs_only_increase_across_restarts(cluster: Cluster) -> None:
     tables = slow_job(cluster, train__steps=100_000)
     control = start(cluster)
@@ -152,6 +157,7 @@ def test_lease_epochs_only_increase_across_restarts(cluster: Cluster) -> None:
         control = start(cluster, control.address)
 
 
+@pytest.mark.long
 def test_a_finished_job_is_still_there_after_a_restart(cluster: Cluster) -> None:
     control = start(cluster)
     cluster.workers(control, "w0")
@@ -170,6 +176,7 @@ def test_a_finished_job_is_still_there_after_a_restart(cluster: Cluster) -> None
     assert control.status().version == 3
 
 
+@pytest.mark.long
 def test_a_watcher_sees_every_point_once_and_the_final_state(cluster: Cluster) -> None:
     tables = slow_job(cluster)
     control = start(cluster)
@@ -217,6 +224,7 @@ def test_a_checkpoint_is_on_disk_before_it_is_acknowledged(cluster: Cluster) -> 
     assert control.status().version >= found.version > 20
 
 
+@pytest.mark.long
 def test_a_graceful_shutdown_loses_nothing(cluster: Cluster) -> None:
     tables = slow_job(cluster, train__mode="async", server__snapshot_every_s=3600.0)
     control = start(cluster)
@@ -252,6 +260,7 @@ def test_a_second_server_on_the_same_directory_is_refused(cluster: Cluster) -> N
     assert "another server uses it" in said
 
 
+@pytest.mark.long
 def test_a_full_disk_is_reported_and_does_not_end_training(cluster: Cluster) -> None:
     tables = slow_job(cluster)
     control = start(cluster)

@@ -138,6 +138,7 @@ def train_and_kill(folder: Path, servers: int, is_logged: bool) -> None:
     (folder / "first").write_text(str(before + 5 if is_logged else saved_steps(folder, servers)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("text", [SYNC, pytest.param(LOGGED, marks=pytest.mark.long)], ids=["sync", "log"])
 def test_a_killed_run_resumes_on_a_different_number_of_servers_with_identical_parameters(
     tmp_path: Path, text: str

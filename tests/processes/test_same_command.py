@@ -65,6 +65,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> str:
     return ps.train(ps.Job.from_toml(folder / "job.toml"), workers=0).theta_sha256
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL], ids=lambda how: how.name)
 @pytest.mark.parametrize("way", ["in process", "workers", "command", "server", "paramserver run"])
 def test_the_same_command_resumes_with_identical_parameters(
@@ -92,6 +93,7 @@ def test_the_same_command_resumes_with_identical_parameters(
     assert steps == list(range(1, STEPS + 1))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("client_dies", [False, True])
 def test_a_server_that_lost_its_disk_resumes_from_the_clients_snapshot_copy(
     cluster: Cluster, undisturbed: str, client_dies: bool

@@ -89,6 +89,7 @@ def test_an_invalid_address_ends_with_status_2(cluster: Cluster, address: str, w
     assert f"error: cannot listen on {address}: {why}" in said
 
 
+@pytest.mark.long
 def test_a_worker_without_a_server_ends_with_status_3_within_its_deadline(cluster: Cluster) -> None:
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))
@@ -141,6 +142,7 @@ def test_the_grpc_log_filter_drops_only_cancelled_streams(
     assert [record.exc_info and record.exc_info[0] for record in caplog.records] == [None, ValueError]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_a_server_exits_on_a_signal_and_removes_its_address_file(cluster: Cluster, number: int) -> None:
     control = cluster.server()
@@ -187,6 +189,7 @@ def test_the_address_file_of_a_killed_server_is_gone_before_the_next_one_is_read
     assert (status, left.exists()) == (2, False), log
 
 
+@pytest.mark.long
 def test_a_client_that_waits_for_a_frozen_server_gives_up(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its call has no deadline, because a healthy server may write a snapshot first."""
     # The production settings, but twenty times as fast.

@@ -65,6 +65,7 @@ def kill(process: Process) -> None:
     process.wait()
 
 
+@pytest.mark.long
 def test_kills_do_not_change_the_rows_over_either_transport(cluster: Cluster) -> None:
     job = make_job(cluster.folder)
     calm = cluster.server()
@@ -98,6 +99,7 @@ def test_kills_do_not_change_the_rows_over_either_transport(cluster: Cluster) ->
         assert "test_accuracy" in client.evaluate(cluster.folder)
 
 
+@pytest.mark.long
 def test_tables_are_exported_as_keys_and_rows_and_a_custom_loop_gives_the_same_tables(cluster: Cluster) -> None:
     job = make_job(cluster.folder, table_max_rows=0)
     job["train"]["steps"] = 20

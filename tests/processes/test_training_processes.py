@@ -59,6 +59,7 @@ def job(**changes: Any) -> dict[str, Any]:
     return tables
 
 
+@pytest.mark.long
 def test_full_batch_sync_over_any_shards_is_gradient_descent_on_the_whole_data(cluster: Cluster) -> None:
     x, y = data(cluster.folder)
     control = cluster.server()
@@ -109,6 +110,7 @@ def undisturbed(cluster: Cluster, tables: dict[str, Any]) -> bytes:
     return control.bits()
 
 
+@pytest.mark.long
 def test_kill_9_of_one_of_four_workers_does_not_change_the_result(cluster: Cluster) -> None:
     tables = slow_job(cluster)
     expected = undisturbed(cluster, tables)
@@ -127,6 +129,7 @@ def test_kill_9_of_one_of_four_workers_does_not_change_the_result(cluster: Clust
     assert control.bits() == expected
 
 
+@pytest.mark.long
 def test_a_frozen_worker_is_replaced_and_fenced_when_it_wakes(cluster: Cluster) -> None:
     tables = slow_job(cluster)
     tables["train"]["steps"] = 250
@@ -154,6 +157,7 @@ def test_a_frozen_worker_is_replaced_and_fenced_when_it_wakes(cluster: Cluster) 
     assert control.bits() == expected
 
 
+@pytest.mark.long
 def test_a_late_joiner_gets_shards_and_the_result_is_unchanged(cluster: Cluster) -> None:
     tables = slow_job(cluster)
     expected = undisturbed(cluster, tables)
@@ -172,6 +176,7 @@ def test_a_late_joiner_gets_shards_and_the_result_is_unchanged(cluster: Cluster)
     assert control.bits() == expected
 
 
+@pytest.mark.long
 def test_workers_reconnect_to_a_restarted_server_and_take_its_next_job(cluster: Cluster) -> None:
     data(cluster.folder)
     control = cluster.server()
@@ -193,6 +198,7 @@ def test_workers_reconnect_to_a_restarted_server_and_take_its_next_job(cluster: 
     assert other.bits() == bits
 
 
+@pytest.mark.long
 def test_parameters_larger_than_any_message_train_in_every_mode(cluster: Cluster) -> None:
     x, _ = data(cluster.folder)
     (cluster.folder / "wide.py").write_text(WIDE, encoding="utf-8")
@@ -223,6 +229,7 @@ def test_parameters_larger_than_any_message_train_in_every_mode(cluster: Cluster
         assert len(np.unique(theta["a"])) == len(np.unique(theta["b"])) == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("transport", ["shm", "stream"])
 def test_a_task_that_breaks_its_contract_fails_the_job_with_the_reason(cluster: Cluster, transport: str) -> None:
     """With shared memory, the server detects the fault first."""
@@ -262,6 +269,7 @@ def test_stop_ends_the_job_and_its_parameters_stay_readable(cluster: Cluster) ->
     assert control.theta()["w"].shape == (FEATURES,)
 
 
+@pytest.mark.long
 def test_workers_leave_on_sigterm_and_their_shards_move_at_once(cluster: Cluster) -> None:
     tables = slow_job(cluster)
     tables["server"]["lease_s"] = 60.0

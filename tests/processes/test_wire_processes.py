@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 
 from tests.processes.cluster import Cluster
 
@@ -25,6 +26,7 @@ def job(folder: Path, wire: dict[str, Any], task: str = "softmax_regression", **
     }
 
 
+@pytest.mark.long
 def test_a_codec_halves_the_bytes_in_its_direction_and_changes_the_result(cluster: Cluster) -> None:
     control = cluster.server()
     cluster.worker(control, "stream", "--transport", "stream")
@@ -82,6 +84,7 @@ class Once:
 """
 
 
+@pytest.mark.long
 def test_an_aborted_partial_push_changes_nothing(cluster: Cluster) -> None:
     """The value that cannot be encoded is in the third chunk. The server already has the earlier chunks."""
     (cluster.folder / "once.py").write_text(ONCE, encoding="utf-8")

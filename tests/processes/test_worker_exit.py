@@ -21,6 +21,7 @@ def make_job(source: str = "builtin:linear", **train: Any) -> dict[str, Any]:
     }
 
 
+@pytest.mark.long
 def test_a_custom_loop_can_tell_how_the_job_ended(cluster: Cluster) -> None:
     control = cluster.server()
     with Worker(control.address, connect_timeout_s=DEADLINE_S) as worker:

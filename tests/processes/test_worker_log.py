@@ -8,6 +8,8 @@ import signal
 import socket
 from typing import Any
 
+import pytest
+
 from tests.processes.cluster import DEADLINE_S, Cluster, until
 from tests.processes.test_recovery_processes import kill
 from tests.processes.test_training_processes import data, job
@@ -44,6 +46,7 @@ def test_without_a_job_each_worker_has_one_line_for_its_start_and_one_for_its_en
     assert death["message"].endswith(f", key {death['key']}) died: its connection broke")
 
 
+@pytest.mark.long
 def test_a_worker_whose_lease_expires_dies_once_and_may_join_again(cluster: Cluster) -> None:
     data(cluster.folder)
     control = cluster.server("127.0.0.1:0", *JSON)

@@ -29,6 +29,7 @@ def logged_job(cluster: Cluster, **changes: Any) -> dict[str, Any]:
     return slow_job(cluster, **{**defaults, **changes})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["async", "ssp"])
 def test_a_killed_server_resumes_from_the_last_version_that_a_client_saw(cluster: Cluster, mode: str) -> None:
     tables = logged_job(cluster, train__mode=mode)
@@ -51,6 +52,7 @@ def test_a_killed_server_resumes_from_the_last_version_that_a_client_saw(cluster
     assert "replayed" in cluster.logs()
 
 
+@pytest.mark.long
 def test_several_servers_resume_from_the_last_version_seen_under_any_policy(cluster: Cluster) -> None:
     """Rounds are not logged, and neither are pushes between a policy switch and the next snapshot."""
     tables = logged_job(cluster, train__steps=1_000_000)
@@ -86,6 +88,7 @@ def visible_version(control: Control) -> int:
     return control.pulled
 
 
+@pytest.mark.long
 def test_a_full_disk_pauses_training_until_space_is_free(cluster: Cluster) -> None:
     tables = logged_job(cluster)
     control = start(cluster)
@@ -116,6 +119,7 @@ def test_a_full_disk_pauses_training_until_space_is_free(cluster: Cluster) -> No
     assert (last.state, last.version) == ("done", 4 * STEPS)
 
 
+@pytest.mark.long
 def test_a_full_disk_on_one_server_pauses_all_servers_until_space_is_free(cluster: Cluster) -> None:
     tables = logged_job(cluster, train__steps=1_000_000)
     tables["server"]["partitions"] = 2
@@ -147,6 +151,7 @@ def can_mount() -> bool:
     )
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not can_mount(), reason="no mount namespaces here")
 def test_a_real_full_disk_and_a_real_read_only_disk_are_handled(cluster: Cluster) -> None:
     """The server runs in a private mount namespace, with a small tmpfs that is filled up and one that is read-only."""

@@ -62,6 +62,7 @@ async def costs(workers: int, sites: Callable[[int], Sequence[int]] | None) -> t
     return join, push, instructions(lambda: describe(crowd.jobs, with_data=False))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("sites", [None, uneven], ids=["for all", "pinned"])
 def test_four_times_as_many_workers_join_and_push_at_about_the_same_cost(
     sites: Callable[[int], Sequence[int]] | None,

@@ -24,6 +24,7 @@ SEEDS = 40
 TRACED_SEEDS = (6, 46, 43, 26, 70, 1)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_no_seed_violates_a_guarantee() -> None:
     broken, _ = run_all(range(SEEDS), processes=os.cpu_count() or 1)
@@ -74,6 +75,7 @@ def test_the_simulation_reaches_and_survives_each_situation(situation: str) -> N
     pytest.fail(f"100 seeds never reach the situation: {situation}")
 
 
+@pytest.mark.long
 def test_a_seed_gives_the_same_trace_in_every_process(tmp_path: Path) -> None:
     processes = [
         subprocess.Popen(

@@ -26,6 +26,7 @@ from sklearn.utils.estimator_checks import check_estimator
 import paramserver as ps
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("estimator", [ps.Classifier(), ps.Regressor()])
 def test_every_check_of_scikit_learn_passes(estimator: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     # The checks fit hundreds of times, and none needs the last digit of a score.
@@ -35,6 +36,7 @@ def test_every_check_of_scikit_learn_passes(estimator: Any, monkeypatch: pytest.
     assert [each["check_name"] for each in found if each["status"] == "skipped"] in ([], ["check_array_api_input"])
 
 
+@pytest.mark.long
 def test_a_grid_search_over_a_pipeline_runs_in_several_processes() -> None:
     x, y = load_iris(return_X_y=True)
     pipeline = make_pipeline(StandardScaler(), ps.Classifier(standardize=False))
@@ -43,6 +45,7 @@ def test_a_grid_search_over_a_pipeline_runs_in_several_processes() -> None:
     assert search.best_score_ > 0.93
 
 
+@pytest.mark.long
 def test_the_number_of_workers_does_not_change_the_result() -> None:
     x, y = load_digits(return_X_y=True)
     settings: dict[str, Any] = {"hidden": [16], "epochs": 2, "settings": {"shards": 4}}
@@ -69,6 +72,7 @@ def shifts(rows: int = 300) -> tuple[pd.DataFrame, NDArray[Any]]:
     return table, np.where(table["x"] + np.where(table["shift"] == "day", 1, -1) > 0, "high", "low")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [pd.DataFrame, polars.from_pandas, pyarrow.Table.from_pandas])
 def test_every_kind_of_table_supports_text_weights_and_partial_fit(kind: Any) -> None:
     x, y = shifts()
@@ -145,6 +149,7 @@ def test_class_weights_help_to_find_a_rare_class() -> None:
     assert recalls[0] < 0.5 < 0.8 < recalls[1]
 
 
+@pytest.mark.long
 def test_partial_fit_and_warm_start_continue_training() -> None:
     x, y = make_regression(300, 5, noise=1.0, random_state=0)
     parts = ps.Regressor()
@@ -192,6 +197,7 @@ def test_a_warm_start_learns_new_classes() -> None:
         warm.fit(x, np.arange(200) % 2)
 
 
+@pytest.mark.long
 def test_the_decision_function_matches_scikit_learn() -> None:
     for x, y in (load_breast_cancer(return_X_y=True), load_iris(return_X_y=True)):
         ours, known = ps.Classifier(), make_pipeline(StandardScaler(), LogisticRegression(tol=1e-8, max_iter=1000))
@@ -207,6 +213,7 @@ def test_the_decision_function_matches_scikit_learn() -> None:
     assert np.isfinite(ps.Classifier([8]).fit(x, y).decision_function(1e6 * x)).all()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("class_weight", [None, "balanced", {"high": 3, "low": 1}])
 def test_validation_takes_text_and_class_weights(class_weight: Any) -> None:
     x, y = shifts(400)

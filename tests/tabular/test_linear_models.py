@@ -39,6 +39,7 @@ def pipeline(model: Any) -> Any:
     return make_pipeline(make_column_transformer((OneHotEncoder(), ["shop"]), (StandardScaler(), ["size"])), model)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("label", ["sold", "class"])
 def test_hundreds_of_categories_and_several_classes_match_scikit_learn(sales: pd.DataFrame, label: str) -> None:
     x = sales[["shop", "size"]]
@@ -63,6 +64,7 @@ def test_regression_weights_match_scikit_learn(sales: pd.DataFrame) -> None:
     assert found - found.mean() == pytest.approx(centred, abs=0.02)
 
 
+@pytest.mark.long
 def test_rare_features_need_few_steps_if_their_curvature_is_known() -> None:
     rng = np.random.default_rng(0)
     x = (rng.random((500, 40)) < np.geomspace(0.001, 1, 40)) * np.geomspace(1, 100, 40)
@@ -86,6 +88,7 @@ def test_rare_features_need_few_steps_if_their_curvature_is_known() -> None:
     assert steps(True) < steps(False) / 2
 
 
+@pytest.mark.long
 def test_reading_a_csv_file_or_arrays_does_not_import_pandas(tmp_path: Any) -> None:
     (tmp_path / "table.csv").write_text("a,b,c,y\nx,1,2024-01-01,1\ny,,2024-01-02,0\nx,3,,1\n")
     program = (
@@ -107,6 +110,7 @@ def test_validation_does_not_change_the_minimum() -> None:
     assert scored.best is not None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", [{"batch_size": 64}, {"batch_size": 64, "standardize": True}, {"epochs": 5}])
 def test_small_batches_learn_large_values(how: dict[str, Any]) -> None:
     rng = np.random.default_rng(0)
@@ -115,6 +119,7 @@ def test_small_batches_learn_large_values(how: dict[str, Any]) -> None:
     assert ps.train("linear_regression", x, prices, test=0.2, workers=0, **how).metrics["test_r2"] > 0.85
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("how", [{"epochs": 5}, {"batch_size": 64}, {"epochs": 20}, {"epochs": 20.0}])
 def test_a_few_huge_values_of_a_feature_do_no_harm(how: dict[str, Any]) -> None:
     rng = np.random.default_rng(0)

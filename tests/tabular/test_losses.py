@@ -23,6 +23,7 @@ SAME: list[tuple[str, dict[str, Any], Any, float]] = [
 ]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("unit", [1e-5, 1, 1e5])
 @pytest.mark.parametrize(("loss", "options", "reference", "precision"), SAME, ids=[each[0] for each in SAME])
 def test_a_linear_model_predicts_like_scikit_learn(
@@ -54,6 +55,7 @@ def test_a_quantile_model_is_scored_with_the_quantile_loss() -> None:
     assert result.metrics["test_pinball_loss"] == pytest.approx(mean_pinball_loss(Y, result.predict(X), alpha=0.9))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("hidden", [(), (8,)])
 @pytest.mark.parametrize(("loss", "quantile"), [("huber", 0.5), ("absolute", 0.5), ("quantile", 0.9), ("poisson", 0.5)])
 def test_the_estimator_takes_every_loss(hidden: tuple[int, ...], loss: str, quantile: float) -> None:

@@ -54,6 +54,7 @@ FILES: dict[str, tuple[str, str, pd.DataFrame, dict[str, Any]]] = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("case", FILES)
 def test_a_csv_file_is_read_as_the_intended_table(case: str) -> None:
     titles, rows, table, settings = FILES[case]
@@ -173,6 +174,7 @@ def test_masked_cells_are_empty_cells() -> None:
     assert train((masked, y), "linear_regression", **settings).theta_sha256 == expected.theta_sha256
 
 
+@pytest.mark.long
 def test_digit_labels_are_classes_even_if_one_digit_is_absent() -> None:
     x, y = load_digits(return_X_y=True)
     x, y = x[y != 7][:600], y[y != 7][:600]

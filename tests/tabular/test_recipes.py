@@ -33,6 +33,7 @@ SOLVERS: list[dict[str, Any]] = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("solver", SOLVERS, ids=str)
 def test_every_solver_finds_the_slopes_of_ridge_regression(solver: dict[str, Any]) -> None:
     result = ps.train("linear_regression", X, Y, alpha=100, workers=0, **solver)
@@ -43,6 +44,7 @@ def test_every_solver_finds_the_slopes_of_ridge_regression(solver: dict[str, Any
     assert X @ result.theta["w"] + result.theta["b"] == pytest.approx(result.predict(X), abs=1e-4 * Y.std())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("model", ["linear_regression", "logistic_regression", "softmax_regression", "mlp"])
 def test_scaling_and_penalty_do_not_depend_on_the_solver(model: str) -> None:
     problems = []
@@ -52,6 +54,7 @@ def test_scaling_and_penalty_do_not_depend_on_the_solver(model: str) -> None:
     assert problems == [problems[0]] * 4
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("settings", [{}, {"loss": "huber"}, {"optimizer": "lbfgs", "curvature": False}], ids=str)
 @pytest.mark.parametrize(("factor", "shift"), [(1e-7, 0.35), (1e5, 0), (1, 1e12)])
 def test_a_network_learns_the_same_in_any_unit(settings: dict[str, Any], factor: float, shift: float) -> None:
@@ -61,6 +64,7 @@ def test_a_network_learns_the_same_in_any_unit(settings: dict[str, Any], factor:
     assert (other.predict(X) - shift) / factor == pytest.approx(plain.predict(X), abs=1e-3 * Y.std())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("solver", [{}, {"batch_size": 0, "steps": 300}], ids=str)
 def test_losses_have_the_unit_of_the_labels(solver: dict[str, Any]) -> None:
     result = ps.train("linear_regression", X, Y, validation=(X, Y), workers=0, **solver)
@@ -75,6 +79,7 @@ def test_training_starts_from_a_file_with_slopes_in_the_units_of_the_data(tmp_pa
     assert result.history[0].loss == pytest.approx(mean_squared_error(Y, X @ SLOPES), rel=0.01)
 
 
+@pytest.mark.long
 def test_a_network_continues_with_the_earlier_scaling_of_its_labels(tmp_path: Path) -> None:
     first = ps.train("mlp", X, Y, hidden=[8], workers=0)
     first.save(tmp_path / "model")
@@ -83,6 +88,7 @@ def test_a_network_continues_with_the_earlier_scaling_of_its_labels(tmp_path: Pa
     assert second.history[0].loss == pytest.approx(mean_squared_error(y, first.predict(x)), rel=1e-3)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("labels", "class_weight"),
     [
@@ -128,6 +134,7 @@ def test_estimators_take_alpha_and_categories_as_train_does() -> None:
     assert by_number.predict(table.to_numpy()) == pytest.approx(expected, abs=1e-2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("loss", ["huber", "absolute"])
 @pytest.mark.parametrize(("model", "solver"), [("linear_regression", {"batch_size": 64}), ("mlp", {"hidden": [8]})])
 def test_robust_losses_ignore_outliers_with_small_steps(loss: str, model: str, solver: dict[str, Any]) -> None:
@@ -145,6 +152,7 @@ def test_the_penalty_of_a_robust_loss_does_not_depend_on_the_scaling_of_the_labe
         assert slopes == pytest.approx(plain, rel=1e-2)
 
 
+@pytest.mark.long
 def test_partial_fit_shares_the_penalty_among_its_calls() -> None:
     model = ps.Regressor(alpha=100)
     for start in [*range(0, 600, 60)] * 3:
@@ -159,6 +167,7 @@ def test_a_tiny_first_call_of_partial_fit_gets_a_warning(caplog: pytest.LogCaptu
     assert "fixes the scaling of the data, but it has only 2 rows" in caplog.text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("model", "options"), [("linear_regression", {"loss": "poisson"}), ("mlp", {"activation": "tanh", "hidden": [4]})]
 )

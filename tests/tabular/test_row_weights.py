@@ -22,6 +22,7 @@ def table() -> pd.DataFrame:
     return found.assign(w=weights, y=np.where(weights > 0, right, ~right) * 1, z=np.where(weights > 0, found.b, 1e3))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_row_of_weight_0_counts_like_an_absent_one_in_every_score(workers: int) -> None:
     data = table()
@@ -73,6 +74,7 @@ def test_rows_without_the_weight_column_count_equally_with_one_warning(
     assert caplog.messages == ["the data: there is no column 'w' with weights, so all rows count alike"]
 
 
+@pytest.mark.long
 def test_zero_weights_are_allowed_in_the_first_batch_but_not_in_all_rows() -> None:
     x = np.random.default_rng(0).normal(size=(400, 2))
     y, weights = x[:, 0] + 0.5, np.where(np.arange(400) < 200, 0.0, 1.0)

@@ -62,6 +62,7 @@ def test_theta_and_its_companion_files_predict_raw_rows_after_a_standardised_run
     assert np.sqrt(np.mean((predicted - y[60:]) ** 2)) == pytest.approx(reported["test_rmse"], rel=1e-9)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("use", "y", "line", "metric"),
     [
@@ -101,6 +102,7 @@ def test_the_data_summary_describes_any_number_of_named_classes(count: int, line
     assert line in str(result.data)
 
 
+@pytest.mark.long
 def test_test_labels_that_training_never_saw_matter_to_classifiers_only(tmp_path: Path) -> None:
     x = np.random.default_rng(1).normal(size=(12, 2))
     write(tmp_path / "train.csv", x, np.resize([1, 2, 3], 12))

@@ -28,6 +28,7 @@ class Flat:
         return np.mean((self.predict(params, batch) - batch.y) ** 2)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("model", "label"), [("softmax_regression", "rich"), ("logistic_regression", "rich"), ("mlp", "rich")]
 )
@@ -36,6 +37,7 @@ def test_raw_columns_and_no_settings_are_enough(model: str, label: str) -> None:
     assert result.metrics["test_accuracy"] > 0.95
 
 
+@pytest.mark.long
 def test_features_and_labels_can_be_passed_separately() -> None:
     x, y = PEOPLE[["income"]], PEOPLE["rich"]
     assert (ps.train("mlp", x, y, workers=0).theta_sha256) == ps.train("mlp", (x, y), workers=0).theta_sha256

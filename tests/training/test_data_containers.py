@@ -87,6 +87,7 @@ def first() -> Any:
     return trained("pandas")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_kind_of_table_gives_the_same_model(kind: str) -> None:
     result = trained(kind)
@@ -100,6 +101,7 @@ def test_new_rows_can_be_of_any_kind(kind: str) -> None:
     assert first().model.evaluate(KINDS[kind](NEW))["accuracy"] == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["pandas", "pandas-text", "polars", "polars-categorical", "polars-enum", "pyarrow"])
 def test_estimators_take_tables(kind: str) -> None:
     x, y = KINDS[kind](TABLE.drop(columns="rich")), TABLE["rich"]
@@ -158,6 +160,7 @@ ENTRY_POINTS: dict[str, Any] = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("entry_point", ENTRY_POINTS)
 @pytest.mark.parametrize("kind", LABELS)
 def test_predicted_labels_keep_their_original_type(kind: str, entry_point: str) -> None:
@@ -172,6 +175,7 @@ def test_predicted_labels_keep_their_original_type(kind: str, entry_point: str) 
     assert str(classes.tolist()) == str(labels)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("model", ["linear_regression", "mlp"])
 def test_float_labels_mean_regression_even_if_they_are_whole_numbers(model: str) -> None:
     result = ps.train(model, POINTS, CLASS + 1.0, workers=0, epochs=300)
@@ -191,6 +195,7 @@ MODELS: dict[str, list[str]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("model", MODELS)
 def test_every_entry_point_trains_the_same_model(model: str) -> None:
     *features, label = MODELS[model]

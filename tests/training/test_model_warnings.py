@@ -28,6 +28,7 @@ class WarningModel:
         return 1.0, {"steps": -np.ones_like(params["steps"])}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.filterwarnings("default")
 @pytest.mark.parametrize(("workers", "name"), [(0, "here"), (2, "there")])
 @pytest.mark.parametrize("progress", [None, lambda _: None])

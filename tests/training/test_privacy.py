@@ -36,6 +36,7 @@ def _same_secret(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("paramserver.server.storage.snapshot.new_secret", lambda _job: bytes(32))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("arguments", "tight", "expected"),
     [
@@ -69,6 +70,7 @@ class Constant:
         return 1.0, {"w": 1000 * np.eye(1, params["w"].size, dtype=np.float32)[0]}
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_same_secret")
 @pytest.mark.parametrize(("shards", "batch_size"), [(1, 1), (4, 6)])
 def test_noise_has_the_promised_deviation_even_if_batches_are_empty(shards: int, batch_size: int) -> None:
@@ -92,6 +94,7 @@ def test_the_seed_does_not_determine_the_noise() -> None:
     assert one.theta_sha256 != other.theta_sha256
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_same_secret")
 def test_the_documented_example_reaches_90_percent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = (Path(__file__).parents[2] / "docs/privacy.md").read_text(encoding="utf-8")
@@ -105,6 +108,7 @@ def test_the_documented_example_reaches_90_percent(tmp_path: Path, monkeypatch: 
     assert ps.load("tumour-model").privacy == result.privacy
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_same_secret")
 def test_a_membership_attack_is_no_better_than_epsilon_allows() -> None:
     """The loss threshold of Yeom et al., "Privacy Risk in Machine Learning", 2018, on labels that must be memorised."""
@@ -126,6 +130,7 @@ def test_a_membership_attack_is_no_better_than_epsilon_allows() -> None:
     assert found[2] <= allowed
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("model", "labels", "classes"),
     [
@@ -150,6 +155,7 @@ def test_models_of_neighbouring_data_sets_differ_only_in_their_parameters(
         assert result.predict(pd.DataFrame({"x": [-2.0, 2.0]})).tolist() == labels[:2]
 
 
+@pytest.mark.long
 def test_a_run_reports_epsilon_but_neither_losses_nor_batch_sizes(tmp_path: Path) -> None:
     result = ps.train("mlp", (X, Y), batch_size=20, steps=9, privacy=PRIVATE, workers=2, run=tmp_path / "run")
     history = [*map(json.loads, (result.run / "history.jsonl").read_bytes().splitlines())]
@@ -237,6 +243,7 @@ def test_the_advice_on_empty_cells_names_no_setting_that_privacy_refuses(key: st
     assert "missing" not in str(caught.value)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("copied", [0, 5, 1000, 5000])
 def test_many_duplicate_rows_get_a_warning(copied: int) -> None:
     frame = pd.DataFrame(np.random.default_rng(0).normal(size=(5000, 2)), columns=["a", "y"])
@@ -246,6 +253,7 @@ def test_many_duplicate_rows_get_a_warning(copied: int) -> None:
     assert any("ε is too low" in note for note in result.data.notes) == (copied >= 1000)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_finished_job_erases_its_secret_and_continues_with_a_new_one(tmp_path: Path, workers: int) -> None:
     def train(run: str, steps: int) -> ps.Result:

@@ -21,6 +21,7 @@ JOB = {
 }
 
 
+@pytest.mark.long
 def test_two_servers_match_one_server_bit_for_bit_and_a_finished_run_returns_its_result_again(tmp_path: Path) -> None:
     job = Job.from_dict(JOB)
     alone = train(job, workers=1, run=tmp_path / "one")
@@ -39,6 +40,7 @@ def test_zero_servers_are_refused(tmp_path: Path) -> None:
         train(job, servers=0, run=tmp_path / "none")
 
 
+@pytest.mark.long
 def test_a_run_resumes_on_any_number_of_servers_with_identical_parameters(tmp_path: Path) -> None:
     def trained(steps: int, **settings: Any) -> Any:
         return train("linear_regression", "builtin:linear", batch_size=32, optimizer="adam", steps=steps, **settings)

@@ -58,6 +58,7 @@ def test_a_model_can_be_an_instance_a_class_or_a_name(tmp_path: Path, monkeypatc
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.long
 def test_worker_processes_match_in_process_training_bit_for_bit(tmp_path: Path) -> None:
     here = ps.train(Line(), (X, Y), workers=0, epochs=5)
     there = ps.train(Line(), (X, Y), workers=2, epochs=5, run=tmp_path / "run")
@@ -70,6 +71,7 @@ def test_worker_processes_match_in_process_training_bit_for_bit(tmp_path: Path) 
     assert ps.resume(tmp_path / "run").theta_sha256 == here.theta_sha256
 
 
+@pytest.mark.long
 def test_column_major_and_row_major_arrays_give_identical_parameters() -> None:
     """`DataFrame.to_numpy()` is column-major, and the files for worker processes are row-major."""
 
@@ -87,6 +89,7 @@ def test_column_major_and_row_major_arrays_give_identical_parameters() -> None:
     assert one.theta_sha256 == other.theta_sha256
 
 
+@pytest.mark.long
 def test_an_interrupted_run_resumes_with_its_own_copy_of_model_and_data(tmp_path: Path) -> None:
     def interrupt(update: ps.Update) -> None:
         if update.step:
@@ -100,6 +103,7 @@ def test_an_interrupted_run_resumes_with_its_own_copy_of_model_and_data(tmp_path
     assert result.theta_sha256 == ps.train(Line(), (X, Y), workers=0, **given).theta_sha256
 
 
+@pytest.mark.long
 def test_validation_data_choose_the_parameters() -> None:
     seen: list[ps.Validation] = []
     given: dict[str, Any] = {"validation": (X[:50], Y[:50] + 1), "epochs": 6, "batch_size": 20, "validate_every": 2}
@@ -112,6 +116,7 @@ def test_validation_data_choose_the_parameters() -> None:
     assert (there.theta_sha256, there.best and there.best.loss) == (here.theta_sha256, here.best.loss)
 
 
+@pytest.mark.long
 def test_the_result_is_identical_where_blas_would_use_several_threads() -> None:
     x = np.random.default_rng(0).normal(size=(3000, 400))
     given: dict[str, Any] = {"options": {"hidden": [300]}, "steps": 2, "batch_size": 0, "learning_rate": 0.01}
@@ -120,6 +125,7 @@ def test_the_result_is_identical_where_blas_would_use_several_threads() -> None:
     assert there.predict(x[:5]).tolist() == here.predict(x[:5]).tolist()
 
 
+@pytest.mark.long
 def test_a_data_frame_with_text_and_missing_values_trains_alike_in_process_and_with_workers() -> None:
     pandas = pytest.importorskip("pandas")
     table = pandas.DataFrame({"age": X[:, 0], "city": ["Graz", "Linz", "Wien"] * 100, "bought": ["no", "yes"] * 150})
@@ -134,6 +140,7 @@ def test_a_data_frame_with_text_and_missing_values_trains_alike_in_process_and_w
         ps.train("logistic_regression", table, label="bought")
 
 
+@pytest.mark.long
 def test_an_error_in_the_model_is_reported_once_with_its_line(capfd: pytest.CaptureFixture[str]) -> None:
     # Without a module, the class is sent with its code.
     code = "class Faulty:\n def init(self, rng, batch):\n  return rng.unknown\n def loss(self, params, batch): ..."
@@ -166,6 +173,7 @@ print(round(float(result.theta["m"][0]), 3), sorted(result.gradient_counts))
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["script", "session"])
 def test_a_class_from_an_unguarded_script_or_an_interactive_session_reaches_the_workers(
     tmp_path: Path, how: str
@@ -255,6 +263,7 @@ def test_columns_are_named_by_text_or_number() -> None:
     assert (result.data.features, result.data.rows) == (2, 300)
 
 
+@pytest.mark.long
 def test_a_long_job_uses_worker_processes_unless_the_model_prevents_it(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -271,6 +280,7 @@ def test_a_long_job_uses_worker_processes_unless_the_model_prevents_it(
     assert [point.step for point in here.history] == [point.step for point in there.history] == [1, 2, 3, 4]
 
 
+@pytest.mark.long
 def test_a_running_server_trains_a_model_from_a_file() -> None:
     folder = Path(__file__).parent
     with ps.LocalCluster(1, base=folder) as cluster:
@@ -291,6 +301,7 @@ def test_a_model_that_cannot_be_copied_is_an_error_with_a_remedy(tmp_path: Path)
         ps.train(model, (X, Y), workers=0, epochs=1)
 
 
+@pytest.mark.long
 def test_a_resumed_run_refuses_a_replaced_model(tmp_path: Path) -> None:
     ps.train(Line(), (X, Y), workers=1, epochs=1, run=tmp_path / "run")
     [file] = (tmp_path / "run").glob("*.pickle")

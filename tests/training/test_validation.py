@@ -97,6 +97,7 @@ def test_validation_scores_match_the_parameters_on_the_validation_data(tmp_path:
     assert result.metrics == {f"test_{name}": value for name, value in result.best.metrics.items()}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("score", "best"), [("accuracy", max), ("log_loss", min)])
 def test_train_keeps_the_parameters_with_the_best_watched_score(score: str, best: Any) -> None:
     validation = "builtin:digits/test"
@@ -123,6 +124,7 @@ def test_a_loss_that_is_not_finite_is_never_the_best(tmp_path: Path, walk: dict[
     assert lines[2]["validation"] == {"loss": None}
 
 
+@pytest.mark.long
 def test_errors_in_the_validation_data_are_found_before_training(tmp_path: Path, walk: dict[str, Any]) -> None:
     np.savez(tmp_path / "validation.npz", x=np.zeros((3, 2)), y=np.zeros(3))
     with pytest.raises(ps.DataError, match=r"validation\.npz: 2 features, but training has 1"):
@@ -146,6 +148,7 @@ def test_keys_that_need_validation_data_say_so(section: str, key: str, value: fl
         ps.Job.from_dict(tables)
 
 
+@pytest.mark.long
 def test_tables_are_validated_and_kept_too(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     for name, rows in (("train", 200), ("validation", 50)):
@@ -177,6 +180,7 @@ def test_tables_are_validated_and_kept_too(tmp_path: Path) -> None:
     assert best(1, train={"steps": version}) == (*found[:2], version)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["async", "ssp"])
 def test_other_modes_validate_too(tmp_path: Path, walk: dict[str, Any], mode: str) -> None:
     result = train(tmp_path, walk | {"train": {"epochs": 4, "mode": mode}, "stop": {}}, workers=2)
@@ -186,6 +190,7 @@ def test_other_modes_validate_too(tmp_path: Path, walk: dict[str, Any], mode: st
     assert result.best.loss == min(each.loss for each in result.validations)
 
 
+@pytest.mark.long
 def test_commands_use_the_best_parameters_of_a_running_server(
     tmp_path: Path, walk: dict[str, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -228,6 +233,7 @@ def test_a_custom_loop_leaves_validation_to_the_model(tmp_path: Path, walk: dict
     assert (found[0].best.epoch, found[0].theta["w"]) == (3.0, [6.0])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("workers", [0, 2])
 def test_arrays_can_be_validation_data(tmp_path: Path, workers: int) -> None:
     rng = np.random.default_rng(0)

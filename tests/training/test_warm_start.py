@@ -25,6 +25,7 @@ MODELS = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("model", MODELS)
 def test_two_short_runs_equal_one_long_run(model: str, tmp_path: Path) -> None:
     """Gradient descent on all rows remembers nothing but the parameters."""
@@ -55,6 +56,7 @@ def test_earlier_table_rows_are_kept_and_new_rows_are_initialised_as_usual() -> 
     assert (now.theta["v.rows"][:30, 4] >= before.theta["v.rows"][:, 4]).all()
 
 
+@pytest.mark.long
 def test_the_result_is_identical_with_worker_processes_and_several_servers() -> None:
     before = ps.train("factorization_machine", (X, Y), workers=0)
     one, other = (
@@ -65,6 +67,7 @@ def test_the_result_is_identical_with_worker_processes_and_several_servers() -> 
     assert one.theta_sha256 != before.theta_sha256
 
 
+@pytest.mark.long
 def test_the_local_optimizer_state_of_rows_is_dropped_if_it_is_not_needed() -> None:
     before = ps.train("factorization_machine", (X, Y), batch_size=10, workers=0)
     now = ps.train("factorization_machine", (X, Y), start=before, optimizer="adagrad", learning_rate=1e-9, workers=0)
@@ -114,6 +117,7 @@ UNTIL_CONVERGED: dict[str, Any] = {
 }
 
 
+@pytest.mark.long
 def test_new_classes_and_categories_are_learnt_as_well_as_from_scratch() -> None:
     first = ps.train("softmax_regression", FIRST_MAILS, label="kind", **UNTIL_CONVERGED)
     both = ps.train("softmax_regression", MAILS, label="kind", start=first, **UNTIL_CONVERGED)
@@ -231,6 +235,7 @@ def test_a_custom_model_can_define_how_it_grows() -> None:
     assert now.theta["w"].shape == (5, 3)
 
 
+@pytest.mark.long
 def test_new_regression_labels_are_not_classes() -> None:
     x = X.toarray()
     first = ps.train("linear_regression", (x, Y * 3), workers=0)

@@ -146,6 +146,7 @@ def flat(theta: dict[str, np.ndarray]) -> np.ndarray:
     return np.concatenate([theta["w"], theta["b"]])
 
 
+@pytest.mark.long
 def test_the_program_in_the_document_trains(cluster: Cluster, stubs: Path, table: Path) -> None:
     program = re.search(r"```python\n(.*?)```", DOCUMENT.read_text(encoding="utf-8"), re.DOTALL)
     assert program is not None
@@ -166,6 +167,7 @@ def test_the_program_in_the_document_trains(cluster: Cluster, stubs: Path, table
         worker.communicate()
 
 
+@pytest.mark.long
 def test_a_foreign_worker_alone_reaches_the_least_squares_solution(cluster: Cluster, stubs: Path, table: Path) -> None:
     worker = cluster.foreign("foreign", stubs, table)
     job = linear_job(table, steps=200)
@@ -178,6 +180,7 @@ def test_a_foreign_worker_alone_reaches_the_least_squares_solution(cluster: Clus
     assert worker.returncode == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("batch_of", ["shard", "step"])
 def test_a_foreign_worker_draws_the_same_batches_as_ours(
     cluster: Cluster, stubs: Path, table: Path, batch_of: str
@@ -192,6 +195,7 @@ def test_a_foreign_worker_draws_the_same_batches_as_ours(
     np.testing.assert_allclose(flat(beside), flat(ours), rtol=1e-11)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["async", "ssp"])
 def test_a_foreign_worker_trains_together_with_ours_without_rounds(
     cluster: Cluster, stubs: Path, table: Path, mode: str
@@ -203,6 +207,7 @@ def test_a_foreign_worker_trains_together_with_ours_without_rounds(
     np.testing.assert_allclose(flat(theta), least_squares(table), atol=0.05)
 
 
+@pytest.mark.long
 def test_a_vector_of_many_chunks_is_pulled_and_pushed(cluster: Cluster, stubs: Path, table: Path) -> None:
     cluster.foreign("foreign", stubs, table)
     size = 300_001

@@ -107,6 +107,7 @@ def test_large_data_is_sharded_as_in_this_version(recorded: Any) -> None:
     assert rows_in_blocks() == recorded["rows"], ADVICE
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", JOBS)
 def test_a_job_is_computed_as_in_this_version(recorded: Any, name: str, tmp_path: Path) -> None:
     np.testing.assert_allclose(trained(name, tmp_path), recorded["jobs"][name], rtol=1e-9, atol=1e-12, err_msg=ADVICE)

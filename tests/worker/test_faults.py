@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 
 from paramserver.models.loading.access import Access
 from paramserver.v1 import paramserver_pb2 as pb
@@ -51,6 +52,7 @@ def test_moments_that_are_not_finite_are_a_failure() -> None:
     assert "finite means" in reason
 
 
+@pytest.mark.long
 def test_texts_that_are_too_long_to_send_are_a_failure(tmp_path: Path) -> None:
     """The server would end the connection of each worker that sends them."""
     rows = [f"{number} {'x' * 80_000},{number} {'x' * 100_000},{number % 2}" for number in range(100)]

@@ -54,6 +54,7 @@ def test_only_characters_that_the_encoding_lacks_are_replaced(
     assert written.getvalue().decode(encoding) == expected
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("encoding", ["ascii", "cp1252", "cp437"])
 def test_every_help_can_be_printed(monkeypatch: pytest.MonkeyPatch, encoding: str) -> None:
     written = redirect(monkeypatch, encoding)
@@ -64,6 +65,7 @@ def test_every_help_can_be_printed(monkeypatch: pytest.MonkeyPatch, encoding: st
     assert b"\\u" not in written.getvalue()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("module", ["paramserver.server", "paramserver.worker"])
 def test_servers_and_workers_spell_out_symbols_too(module: str) -> None:
     assert b"--theta" in output("ascii", module, "--θ", status=2)
@@ -87,6 +89,7 @@ def test_the_log_of_a_local_process_is_utf8(tmp_path: Path, monkeypatch: pytest.
     assert "  é θ\n" in member.exit_report()
 
 
+@pytest.mark.long
 def test_training_predictions_and_errors_in_cp1252(tmp_path: Path) -> None:
     rows = "".join(f"{number},{'θ猫'[number >= 8]}\n" for number in range(16))
     (tmp_path / "a.csv").write_text(f"x,y\n{rows}", encoding="utf-8")

@@ -151,6 +151,7 @@ def test_a_call_that_waits_for_the_disk_of_the_server_has_no_deadline(control: C
     assert min(left) > 1e9
 
 
+@pytest.mark.long
 def test_a_watch_survives_broken_streams_and_yields_each_point_once(control: Control) -> None:
     service, address = control
 
@@ -197,6 +198,7 @@ def test_a_server_that_has_the_job_gets_a_longer_timeout_than_one_that_never_ans
     assert len(service.requests) == 8
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_followed", [False, True])
 @pytest.mark.parametrize("method", ["Watch", "Pull", "Timeline"])
 @pytest.mark.usefixtures("clock")
@@ -278,6 +280,7 @@ def test_a_watch_without_a_job_is_not_ready(control: Control) -> None:
         list(client.watch())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_parameters_larger_than_any_message_limit_arrive_complete(control: Control, dtype: str) -> None:
     service, address = control

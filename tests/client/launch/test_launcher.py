@@ -26,6 +26,7 @@ def start(folder: Path, code: str, *arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen([*command, "train.py", *arguments], cwd=folder, env=subprocess_env(), text=True, **pipes)
 
 
+@pytest.mark.long
 def test_an_error_in_a_hidden_process_ends_all_processes_and_is_shown_once(tmp_path: Path) -> None:
     code = "if rank == '1':\n    raise KeyError(sys.argv[1:])\ntime.sleep(600)"
     launch = start(tmp_path, code, "--insecure", "--help")
@@ -38,6 +39,7 @@ def test_an_error_in_a_hidden_process_ends_all_processes_and_is_shown_once(tmp_p
     assert "KeyError" in log.read_text(encoding="utf-8")
 
 
+@pytest.mark.long
 def test_ctrl_c_ends_everything(tmp_path: Path) -> None:
     launch = start(tmp_path, "open(f'pid-{os.getpid()}', 'w')\ntime.sleep(600)")
     until(lambda: len([*tmp_path.glob("pid-*")]) == 2, "both processes")
@@ -71,6 +73,7 @@ def test_a_process_that_is_killed_every_time_is_not_restarted_forever(tmp_path: 
     assert log.read_text(encoding="utf-8") == "5 1\nprocess 5 was killed by signal 9\n" * 3
 
 
+@pytest.mark.long
 def test_the_server_runs_until_the_last_rank_finishes(monkeypatch: pytest.MonkeyPatch) -> None:
     with Launcher((), 0, name="rank 0") as launcher:
         assert keep_open(launcher.address, "rank 1", 600) is not None

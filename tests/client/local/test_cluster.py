@@ -96,6 +96,7 @@ def _importable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", environment()["PYTHONPATH"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGKILL, -9)])
 def test_no_process_is_left_however_training_ends(tmp_path: Path, number: int, status: int) -> None:
     parent, children = start_training(tmp_path)
@@ -113,6 +114,7 @@ def test_no_process_is_left_however_training_ends(tmp_path: Path, number: int, s
         assert json.loads((tmp_path / "run" / "result.json").read_text())["status"] == "interrupted"
 
 
+@pytest.mark.long
 def test_child_processes_do_not_receive_the_terminals_ctrl_c(tmp_path: Path) -> None:
     sessions: dict[int, int] = {}
 
@@ -126,6 +128,7 @@ def test_child_processes_do_not_receive_the_terminals_ctrl_c(tmp_path: Path) -> 
     assert list(sessions) == list(sessions.values())
 
 
+@pytest.mark.long
 def test_an_exception_leaves_no_process_behind_not_even_a_stopped_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -140,6 +143,7 @@ def test_an_exception_leaves_no_process_behind_not_even_a_stopped_one(
     assert not any(pids_of(tmp_path).values())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("module", "message"),
     [
@@ -186,6 +190,7 @@ def test_a_cluster_without_workers_is_refused(workers: int) -> None:
         check_counts(workers)
 
 
+@pytest.mark.long
 def test_a_local_cluster_needs_no_arguments() -> None:
     job = make_job(train={"steps": 3})
     with LocalCluster() as cluster, Client(cluster.address) as client:
@@ -194,6 +199,7 @@ def test_a_local_cluster_needs_no_arguments() -> None:
     assert last.status.state == "done"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("servers", "users_key"), [(1, new_key()), (2, INSECURE)], ids=["key", "insecure"])
 def test_local_processes_accept_only_their_own_key(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, servers: int, users_key: str

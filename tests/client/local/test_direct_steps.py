@@ -15,6 +15,7 @@ from tests.in_process import Training, at_once
 from tests.jobs import make_job
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "sections",
     [

@@ -145,6 +145,7 @@ def test_the_view_shows_brackets_in_names_literally(status: pb.StatusResponse) -
     assert "[bold]" in text_of(render(Status(status)))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("height", [24, 60])
 def test_the_view_of_many_workers_fills_the_terminal_and_begins_with_the_slowest(
     status: pb.StatusResponse, height: int

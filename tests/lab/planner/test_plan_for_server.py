@@ -21,6 +21,7 @@ def short_trials(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(planning, "SPEED_S", 0.1)
 
 
+@pytest.mark.long
 def test_the_workers_of_a_server_are_measured_but_no_running_job_is_disturbed() -> None:
     job = make_job(data={"shards": 2, "batch_size": 32}, train={"steps": 10**6}, optimizer={"learning_rate": 0.01})
     with ps.LocalCluster(2) as cluster, ps.Client(cluster.address) as client:

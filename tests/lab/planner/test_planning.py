@@ -53,6 +53,7 @@ def slow_workers(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, str]]:
     return calls
 
 
+@pytest.mark.long
 def test_the_command_says_how_to_train_and_checks_it(job_file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="0"):
         main(["plan", str(job_file), "--workers", "1", "--check", "--json"])
@@ -69,6 +70,7 @@ def test_a_trial_shorter_than_a_step_still_measures_steps(job_file: Path) -> Non
     assert len(trials.with_workers(job, 1, seconds=1e-6).points) >= trials.FEW_STEPS
 
 
+@pytest.mark.long
 def test_slow_workers_are_not_chosen(job_file: Path, slow_workers: list[tuple[int, str]]) -> None:
     plan = ps.plan(ps.Job.from_toml(job_file), workers=2)
     assert slow_workers == [(1, "auto"), (2, "auto"), (2, "auto")]
@@ -81,6 +83,7 @@ def test_slow_workers_are_not_chosen(job_file: Path, slow_workers: list[tuple[in
     assert "more workers do not pay" in str(plan)
 
 
+@pytest.mark.long
 def test_workers_on_other_machines_use_no_shared_memory_and_need_shards(
     job_file: Path, slow_workers: list[tuple[int, str]]
 ) -> None:

@@ -101,6 +101,7 @@ print(config.PROJECT, model.predict(np.eye(4))[0])
 """
 
 
+@pytest.mark.long
 def test_a_saved_model_finds_its_modules_and_does_not_hide_those_of_the_program_that_loads_it(tmp_path: Path) -> None:
     for project, script in (("a", SAVE), ("b", USE)):
         (tmp_path / project).mkdir()

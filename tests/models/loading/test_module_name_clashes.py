@@ -49,6 +49,7 @@ def run(folder: Path, line: str, script: str) -> str:
     return subprocess.check_output([sys.executable, "main.py"], cwd=folder, text=True)
 
 
+@pytest.mark.long
 @IMPORTS
 def test_each_model_trains_and_predicts_with_its_own_module_which_keeps_its_state(tmp_path: Path, line: str) -> None:
     script = """
@@ -61,6 +62,7 @@ print(a.theta["w"][0], b.theta["w"][0], *(each.predict(np.eye(4))[0] for each in
     assert run(tmp_path, line, script).split() == ["1.0", "2.0", "5.0", "2.0", "5.0"]
 
 
+@pytest.mark.long
 def test_the_folder_of_the_model_takes_precedence_over_the_folder_of_the_script(tmp_path: Path) -> None:
     (tmp_path / "helper.py").write_text("VALUE = 9.0\n")
     script = """
@@ -73,6 +75,7 @@ print(helper.VALUE)
     assert run(tmp_path, "import helper", script).split() == ["1.0", "1.0", "1.0", "9.0"]
 
 
+@pytest.mark.long
 @IMPORTS
 def test_a_module_of_the_same_name_that_the_script_has_imported_is_refused(tmp_path: Path, line: str) -> None:
     (tmp_path / "helper.py").write_text("VALUE = 9.0\n")

@@ -89,6 +89,7 @@ def outcome(snapshot: Snapshot) -> dict[str, Any]:
     }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", JOBS)
 def test_a_job_that_is_extended_at_any_step_ends_like_an_undisturbed_one(
     name: str, monkeypatch: pytest.MonkeyPatch
@@ -102,6 +103,7 @@ def test_a_job_that_is_extended_at_any_step_ends_like_an_undisturbed_one(
         assert outcome(trained(continued_snapshot(shorter, job))) == expected, steps
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", JOBS)
 def test_a_job_that_is_stopped_at_any_step_ends_like_an_undisturbed_one(name: str) -> None:
     job = job_of(name, STEPS)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
+
 from paramserver.server.controller.history import MAX_POINTS, MAX_VALIDATIONS, POINTS_PER_REPLY, History
 from paramserver.server.engine.events import Progress, Scored, Validated
 
@@ -21,6 +23,7 @@ def test_history_columns_end_at_the_requested_point() -> None:
     assert History.of(found.columns()).after(2) == found.after(2)
 
 
+@pytest.mark.long
 def test_a_long_history_keeps_its_start_its_recent_points_and_a_sample_of_the_rest() -> None:
     steps = 5 * MAX_POINTS
     found = history(*range(1, MAX_POINTS + 1))

@@ -35,6 +35,7 @@ def states(jobs: JobManager) -> dict[str, str]:
     }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_state", [False, True])
 def test_jobs_run_in_order_and_a_failed_one_does_not_hold_up_the_next(tmp_path: Path, has_state: bool) -> None:
     async def scenario() -> None:
@@ -140,6 +141,7 @@ def test_a_full_disk_refuses_new_jobs_and_keeps_the_waiting_ones(
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_a_crash_after_any_write_neither_loses_a_job_nor_runs_it_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -280,6 +282,7 @@ def test_many_cancelled_jobs_push_neither_a_result_nor_the_next_job_out_of_the_l
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_a_new_job_never_gets_the_result_of_an_earlier_one_with_its_id(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -58,6 +58,7 @@ def test_a_regression_ends_by_itself_at_the_least_squares() -> None:
     assert losses[-1] == pytest.approx(least, rel=1e-9)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("how", ["steps", "target", "stopped"])
 def test_the_result_is_the_best_theta_however_training_ends(how: str) -> None:
     losses = Training(make_job()).finish(at_once).run.history.columns()["loss"]
@@ -144,6 +145,7 @@ def test_with_validation_data_the_last_theta_is_scored_too() -> None:
     assert run.best_validation.loss == min(validation.loss for validation in run.history.validations)
 
 
+@pytest.mark.long
 def test_the_duration_of_a_line_search_is_not_forecast_from_the_step_limit() -> None:
     """Otherwise `train` would start worker processes for a second of work."""
     job = make_job(train={"steps": 10**9}, data={"source": "builtin:digits", "batch_size": 0})

@@ -78,6 +78,7 @@ def disturbed(asked: Job, plan: dict[int, str]) -> tuple[Training, list[int]]:
     return training, versions
 
 
+@pytest.mark.long
 def test_without_residuals_the_result_does_not_depend_on_the_number_of_workers() -> None:
     wire = {"push": "int8", "pull": "bf16"}
     alone = undisturbed(wire)
@@ -85,6 +86,7 @@ def test_without_residuals_the_result_does_not_depend_on_the_number_of_workers()
     assert bits(Training(job({}), access=Access.unrestricted()).finish(at_once)) != bits(alone)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("wire", WIRES, ids=str)
 @pytest.mark.parametrize("policy", [{}, {"mode": "async"}, {"backup_workers": 1}], ids=str)
 def test_a_dead_worker_loses_its_residuals_but_no_step(wire: dict[str, Any], policy: dict[str, Any]) -> None:

@@ -116,6 +116,7 @@ def test_a_training_equals_one_process_with_a_dict_of_weights(job: Job) -> None:
     assert [row == [0.0] for row in found.values()].count(True) == zeros
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_a_gradient_is_clipped_as_in_the_same_model_without_a_table(mode: str) -> None:
     sections: dict[str, Any] = {"train": {"mode": mode}, "optimizer": {"name": "sgd", "l1": 0.0, "clip_norm": 0.05}}
@@ -134,6 +135,7 @@ def test_a_gradient_is_clipped_as_in_the_same_model_without_a_table(mode: str) -
         assert row[0] == pytest.approx(dense["w"][key], rel=1e-10)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("shares_memory", [False, True], ids=["messages", "shm"])
 @pytest.mark.parametrize("optimizer", ["sgd", "adam", "adagrad"])
 @pytest.mark.parametrize("task", ["LogisticRows", "TwoTables"])
@@ -146,6 +148,7 @@ def test_the_bits_do_not_depend_on_the_number_of_workers(task: str, optimizer: s
     assert not refusals(three)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "train",
     [
@@ -171,6 +174,7 @@ def test_every_mode_learns(train: dict[str, Any]) -> None:
     assert set(refusals(training)) <= {"stale", "superseded"}
 
 
+@pytest.mark.long
 def test_recovery_from_any_snapshot_gives_the_same_bits() -> None:
     # A round uses few rows, so the others are evicted by age.
     server, data = {"table_max_rows": 40}, {"batch_size": 2}
@@ -210,6 +214,7 @@ def test_many_keys_are_split_into_several_messages(monkeypatch: pytest.MonkeyPat
     assert tables(found) == tables(expected)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_duplicate_messages_change_nothing(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every message about rows, and every answer, arrives twice."""

@@ -17,6 +17,7 @@ def equal(count: int, **times: float) -> list[Machine]:
     return [Machine(f"w{number}", **times) for number in range(count)]  # type: ignore[arg-type]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("noise", [0.0, 0.3, 1.0])
 @pytest.mark.parametrize(("workers", "shards"), [(2, 4), (3, 12), (3, 4), (5, 4)])
 def test_equal_workers_keep_their_shards(workers: int, shards: int, noise: float) -> None:
@@ -55,6 +56,7 @@ SLOW_MACHINES = [
 ]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("joins", ["first", "later"])
 @pytest.mark.parametrize(("slow_part", "compute_s", "transfer_s", "shards"), SLOW_MACHINES)
 def test_a_machine_that_is_100_times_slower_costs_at_most_a_tenth_of_a_minute(

@@ -135,6 +135,7 @@ def undisturbed(job: Job) -> World:
     return run(job, lambda _: 2)
 
 
+@pytest.mark.long
 @settings(max_examples=150, deadline=None)
 @given(seed=st.integers(0, 2**32 - 1))
 @pytest.mark.parametrize("stop", [{}, {"tolerance": 0.2, "patience": 2}, {"target_loss": 2.2}], ids=str)
@@ -154,6 +155,7 @@ def test_in_sync_a_crash_at_any_moment_does_not_change_the_result(seed: int, sto
     assert (end.samples, end.loss, end.staleness) == (calm_end.samples, calm_end.loss, calm_end.staleness)
 
 
+@pytest.mark.long
 @settings(max_examples=150, deadline=None)
 @given(seed=st.integers(0, 2**32 - 1))
 @pytest.mark.parametrize("mode", ["async", "ssp"])

@@ -47,6 +47,7 @@ def make_job(wire: dict[str, Any], **sections: Any) -> Job:
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("wire", WIRES, ids=lambda wire: wire["push"])
 @pytest.mark.parametrize("partitions", [2, 3, 5])
 def test_each_partition_decodes_its_part_as_a_single_server_would(wire: dict[str, Any], partitions: int) -> None:
@@ -79,6 +80,7 @@ def test_each_partition_decodes_its_part_as_a_single_server_would(wire: dict[str
         assert np.concatenate(read).tobytes() == expected.tobytes()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("wire", WIRES, ids=lambda wire: wire["push"])
 def test_a_server_with_an_empty_partition_is_still_told_of_gradients(
     monkeypatch: pytest.MonkeyPatch, wire: dict[str, Any]
@@ -88,6 +90,7 @@ def test_a_server_with_an_empty_partition_is_still_told_of_gradients(
     assert train(monkeypatch, job, 3) == train(monkeypatch, job, 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("wire", WIRES, ids=lambda wire: wire["push"])
 def test_killing_any_process_gives_the_bits_of_one_server(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, wire: dict[str, Any]

@@ -23,6 +23,7 @@ def files(folder: Path) -> list[str]:
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("durability", ["snapshot", "log"])
 @pytest.mark.parametrize("damaged", [0, 1])
 def test_a_damaged_snapshot_is_not_mistaken_for_a_missing_one(

@@ -66,6 +66,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     return found
 
 
+@pytest.mark.long
 def test_nothing_is_deleted_because_one_server_has_lost_its_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reads: list[Path]
 ) -> None:

@@ -46,6 +46,7 @@ def make_job(task: str, feature: dict[str, Any]) -> Job:
     return Job.from_dict(sections | feature | {"train": base | feature.get("train", {})})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("feature", FEATURES, ids=lambda f: str(next(iter(next(iter(f.values())).values()))))
 def test_the_bits_are_those_of_one_server(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, feature: dict[str, Any]

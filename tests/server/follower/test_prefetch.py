@@ -11,6 +11,7 @@ from tests.server.follower.test_shared_memory_on_several_servers import make_job
 from tests.server.several_servers import Action, told, train
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "tables",
     [
@@ -57,6 +58,7 @@ def test_with_tables_workers_pull_in_every_step_to_drop_rows_of_unfinished_pushe
     assert kinds.count("pull") >= job.train.steps
 
 
+@pytest.mark.long
 def test_a_worker_that_takes_over_within_a_round_gets_the_version_of_that_round(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

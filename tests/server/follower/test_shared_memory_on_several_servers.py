@@ -40,6 +40,7 @@ def make_job(**tables: Any) -> dict[str, Any]:
     return {name: {**job.get(name, {}), **tables.get(name, {})} for name in {**job, **tables}}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "tables",
     [
@@ -57,6 +58,7 @@ def test_the_bits_are_those_of_one_server(monkeypatch: pytest.MonkeyPatch, table
     assert train(monkeypatch, job, count, shares=True) == expected
 
 
+@pytest.mark.long
 def test_no_descriptor_stays_open_for_workers_that_are_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     job = make_job(train={"steps": 40})
 
@@ -73,6 +75,7 @@ def test_no_descriptor_stays_open_for_workers_that_are_gone(monkeypatch: pytest.
     assert late == early
 
 
+@pytest.mark.long
 def test_takeovers_with_and_without_shared_memory_give_the_same_bits(monkeypatch: pytest.MonkeyPatch) -> None:
     job = make_job(train={"steps": 12})
     expected = train(monkeypatch, job, 1)
@@ -85,6 +88,7 @@ def test_takeovers_with_and_without_shared_memory_give_the_same_bits(monkeypatch
     assert train(monkeypatch, job, 2, actions=actions, shares=True, remote_workers=["b"]) == expected
 
 
+@pytest.mark.long
 def test_work_is_sent_only_after_slow_followers_reach_its_version(monkeypatch: pytest.MonkeyPatch) -> None:
     job = make_job()
     expected = train(monkeypatch, job, 1)
@@ -106,6 +110,7 @@ async def sometimes_nan(
     return gradient
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("shares", [True, False])
 @pytest.mark.parametrize("count", [1, 2])
 def test_a_worker_reports_a_nan_gradient_that_the_servers_refused(

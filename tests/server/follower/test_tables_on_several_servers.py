@@ -23,6 +23,7 @@ from tests.server.controller.test_tables_in_training import make_job
 from tests.server.several_servers import Servers, train
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("optimizer", ["adam", "ftrl"])
 def test_the_rows_are_those_of_a_single_server(monkeypatch: pytest.MonkeyPatch, optimizer: str) -> None:
     l1 = 0.003 if optimizer == "ftrl" else 0.0
@@ -32,6 +33,7 @@ def test_the_rows_are_those_of_a_single_server(monkeypatch: pytest.MonkeyPatch, 
     assert one == two == three
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shares", [False, True], ids=["stream", "shm"])
 def test_killing_any_process_gives_the_same_rows(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, shares: bool) -> None:
     server = {"snapshot_every_s": 0.01, "table_max_age": 4}
@@ -46,6 +48,7 @@ def test_killing_any_process_gives_the_same_rows(monkeypatch: pytest.MonkeyPatch
     assert train(monkeypatch, job, 3, tmp_path, actions, shares=shares) == expected
 
 
+@pytest.mark.long
 def test_killing_any_process_evicts_the_same_rows(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """A round uses few rows, so the others are evicted by age."""
     server = {"snapshot_every_s": 0.01, "table_max_rows": 40}
@@ -60,6 +63,7 @@ def test_killing_any_process_evicts_the_same_rows(monkeypatch: pytest.MonkeyPatc
     assert train(monkeypatch, job, 2, tmp_path, {20: kill, 35: kill, 50: kill}) == expected
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["async", "ssp"])
 def test_without_rounds_every_gradient_reaches_the_rows_of_every_server(
     monkeypatch: pytest.MonkeyPatch, mode: str
@@ -70,6 +74,7 @@ def test_without_rounds_every_gradient_reaches_the_rows_of_every_server(
     assert one == three
 
 
+@pytest.mark.long
 def test_the_norm_of_the_gradient_is_that_of_all_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     norms: dict[int, list[float]] = {1: [], 3: []}
     job = make_job("TwoTables", optimizer={"name": "sgd", "l1": 0.0}, stop={"tolerance": 1e-9})
@@ -87,6 +92,7 @@ def test_the_norm_of_the_gradient_is_that_of_all_rows(monkeypatch: pytest.Monkey
     assert norms[1] == norms[3]
 
 
+@pytest.mark.long
 def test_the_gradient_is_clipped_by_its_global_norm(monkeypatch: pytest.MonkeyPatch) -> None:
     job = make_job("TwoTables", optimizer={"name": "sgd", "l1": 0.0, "clip_norm": 0.05})
     one, two, three = (train(monkeypatch, job, count) for count in (1, 2, 3))
@@ -122,6 +128,7 @@ async def in_pieces(keys: list[int], sizes: list[int]) -> AsyncIterator[Piece]:
         yield Piece(own.size, own[start:], own[start:, None] * 2.0)
 
 
+@pytest.mark.long
 @given(
     keys=st.sets(st.integers(-50, 50), max_size=30),
     servers=st.integers(1, 4),

@@ -160,6 +160,7 @@ def test_an_attack_breaks_the_mean(factor: float) -> None:
     assert not distance_to_the_truth(factor) < 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("factor", ATTACKS)
 @pytest.mark.parametrize(
     "train",
@@ -180,6 +181,7 @@ def test_clipping_each_gradient_limits_the_effect_of_a_large_one() -> None:
     assert distance_to_the_truth(1e4, clip_shard_norm=0.5) < 0.4
 
 
+@pytest.mark.long
 def test_robust_rounds_have_the_same_bits_for_any_number_of_workers() -> None:
     job = make_job(aggregate="multi_krum", byzantine=2, clip_shard_norm=2.0)
     thetas = [Training(job).finish(*[attacked(-4.0)] * workers).theta for workers in (1, 3)]

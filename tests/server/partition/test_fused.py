@@ -41,6 +41,7 @@ def bits(optimizer: Optimizer, theta: Any, gradients: Any) -> list[bytes]:
     return [array.tobytes() for array in (theta, *state)]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("case", CASES)
 @settings(max_examples=12, deadline=None)
 @given(
@@ -74,6 +75,7 @@ def of_bytes(values: NDArray[Any], shift: int) -> NDArray[Any]:
     return np.frombuffer(bytes(shift) + values.tobytes(), values.dtype, offset=shift)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("case", [case for case in CASES if not case.startswith("adam")])
 @settings(max_examples=15, deadline=None)
 @given(

@@ -50,6 +50,7 @@ def summed(pending: PendingGradients, nodes: Sequence[Node]) -> Array:
     return np.concatenate([sum(blocks[index][1:], blocks[index][0]) for index in range(3)])
 
 
+@pytest.mark.exhaustive
 @settings(deadline=None, max_examples=25)
 @given(owners=st.lists(st.integers(0, 3), min_size=1, max_size=20), in_ranges=st.booleans())
 @pytest.mark.parametrize("push", ["full", "bf16", "fp16", "int8"])

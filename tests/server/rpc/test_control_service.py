@@ -211,6 +211,7 @@ def test_a_client_gets_updates_while_the_last_snapshot_is_written(tmp_path: Path
     run(scenario())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_full_at_the_end", [False, True])
 def test_a_refused_job_leaves_the_previous_job_unchanged(
     tmp_path: Path, disk: Disk, is_full_at_the_end: bool, caplog: pytest.LogCaptureFixture

@@ -435,6 +435,7 @@ def test_snapshots_after_a_version_can_be_removed(tmp_path: Path) -> None:
     found.close()
 
 
+@pytest.mark.long
 def test_the_last_parameters_of_earlier_jobs_are_kept(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         for job in range(KEPT_JOBS + 2):

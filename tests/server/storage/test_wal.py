@@ -169,6 +169,7 @@ class Crashing(Logged):
         self.crashes.append((copy, safe))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "changes",
     [
@@ -193,6 +194,7 @@ def test_a_crash_at_any_moment_loses_no_durable_gradient(tmp_path: Path, changes
     assert replayed > STEPS
 
 
+@pytest.mark.long
 def test_gradients_with_denominators_are_replayed_to_the_same_bits(tmp_path: Path) -> None:
     async def counted(computation: Any, theta: Any, shard: int, step: int, out: Any) -> Gradient:
         return replace(await at_once(computation, theta, shard, step, out), denominator=0.7 + shard + step / 3)
@@ -240,6 +242,7 @@ def fast(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.fsync", lambda _: None)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("fast")
 def test_a_flipped_bit_anywhere_is_an_error_or_has_no_effect(tmp_path: Path) -> None:
     folder, states, safe = kept(tmp_path)
@@ -264,6 +267,7 @@ def test_a_flipped_bit_anywhere_is_an_error_or_has_no_effect(tmp_path: Path) -> 
     assert outcomes == {"refused", "harmless"}
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("fast")
 def test_a_log_truncated_anywhere_keeps_what_it_marks_as_durable(tmp_path: Path) -> None:
     folder, states, _ = kept(tmp_path)
@@ -407,6 +411,7 @@ class Switching(Crashing):
         super().look()
 
 
+@pytest.mark.long
 def test_a_policy_switch_is_replayed_at_the_same_version(tmp_path: Path) -> None:
     training = Switching(tmp_path / "state", job()).finish(at_once, slower(2))
     modes = set()
@@ -471,6 +476,7 @@ class Acknowledgements:
         monkeypatch.setattr("paramserver.client.local.in_process.Identity", partial(Identity, acknowledge=True))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("ahead", [0, 3])
 def test_training_runs_ahead_of_the_disk_only_up_to_the_bound(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ahead: int
@@ -572,6 +578,7 @@ def test_nothing_is_acknowledged_before_the_first_snapshot_is_durable(
     assert told.versions == list(range(1, SHARDS * STEPS + 1))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("function", ["fdatasync", "writev"])
 def test_a_full_disk_stops_training_until_a_snapshot_can_be_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, function: str

@@ -33,6 +33,7 @@ def test_the_l2_penalty_matches_ridge_regression():
     np.testing.assert_allclose(params["b"], expected.intercept_, rtol=1e-8)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("low", [0, -1])
 def test_logistic_regression_agrees_with_scikit_learn_for_both_kinds_of_labels(low):
     rng = np.random.default_rng(0)

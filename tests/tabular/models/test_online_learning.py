@@ -40,6 +40,7 @@ def one(batch: Batch, row: int) -> Batch:
     return Batch(batch.x[cut], batch.y[cut], batch.classes, None, False, RowWeights(batch.weights[cut]))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("use", "options", "classes"), CASES)
 def test_every_example_is_a_step_of_adagrad(use: str, options: dict[str, Any], classes: int) -> None:
     model: Any = load_model(use, options)

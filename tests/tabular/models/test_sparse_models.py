@@ -176,6 +176,7 @@ def ratings_slope(theta: dict[str, Any], example: tuple[Any, Any], y: float) -> 
     }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("use", "source", "slope"),
     [
@@ -214,6 +215,7 @@ def train(use: str, options: dict[str, Any], data: dict[str, Any], **sections: A
     return evaluate(job, theta, batch, Access.unrestricted()), theta
 
 
+@pytest.mark.long
 @pytest.mark.skipif(MUSHROOMS is None, reason="the mushroom data (agaricus.txt.*) are not beside the project")
 def test_ftrl_classifies_mushrooms_with_less_than_half_of_the_features() -> None:
     assert MUSHROOMS is not None
@@ -232,6 +234,7 @@ def test_ftrl_classifies_mushrooms_with_less_than_half_of_the_features() -> None
     assert (theta["w.rows"] == 0).mean() >= 0.5
 
 
+@pytest.mark.long
 def test_a_factorization_machine_learns_feature_interactions(tmp_path: Path) -> None:
     """The class depends on whether two signs agree, which needs the interaction of two features."""
     rng = np.random.default_rng(2)
@@ -247,6 +250,7 @@ def test_a_factorization_machine_learns_feature_interactions(tmp_path: Path) -> 
     assert found["test_accuracy"] < 0.7
 
 
+@pytest.mark.long
 def test_matrix_factorization_learns_film_ratings(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     users, films, noise = rng.normal(0, 0.7, (30, 3)), rng.normal(0, 0.7, (20, 3)), 0.1

@@ -17,6 +17,7 @@ RNG = np.random.default_rng(3)
 BATCH = Batch(RNG.normal(size=(40, 3)), RNG.gamma(2, size=40), row_weights=RowWeights(RNG.random(40)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("use", ["linear_regression", "mlp"])
 @pytest.mark.parametrize(
     "options", [{"loss": "huber"}, {"loss": "absolute"}, {"loss": "quantile", "quantile": 0.8}, {"loss": "poisson"}]

@@ -62,6 +62,7 @@ def test_unknown_names_are_explained(source, message):
         open_source(source)
 
 
+@pytest.mark.long
 def test_reading_a_data_set_does_not_import_scikit_learn():
     code = (
         "import sys; from paramserver.tabular.readers.formats import open_source as o; o('builtin:digits').read(0, 9)"

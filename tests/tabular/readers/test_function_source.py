@@ -57,6 +57,7 @@ def test_a_range_function_is_asked_only_for_the_requested_rows(source_folder):
     assert calls == [(4, 6)]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "message"),
     [

@@ -12,6 +12,7 @@ import paramserver as ps
 from tests.jobs import make_job
 
 
+@pytest.mark.long
 def test_a_trace_has_each_step_in_the_row_of_its_worker(tmp_path: Path) -> None:
     worker = ps.SimulatedWorker(0.5, away=[(0.7, 2)])
     result = ps.simulate(make_job(), workers=[worker, 1.5])
@@ -34,6 +35,7 @@ def test_a_trace_has_each_step_in_the_row_of_its_worker(tmp_path: Path) -> None:
     assert lost
 
 
+@pytest.mark.long
 def test_steps_do_not_overlap_by_a_rounding_error(tmp_path: Path) -> None:
     ps.simulate(make_job(), workers=[2 / 3]).export_chrome_trace(tmp_path / "trace.json")
     events = json.loads((tmp_path / "trace.json").read_text())["traceEvents"]

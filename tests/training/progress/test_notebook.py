@@ -34,6 +34,7 @@ data = np.ones((40, 1)), np.arange(40.0)
 """
 
 
+@pytest.mark.long
 def test_a_cell_trains_a_notebook_class_and_shows_progress_and_the_result(tmp_path: Path) -> None:
     nbformat = pytest.importorskip("nbformat")
     nbclient = pytest.importorskip("nbclient")
@@ -52,6 +53,7 @@ def test_a_cell_trains_a_notebook_class_and_shows_progress_and_the_result(tmp_pa
     assert re.search(r"worker-0 \(12 gradients, busy \d+% of the time\)", shown[2][-1])
 
 
+@pytest.mark.long
 def test_a_result_is_displayed_as_a_curve_and_a_table_and_has_a_short_repr(monkeypatch: pytest.MonkeyPatch) -> None:
     result = ps.train(make_job(data={"test": "builtin:linear"}, train={"steps": 2000}), workers=0)
     html = result._repr_html_()

@@ -33,6 +33,7 @@ def test_true_writes_lines_to_a_file_and_overwrites_one_on_a_terminal(
     assert all(len(text) < 40 for text in shown.strip().split("\r"))
 
 
+@pytest.mark.long
 def test_a_notebook_shows_progress_unless_it_is_false(monkeypatch: pytest.MonkeyPatch) -> None:
     shown: list[str] = []
     handle = SimpleNamespace(update=shown.append)

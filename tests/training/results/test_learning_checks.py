@@ -22,6 +22,7 @@ def notes(model: str, data: Any, **how: Any) -> str:
     return "\n".join(result.data.notes)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize(
     ("model", "labels", "how", "message"),
@@ -39,6 +40,7 @@ def test_the_reason_is_named(model: str, labels: Any, how: dict[str, Any], messa
     assert "\n" not in found, "one line is enough"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("load", [load_digits, load_breast_cancer, load_iris, load_diabetes])
 def test_usual_data_and_no_settings_give_no_warning(load: Any) -> None:
     data = load(return_X_y=True)

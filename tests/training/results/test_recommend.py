@@ -30,6 +30,7 @@ def rmse(values: Any, table: pd.DataFrame) -> float:
     return float(np.sqrt(np.mean((values - table["stars"]) ** 2)))
 
 
+@pytest.mark.long
 def test_predicted_ratings_beat_averages_with_default_settings(ratings: pd.DataFrame) -> None:
     train, test = ratings[:13_000], ratings[13_000:]
     encoder = OneHotEncoder(handle_unknown="ignore").fit(train[ID_COLUMNS])
@@ -40,6 +41,7 @@ def test_predicted_ratings_beat_averages_with_default_settings(ratings: pd.DataF
     assert rmse(result.predict(test[ID_COLUMNS]), test) < 0.9 * rmse(averages, test)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["numbers", "text", "csv"])
 def test_recommended_items_keep_their_original_ids(ratings: pd.DataFrame, kind: str, tmp_path: Path) -> None:
     data: Any = ratings.astype(dict.fromkeys(ID_COLUMNS, str)) if kind == "text" else ratings

@@ -117,6 +117,7 @@ def test_a_saved_model_has_the_same_files_as_its_run(table: pd.DataFrame, tmp_pa
             assert values.tobytes() == other[name].tobytes()
 
 
+@pytest.mark.long
 def test_training_starts_from_a_saved_model(result: ps.Result, table: pd.DataFrame) -> None:
     result.save("saved")
     # The means differ and no row is from Bari, but the new data must be encoded like the old data.
@@ -155,6 +156,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.long
 def test_a_custom_model_is_loaded_only_with_the_key_that_saved_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -211,6 +213,7 @@ def test_a_class_that_is_given_to_load_gets_the_options_of_the_training(tmp_path
     assert found == [3, 3, 2]
 
 
+@pytest.mark.long
 def test_no_field_of_a_signed_model_can_be_changed(tmp_path: Path) -> None:
     folder = tmp_path / "saved"
     ps.train(Constant, "builtin:linear", steps=2, workers=0).save(folder)
@@ -226,6 +229,7 @@ def test_no_field_of_a_signed_model_can_be_changed(tmp_path: Path) -> None:
             ps.load(folder)
 
 
+@pytest.mark.long
 def test_the_job_that_was_checked_is_the_one_that_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = tmp_path / "saved"
     ps.train(Constant, "builtin:linear", steps=2, workers=0).save(folder)

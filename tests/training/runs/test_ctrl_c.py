@@ -60,6 +60,7 @@ def start(folder: Path, *arguments: str, script: str = SCRIPT) -> subprocess.Pop
     return subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("workers", ["0", "2"])
 def test_the_first_ctrl_c_returns_the_model_so_far(tmp_path: Path, workers: str) -> None:
     with start(tmp_path, workers) as process:
@@ -88,6 +89,7 @@ def test_the_second_ctrl_c_interrupts_the_program(tmp_path: Path) -> None:
     assert errors.splitlines()[-1] == "KeyboardInterrupt"
 
 
+@pytest.mark.long
 def test_an_estimator_is_interrupted_at_once_so_that_a_search_ends(tmp_path: Path) -> None:
     pytest.importorskip("sklearn")
     with start(tmp_path, script=ESTIMATOR) as process:

@@ -11,6 +11,7 @@ import paramserver as ps
 from paramserver.client.local.cluster import LocalCluster
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("has_server", [False, True])
 def test_workers_without_a_shard_are_reported(
     has_server: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture

@@ -60,6 +60,7 @@ def fail() -> None:
     raise Interrupted
 
 
+@pytest.mark.long
 def test_an_interrupted_run_resumes_with_identical_parameters_and_the_whole_history(tmp_path: Path, job: Job) -> None:
     calm = train(job, workers=1, base=tmp_path, run=tmp_path / "calm")
     with pytest.raises(Interrupted):
@@ -78,6 +79,7 @@ def test_an_interrupted_run_resumes_with_identical_parameters_and_the_whole_hist
     assert again.history == result.history
 
 
+@pytest.mark.long
 def test_a_dead_server_is_restarted_and_a_job_without_snapshots_fails(tmp_path: Path, job: Job) -> None:
     clusters: list[LocalCluster] = []
 
@@ -104,6 +106,7 @@ def test_a_dead_server_is_restarted_and_a_job_without_snapshots_fails(tmp_path: 
         )
 
 
+@pytest.mark.long
 def test_chaos_passes_and_reports_its_faults(tmp_path: Path, job: Job) -> None:
     told: list[str] = []
     gate = Gate(tmp_path)

@@ -70,6 +70,7 @@ def test_a_finished_run_returns_its_whole_result_and_changes_no_file(tmp_path: P
     np.testing.assert_array_equal(again.predict_proba(frame), first.predict_proba(frame))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("first", "second"), [(0, 0), (0, 2), (1, 0)])
 def test_more_epochs_continue_with_the_state_of_the_optimizer(tmp_path: Path, first: int, second: int) -> None:
     given: dict[str, Any] = {"optimizer": "adam", "batch_size": 50}
@@ -91,6 +92,7 @@ def test_a_longer_run_keeps_the_optimizer_that_was_chosen_for_its_first_length(t
         assert longer.history[:2] == first.history
 
 
+@pytest.mark.long
 def test_a_stopped_run_is_unfinished(tmp_path: Path) -> None:
     given: dict[str, Any] = {"steps": 5000, "workers": 0, "shards": 1, "batch_size": 10}
     stopped = ps.train(Counting(), (X, Y), run=tmp_path, progress=lambda update: update.step > 0, **given)
@@ -101,6 +103,7 @@ def test_a_stopped_run_is_unfinished(tmp_path: Path) -> None:
     assert again.theta_sha256 == ps.train(Counting(), (X, Y), **given).theta_sha256
 
 
+@pytest.mark.long
 def test_an_object_that_training_has_changed_continues_its_run(tmp_path: Path) -> None:
     model = Counting()
     for steps in (3, 6, 9):
@@ -108,6 +111,7 @@ def test_an_object_that_training_has_changed_continues_its_run(tmp_path: Path) -
     assert model.calls == 9
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("change", "named"),
     [
@@ -146,12 +150,14 @@ def test_a_changed_data_file_is_named(tmp_path: Path) -> None:
         ps.train("mlp", "rows.npz", epochs=1, base=tmp_path, run=tmp_path / "run")
 
 
+@pytest.mark.long
 def test_a_run_that_failed_before_training_can_be_corrected_in_the_same_directory(tmp_path: Path) -> None:
     with pytest.raises(ps.JobFailed):
         ps.train(Counting(float("nan")), (X, Y), epochs=1, workers=0, run=tmp_path)
     assert ps.train(Counting(), (X, Y), epochs=1, workers=0, run=tmp_path).status == "done"
 
 
+@pytest.mark.long
 def test_data_that_cannot_be_repeated_continue_with_resume(tmp_path: Path) -> None:
     with pytest.raises(Interrupted) as first:
         ps.train("mlp", (X, Y), steps=10**6, workers=0, run=tmp_path, progress=interrupt)
@@ -161,6 +167,7 @@ def test_data_that_cannot_be_repeated_continue_with_resume(tmp_path: Path) -> No
     assert resumed.theta_sha256 == ps.train("mlp", (X, Y), steps=resumed.steps, workers=0).theta_sha256
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("how", [{"workers": 0}, {"workers": 1, "servers": 2}])
 def test_an_unfinished_run_gives_the_model_so_far(tmp_path: Path, how: Any, caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(Interrupted):
@@ -171,6 +178,7 @@ def test_an_unfinished_run_gives_the_model_so_far(tmp_path: Path, how: Any, capl
     np.testing.assert_array_equal(loaded.predict_proba(X), expected.predict_proba(X))
 
 
+@pytest.mark.long
 def test_a_signal_during_an_update_waits_for_its_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     given: dict[str, Any] = {"steps": 40, "workers": 0, "optimizer": "adam"}
     expected, apply = ps.train(Counting(), (X, Y), **given), Store.apply
@@ -188,6 +196,7 @@ def test_a_signal_during_an_update_waits_for_its_end(tmp_path: Path, monkeypatch
     assert model.calls == 20 * 4
 
 
+@pytest.mark.long
 def test_a_moved_run_uses_its_own_files_even_if_another_run_has_taken_its_place(tmp_path: Path) -> None:
     given: dict[str, Any] = {"steps": 10**6, "workers": 0, "run": tmp_path / "first", "progress": interrupt}
     with pytest.raises(Interrupted) as first:
@@ -200,6 +209,7 @@ def test_a_moved_run_uses_its_own_files_even_if_another_run_has_taken_its_place(
     assert resumed.theta_sha256 == ps.train(Counting(), (X, Y), steps=resumed.steps, workers=0).theta_sha256
 
 
+@pytest.mark.long
 def test_a_continued_run_names_the_step_of_its_snapshot(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     for steps in (7, 20):
         ps.train(Counting(), (X, Y), steps=steps, workers=0, run=tmp_path)
@@ -252,6 +262,7 @@ def test_a_private_run_without_its_snapshots_does_not_draw_new_noise(tmp_path: P
         ps.train("logistic_regression", (X, Y), steps=15, **given)
 
 
+@pytest.mark.long
 def test_without_a_directory_the_command_continues_its_unfinished_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -302,6 +313,7 @@ print(object_digest(Model()))
 """
 
 
+@pytest.mark.long
 def test_a_digest_is_the_same_in_every_process_until_the_model_computes_something_else() -> None:
     def digest(old: str = "", new: str = "") -> str:
         program = PROGRAM.replace(old, new, 1)

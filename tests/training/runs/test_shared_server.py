@@ -110,6 +110,7 @@ def learnt(wanted: Job, address: str) -> str:
         return theta_sha256(client.pull()[0])
 
 
+@pytest.mark.long
 def test_every_client_of_a_sweep_gets_its_own_parameters(address: str) -> None:
     jobs = [job(rate) for rate in (0.05, 0.1, 0.2, 0.4, 0.6)]
     alone = [learnt(each, address) for each in jobs]

@@ -28,6 +28,7 @@ def one_hot(keys: Any) -> tuple[Any, Any]:
     return sparse.csr_matrix((np.ones(keys.size), keys, np.arange(keys.size + 1)), (keys.size, 1000)), keys % 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("how", [{"workers": 0}, {"workers": 1, "servers": 2}], ids=["one server", "two servers"])
 def test_the_ages_of_rows_continue_from_a_saved_model(how: dict[str, Any], tmp_path: Path) -> None:
     settings: dict[str, Any] = {"optimizer": "sgd", "learning_rate": 0.1, "batch_size": 0, "shards": 1} | how

@@ -85,6 +85,7 @@ def gradient_descent(steps: int, rate: float) -> tuple[float, float]:
     return w, b
 
 
+@pytest.mark.long
 def test_train_matches_gradient_descent_in_one_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     updates: list[Update] = []
     joined: list[int] = []
@@ -127,6 +128,7 @@ def test_train_matches_gradient_descent_in_one_process(tmp_path: Path, monkeypat
     assert json.loads((result.run / "result.json").read_text()) == result.summary()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_two_workers_learn_digits(tmp_path: Path, mode: str) -> None:
     job = Job.from_dict(
@@ -142,6 +144,7 @@ def test_two_workers_learn_digits(tmp_path: Path, mode: str) -> None:
     assert result.steps == 80 * 6  # 1438 rows in batches of 256
 
 
+@pytest.mark.long
 def test_killing_a_worker_does_not_change_the_result(tmp_path: Path) -> None:
     (tmp_path / "mortal.py").write_text(
         "import os, signal, time\n"
@@ -206,6 +209,7 @@ def test_a_custom_task_and_its_data_are_found_relative_to_the_job_file(
     assert "10 rows, 1 feature, values to predict, label 'y'" in captured.err.splitlines()
 
 
+@pytest.mark.long
 def test_one_server_serves_the_commands_one_after_the_other(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     job = changed(train={"steps": 25})
     with LocalCluster(1, tmp_path, tmp_path) as cluster:
@@ -248,6 +252,7 @@ def train_until_stopped(address: str, run: Path) -> Any:
         return train(changed(train={"steps": 100_000_000}), server=address, run=run, progress=stop_once)
 
 
+@pytest.mark.long
 def test_the_demonstration_reaches_the_closed_form(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_cli("demo", "--workers", "2", "--json") == 0
     found = json.loads(capsys.readouterr().out)
@@ -255,6 +260,7 @@ def test_the_demonstration_reaches_the_closed_form(capsys: pytest.CaptureFixture
     assert found["theta"] == pytest.approx(found["closed_form"], abs=1e-9)
 
 
+@pytest.mark.long
 def test_the_live_demonstration_kills_a_worker_and_still_reaches_the_closed_form(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -279,6 +285,7 @@ def test_the_live_demonstration_kills_a_worker_and_still_reaches_the_closed_form
 
 
 # Nothing bounds how unevenly async workers progress. In ssp, the bound is 3 steps.
+@pytest.mark.long
 @pytest.mark.parametrize(("mode", "workers"), [("async", 1), ("ssp", 2)])
 def test_the_demonstration_comes_close_in_other_modes(
     mode: str, workers: int, capsys: pytest.CaptureFixture[str]
@@ -409,6 +416,7 @@ def test_a_client_that_gives_up_stops_the_job_that_it_has_submitted(control: tup
     assert json.loads((tmp_path / "run" / "result.json").read_text())["status"] == "interrupted"
 
 
+@pytest.mark.long
 def test_a_terminated_client_resumes_its_job(tmp_path: Path) -> None:
     run = tmp_path / "run"
 

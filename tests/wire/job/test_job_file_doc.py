@@ -94,6 +94,7 @@ def literal(value: object) -> str:
     return json.dumps(value)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("section", sections())
 def test_each_documented_section_matches_the_schema(section: str) -> None:
     assert documented(section) == real(sections()[section])

@@ -29,6 +29,7 @@ print(values[0], len(made.stats.cache_hits))
 """
 
 
+@pytest.mark.long
 def test_a_loop_is_compiled_once_and_again_if_the_cache_is_damaged(tmp_path: Path) -> None:
     script, kept = tmp_path / "script.py", tmp_path / "kept"
     script.write_text(SCRIPT, encoding="utf-8")

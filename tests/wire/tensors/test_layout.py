@@ -20,6 +20,7 @@ SHAPES = st.lists(st.integers(0, 4), max_size=4).map(tuple)
 NAMED_SHAPES = st.dictionaries(st.text(st.characters(codec="utf-8"), min_size=1, max_size=9), SHAPES, min_size=1)
 
 
+@pytest.mark.long
 @given(shapes=NAMED_SHAPES.filter(lambda found: sum(map(math.prod, found.values())) > 0), dtype=st.sampled_from("fd"))
 def test_tensors_are_packed_back_to_back_and_read_through_views(shapes: dict[str, tuple[int, ...]], dtype: str) -> None:
     rng = np.random.default_rng(0)
@@ -54,6 +55,7 @@ INVALID_LAYOUTS: list[tuple[list[tuple[str, list[int]]], str]] = [
 ]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("tensors", "said"), INVALID_LAYOUTS, ids=[said[:40] for _, said in INVALID_LAYOUTS])
 def test_an_invalid_layout_is_refused_with_the_limits(tensors: list[tuple[str, list[int]]], said: str) -> None:
     with pytest.raises(TensorError) as caught:

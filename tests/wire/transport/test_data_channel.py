@@ -94,6 +94,7 @@ def descriptors() -> set[str]:
     return targets
 
 
+@pytest.mark.exhaustive
 @ways
 def test_messages_of_any_size_arrive_complete_and_in_order_both_ways(ends: Ends) -> None:
     up = [b"", b"a", os.urandom(100), os.urandom(3 << 20), b"z" * 5, os.urandom(70_000), b""]

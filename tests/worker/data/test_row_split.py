@@ -51,6 +51,7 @@ def test_a_site_keeps_all_its_examples() -> None:
     assert rows_of_shards(sites=True) == [[*range(1000)]] * 4
 
 
+@pytest.mark.long
 @given(rows=st.integers(6, 20_000), shards=st.integers(1, 6), seed=st.integers(0, 2**32 - 1))
 def test_the_shards_are_those_of_the_specification(rows: int, shards: int, seed: int) -> None:
     found = [dealt_rows(DataSection(source="any", shards=shards), seed, each, rows).tolist() for each in range(shards)]
@@ -107,6 +108,7 @@ def test_every_kind_of_source_gives_a_shard_the_same_rows(table: Any, tmp_path: 
     np.testing.assert_array_equal(np.column_stack([x, batch.y]), table[rows_of_shard(ROWS, 2, 1, seed=7)])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("source", [source for source in SOURCES if source != "data.svm"])
 def test_an_error_names_the_row_of_the_source(table: Any, tmp_path: Path, source: str) -> None:
     row = rows_of_shard(ROWS, 2, 1, seed=7)[900]
@@ -116,6 +118,7 @@ def test_an_error_names_the_row_of_the_source(table: Any, tmp_path: Path, source
         shard_of(table, tmp_path, source, 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("settings", [{"mode": "async"}, {"backup_workers": 1}])
 def test_a_table_that_is_sorted_by_class_is_learnt_like_a_shuffled_one(settings: dict[str, Any]) -> None:
     random = np.random.default_rng(0)

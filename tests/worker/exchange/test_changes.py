@@ -50,6 +50,7 @@ def test_a_change_is_applied_once_and_only_to_the_version_before_it() -> None:
         server.take(pb.Work(version=8, is_change=True, last=True), coded.data)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("servers", [1, 2])
 def test_after_the_first_version_all_servers_send_only_changes(monkeypatch: pytest.MonkeyPatch, servers: int) -> None:
     full_versions, take = set(), Server.take

@@ -68,6 +68,7 @@ ALL = [
 ]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("wire", ALL, ids=str)
 def test_shared_memory_holds_the_values_that_the_server_would_decode(wire: dict[str, Any]) -> None:
     asked = job(**wire)
@@ -128,6 +129,7 @@ def test_an_encoding_error_is_raised_before_any_server_gets_its_part() -> None:
         encoder_of(asked, LAYOUT, [CHUNK, CHUNK]).encode_lazily(gradient, (2, 1), 9)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("wire", [w for w in ALL if "exact_every" in w], ids=str)
 def test_the_pushes_of_a_window_add_up_to_its_gradients(wire: dict[str, Any]) -> None:
     asked = job(**wire)
@@ -150,6 +152,7 @@ def signs_of(values: Array) -> Array:
     return np.sign(values) * np.float32(np.abs(values).mean(dtype=float))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("push", "compressed"), [(TOP_K, largest_of), (SIGN, signs_of)], ids=["top-k", SIGN])
 def test_the_residual_is_added_to_the_next_gradient(push: str, compressed: Any) -> None:
     asked = job(push=push, exact_every=4)
@@ -212,6 +215,7 @@ def test_an_overflowing_residual_is_refused() -> None:
         push_three()
 
 
+@pytest.mark.long
 @settings(max_examples=60)
 @given(st.sampled_from(ALL), st.integers(0, 6), st.data())
 def test_the_decoder_raises_only_its_documented_error_for_any_bytes(

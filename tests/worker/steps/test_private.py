@@ -42,6 +42,7 @@ def flat(arrays: dict[str, Any]) -> Any:
     return np.concatenate([arrays[name].ravel() for name in sorted(arrays)])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("model", "classes"), MODELS)
 @settings(max_examples=25)
 @given(seed=st.integers(0, 2**32), n=st.integers(2, 9), scale=st.integers(-3, 6), clip=st.floats(0.01, 100))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -12,6 +13,7 @@ EXTREMES = st.sampled_from([0, 1, -1, 2**63 - 1, -(2**63)])
 KEYS = st.one_of(EXTREMES, st.integers(0, 300), st.integers(-(2**63), 2**63 - 1))
 
 
+@pytest.mark.long
 @given(st.lists(st.sets(KEYS, min_size=1, max_size=200), min_size=1, max_size=8), st.sets(KEYS, max_size=100))
 def test_the_index_finds_exactly_the_added_keys(batches: list[set[int]], strange: set[int]) -> None:
     index, places = KeyIndex(), dict[int, int]()

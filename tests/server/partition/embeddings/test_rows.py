@@ -91,6 +91,7 @@ def run(table: Rows, naive: Naive, updates: list[tuple[set[int], int]]) -> None:
         assert (table.count, table.removed) == (len(naive.rows), naive.removed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("section", OPTIMIZERS, ids=lambda section: "-".join(map(str, section.values())))
 @given(updates=UPDATES)
 @settings(max_examples=20)
@@ -121,6 +122,7 @@ def test_a_row_follows_the_scalar_formulas_over_the_updates_that_include_it(case
         assert found[place, column] == pytest.approx(expected, rel=1e-10, abs=1e-13)
 
 
+@pytest.mark.long
 @given(updates=UPDATES, max_rows=st.integers(0, 30), max_age=st.integers(0, 12))
 def test_eviction_removes_the_same_rows_as_the_reference(
     updates: list[tuple[set[int], int]], max_rows: int, max_age: int

@@ -31,6 +31,7 @@ def write(tmp_path: Path) -> Write:
     return write
 
 
+@pytest.mark.long
 @given(
     table=arrays(
         np.float64,

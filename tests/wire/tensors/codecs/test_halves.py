@@ -47,6 +47,7 @@ def nearest(value: float) -> int:
     return below + up | (0x8000 if np.signbit(np.float32(value)) else 0)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fast", FLAVOURS)
 @given(bits=st.lists(st.integers(0, 2**32 - 1) | st.sampled_from(SPECIAL), min_size=1, max_size=40))
 def test_bf16_is_the_nearest_value(fast: bool, bits: list[int]) -> None:

@@ -35,6 +35,7 @@ def decoded(bits: Array, count: int) -> Array:
 MAGNITUDES = st.just(0.0) | st.floats(2.0**-112, 2.0**126, width=32)
 
 
+@pytest.mark.long
 @settings(max_examples=40)
 @given(
     hnp.arrays(np.float32, st.integers(1, 3 * BUCKET), elements=MAGNITUDES | MAGNITUDES.map(lambda value: -value)),
