@@ -72,7 +72,9 @@ class Replica:
         sample: a sample of the framework's arithmetic, which shows whether all processes compute alike.
     """
 
-    def __init__(self, server: Server, job: Job, layout: Layout, sample: Sample, transport: str = "auto") -> None:
+    def __init__(
+        self, server: Server, job: Job, layout: Layout, sample: Sample | None, transport: str = "auto"
+    ) -> None:
         self.is_main = False
         self._server, self._job, self._job_id = server, job, ""
         self._name = new_name()

@@ -119,6 +119,7 @@ def test_a_frozen_worker_is_noticed_after_three_heartbeats_that_fit_its_steps(cl
     assert {s.term for s in control.status().shards} == epochs
 
 
+@pytest.mark.long
 def test_a_stuck_worker_is_replaced_and_the_result_is_unchanged(cluster: Cluster) -> None:
     # Otherwise it may be overtaken as a slow worker before it counts as stuck.
     tables = steady_job(cluster, server__stuck_s=0.5, server__balance="processes", train__steps=60)
@@ -152,6 +153,7 @@ def rss_mb(pid: int) -> float:
     return int(fields[0]) / 1000
 
 
+@pytest.mark.long
 def test_workers_that_never_read_cost_the_server_no_memory_and_block_no_other_worker(cluster: Cluster) -> None:
     """One worker is stopped, and another keeps pulling but never reads. θ is 4 MB and is sent over the stream."""
     data(cluster.folder)
@@ -200,6 +202,7 @@ def other_descriptors(pid: int) -> int:
     return len(os.listdir(f"/proc/{pid}/fd")) - len(segments_of(pid))
 
 
+@pytest.mark.long
 def test_killed_workers_leak_no_shared_memory(cluster: Cluster) -> None:
     """`make leaks` does the same with 200 kills."""
     data(cluster.folder)
@@ -227,6 +230,7 @@ def test_killed_workers_leak_no_shared_memory(cluster: Cluster) -> None:
     until(lambda: other_descriptors(server) <= descriptors, "the server to close the descriptors of the dead")
 
 
+@pytest.mark.long
 def test_a_second_worker_with_the_same_name_is_refused_and_the_first_continues(cluster: Cluster) -> None:
     control = cluster.server()
     (first,) = cluster.workers(control, "twin")
@@ -248,6 +252,7 @@ def test_a_second_worker_with_the_same_name_is_refused_and_the_first_continues(c
     control.when(lambda status: {w.pid for w in status.workers} == {second.pid})
 
 
+@pytest.mark.long
 def test_uneven_shards_and_more_workers_than_shards_give_identical_parameters(cluster: Cluster) -> None:
     """13 rows in 5 shards of 3 or 2 rows, in batches of 2. The number of workers goes from zero to seven and back."""
     rng = np.random.default_rng(3)

@@ -28,6 +28,7 @@ def write(path: Path, loss: float) -> None:
     os.utime(path, (1, 1))
 
 
+@pytest.mark.long
 def test_a_running_worker_trains_the_edited_file(cluster: Cluster, tmp_path: Path) -> None:
     control = cluster.server()
     cluster.workers(control, "w")
@@ -44,6 +45,7 @@ def test_a_running_worker_trains_the_edited_file(cluster: Cluster, tmp_path: Pat
         )
 
 
+@pytest.mark.long
 def test_a_worker_with_another_file_version_does_not_take_part(
     cluster: Cluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -82,6 +84,7 @@ def test_workers_with_different_data_are_detected_even_if_the_client_has_no_data
         ps.train("linear_regression", "t.csv", label="y", server=control.address, base=tmp_path, steps=3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("workers", [0, 1])
 def test_an_edit_during_the_training_changes_neither_scores_nor_predictions(tmp_path: Path, workers: int) -> None:
     predict = "    def predict(self, params, batch):\n        return batch.y + "
@@ -97,6 +100,7 @@ def test_an_edit_during_the_training_changes_neither_scores_nor_predictions(tmp_
     assert result.metrics["test_rmse"] == 0
 
 
+@pytest.mark.long
 def test_a_mapped_file_that_changes_during_the_training_ends_it(tmp_path: Path) -> None:
     rows = np.random.default_rng(0).normal(size=(400, 3))
     np.save(tmp_path / "rows.npy", rows)
@@ -120,6 +124,7 @@ def test_a_mapped_file_that_changes_during_the_training_ends_it(tmp_path: Path) 
         )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_notebook_trains_the_edited_file(tmp_path: Path, workers: int) -> None:
     for loss in (1.0, 2.0):
@@ -130,6 +135,7 @@ def test_a_notebook_trains_the_edited_file(tmp_path: Path, workers: int) -> None
         assert result.loss == loss
 
 
+@pytest.mark.long
 def test_worker_processes_train_the_version_of_the_class_that_the_program_has_loaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

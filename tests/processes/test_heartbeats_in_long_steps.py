@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.processes.cluster import Cluster
 
 MODEL = """
@@ -25,6 +27,7 @@ class Model:
 """
 
 
+@pytest.mark.long
 def test_a_long_step_after_short_ones_keeps_its_lease(tmp_path: Path) -> None:
     # On a busy machine, the step before may take so long that this one is computed in a thread.
     assert any(train(tmp_path / str(attempt)) == "MainThread" for attempt in range(5))

@@ -137,6 +137,7 @@ INVALID_PUSHES: dict[str, tuple[dict[str, Any], Array, list[str]]] = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("lie", INVALID_PUSHES)
 def test_an_invalid_push_is_refused_with_a_reason_and_changes_nothing(
     control: Control, join: Callable[[str], RawWorker], lie: str

@@ -157,6 +157,7 @@ def test_a_killed_run_resumes_on_a_different_number_of_servers_with_identical_pa
     assert not [*(tmp_path / "run").glob(".state*"), *(tmp_path / "run/state").glob("server-*")]
 
 
+@pytest.mark.long
 def test_a_different_number_of_running_servers_resumes_from_the_clients_snapshot_copy(cluster: Cluster) -> None:
     folder = cluster.folder
     undisturbed = ps.train(write_project(folder, SYNC), workers=0)
@@ -181,6 +182,7 @@ def files_in(folder: Path) -> dict[Path, bytes]:
     return {file: file.read_bytes() for file in folder.rglob("*.safetensors")}
 
 
+@pytest.mark.long
 def test_incomplete_state_is_refused_and_nothing_is_deleted(cluster: Cluster) -> None:
     folder, state = cluster.folder, cluster.folder / "run/state"
     job = write_project(folder, SYNC)
@@ -198,6 +200,7 @@ def test_incomplete_state_is_refused_and_nothing_is_deleted(cluster: Cluster) ->
     assert files_in(state)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("optimizer", [pytest.param("lbfgs", marks=pytest.mark.long), "adam"])
 def test_a_finished_run_is_extended_on_a_different_number_of_servers(tmp_path: Path, optimizer: str) -> None:
     """Its last validation was an extra one, which the longer job must undo on every server."""

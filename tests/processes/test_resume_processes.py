@@ -81,6 +81,7 @@ def pushes(client: Client) -> int:
     return sum(worker.pushes for worker in client.status().workers)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("count", "lost"), [(1, [0]), (2, [0]), (2, [1]), (2, [0, 1])])
 def test_the_result_is_identical_after_servers_are_lost_with_their_disks(
     cluster: Cluster, count: int, lost: list[int]
@@ -109,6 +110,7 @@ def test_the_result_is_identical_after_servers_are_lost_with_their_disks(
         assert pushes(client) == 2 * (100 - copied)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("count", "keep"), [(1, False), (1, True), (2, False), (2, True)])
 def test_a_job_resumes_after_a_stop_and_after_every_extension(cluster: Cluster, count: int, keep: bool) -> None:
     folder, servers = cluster.folder, Servers(cluster, count, keep)
@@ -143,6 +145,7 @@ def finish_quickly(client: Client, folder: Path) -> str:
     return finish(client)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("count", "keep"), [(1, False), (1, True), (2, True)])
 def test_a_failed_job_continues_from_its_last_snapshot(cluster: Cluster, count: int, keep: bool) -> None:
     folder, servers = cluster.folder, Servers(cluster, count, keep)
@@ -161,6 +164,7 @@ def test_a_failed_job_continues_from_its_last_snapshot(cluster: Cluster, count: 
         assert pushes(client) <= 2 * (100 - saved)
 
 
+@pytest.mark.long
 def test_an_earlier_job_continues_when_the_server_is_free(cluster: Cluster) -> None:
     folder, servers = cluster.folder, Servers(cluster, 1, keep=True)
     servers.workers("a")
@@ -178,6 +182,7 @@ def test_an_earlier_job_continues_when_the_server_is_free(cluster: Cluster) -> N
         assert pushes(client) == 2 * 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [1, 2])
 @pytest.mark.parametrize("optimizer", ["adam", "lbfgs"])
 def test_servers_start_from_the_last_snapshot_copy(cluster: Cluster, count: int, optimizer: str) -> None:
@@ -217,6 +222,7 @@ def test_the_snapshot_of_a_private_job_cannot_be_downloaded_but_can_be_uploaded(
         assert finish(client) == expected
 
 
+@pytest.mark.long
 def test_a_private_run_that_moved_to_a_server_does_not_continue_from_its_outdated_snapshot(cluster: Cluster) -> None:
     servers = Servers(cluster, 1)
     servers.workers("a")
@@ -228,6 +234,7 @@ def test_a_private_run_that_moved_to_a_server_does_not_continue_from_its_outdate
         ps.train("linear_regression", "builtin:linear", steps=7, workers=0, **given)
 
 
+@pytest.mark.long
 def test_a_snapshot_copy_that_cannot_be_written_warns_once(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     folder, servers = cluster.folder, Servers(cluster, 1)
     servers.workers("a")

@@ -125,6 +125,7 @@ def documented() -> dict[str, dict[str, bool]]:
     return table
 
 
+@pytest.mark.long
 def test_every_rpc_allows_exactly_the_roles_in_the_documented_table(cluster: Cluster) -> None:
     table = documented()
     assert table.keys() == PERMISSIONS.keys() == {*METHODS} - {UNLISTED}
@@ -150,6 +151,7 @@ def test_an_rpc_that_is_missing_from_the_table_is_refused_even_to_the_servers_ke
         check_role(None, "/paramserver.v1.ControlService/Shutdown")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("transport", "count"), [("auto", 1), ("grpc", 1), ("stream", 2)])
 def test_a_revoked_worker_is_disconnected_and_the_result_is_unchanged(
     cluster: Cluster, transport: str, count: int
@@ -233,7 +235,7 @@ def test_a_member_runs_a_loop_that_another_member_can_neither_join_nor_read(clus
     loop = loop_job({"script": "train.py"}, layout, shards=1, save_every_s=60.0)
     with ExitStack() as stack:
         with using(alice):
-            stack.callback((own := Replica(control.address, loop, layout)).leave)
+            stack.callback((own := Replica(control.address, loop, layout, None)).leave)
             own.enter()
             own.checkpoint(_State(), is_last=True)
             stub = LoopServiceStub(stack.enter_context(open_channel(control.address)))  # type: ignore[no-untyped-call]
@@ -243,7 +245,7 @@ def test_a_member_runs_a_loop_that_another_member_can_neither_join_nor_read(clus
                 code, details = call(channel, f"/paramserver.v1.LoopService/{method}")
                 assert code is DENIED
                 assert "belongs to the key alice, and yours is bob" in details
-            stack.callback((other := Replica(control.address, loop, layout)).leave)
+            stack.callback((other := Replica(control.address, loop, layout, None)).leave)
             with pytest.raises(NotAllowed, match="belongs to the key alice"):
                 other.enter()
 
@@ -261,6 +263,7 @@ def test_a_wrong_role_is_not_retried_and_is_logged_once(cluster: Cluster) -> Non
     assert cluster.logs().count("was refused: the key screen has the role viewer, but Stop") == 1
 
 
+@pytest.mark.long
 def test_keys_and_revocations_survive_a_kill_and_a_name_can_be_reused(cluster: Cluster) -> None:
     (control,) = start_servers(cluster, 1)
 
@@ -293,6 +296,7 @@ def test_keys_and_revocations_survive_a_kill_and_a_name_can_be_reused(cluster: C
         add(other, "alice", "member")
 
 
+@pytest.mark.long
 def test_named_keys_become_invalid_with_the_servers_old_key(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(keys.KEY_VARIABLE)
     monkeypatch.setenv(keys.FILE_VARIABLE, str(cluster.folder / "key"))
@@ -366,6 +370,7 @@ def test_a_named_key_cannot_act_as_a_server(cluster: Cluster) -> None:
         false.stop(None).wait()
 
 
+@pytest.mark.long
 def test_a_user_with_only_a_named_key_can_sign_and_run_local_servers(cluster: Cluster) -> None:
     (control,) = start_servers(cluster, 1)
     alice, bob = add(control, "alice", "worker"), add(control, "bob", "worker")
