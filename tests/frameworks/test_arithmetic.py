@@ -32,7 +32,9 @@ print(describe_platform().arithmetic, describe_platform(sample(torch.device("cpu
 
 @pytest.fixture
 def _restored_settings(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(os, "environ", {})
+    # Setting it first makes the fixture remove it afterwards.
+    monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", "")
+    monkeypatch.delenv("CUBLAS_WORKSPACE_CONFIG")
     monkeypatch.setattr(torch.backends.cudnn, "benchmark", True)
     yield
     torch.use_deterministic_algorithms(False)
