@@ -86,7 +86,9 @@ def test_thousands_separators_are_not_mistaken_for_decimal_points(tmp_path: Any)
     rows = "\n".join(f"{number},{number % 2}" for number in range(20))
     (tmp_path / "prices.csv").write_text(f'price,y\n{rows}\n"878,600",1\n')
     given: dict[str, Any] = {"label": "y", "steps": 1, "workers": 0}
-    with pytest.raises(ps.RequestError, match=r":22: column 'price' holds .* '878,600': name the column in `numbers`"):
+    with pytest.raises(
+        ps.RequestError, match=r":22: column 'price' holds .* '878,600': correct the cell, .* in `numbers`"
+    ):
         ps.train("mlp", str(tmp_path / "prices.csv"), **given)
     result = ps.train("mlp", str(tmp_path / "prices.csv"), numbers=["price"], **given)
     assert result.data is not None
