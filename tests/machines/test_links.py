@@ -1,4 +1,4 @@
-"""A job finishes on links that are slow, IPv6-only or limited to one port, and the user is told of the limit."""
+"""A job finishes on links that are slow, IPv6-only or limited to one port, and the status reports the limit."""
 
 from __future__ import annotations
 
