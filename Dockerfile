@@ -1,18 +1,12 @@
 # One image for server, worker and client: only the command differs.
 FROM python:3.12-slim AS build
 WORKDIR /src
-COPY pyproject.toml README.md LICENSE ./
+COPY pyproject.toml hatch_build.py README.md LICENSE ./
 COPY src src
 COPY protos protos
-COPY wire wire
-COPY models models
 COPY server server
 COPY worker worker
-COPY tabular tabular
-COPY frameworks frameworks
 COPY client client
-COPY training training
-COPY lab lab
 # Comma-separated extras of the package; fewer make a smaller image.
 ARG EXTRAS=all
 RUN pip wheel --no-cache-dir --wheel-dir /dist ".[${EXTRAS}]"

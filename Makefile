@@ -115,7 +115,7 @@ peers: .venv-peers/.ready ## install what benchmarks compare with: gloo (torch),
 
 # PyTorch, JAX and Ray are large, so the usual tests do without them.
 frameworks: .venv-frameworks/.ready ## test with PyTorch, JAX and Ray, in an environment of their own
-	.venv-frameworks/bin/python -m pytest -q $(PARALLEL) tests/frameworks
+	.venv-frameworks/bin/python -m pytest -q $(PARALLEL) tests/torch
 
 .venv-frameworks/.ready: pyproject.toml
 	$(PYTHON) -m venv .venv-frameworks
@@ -127,7 +127,7 @@ frameworks: .venv-frameworks/.ready ## test with PyTorch, JAX and Ray, in an env
 EXPERIMENTS := stragglers backup_workers delays compression local_steps byzantine rules_of_thumb
 
 experiments: $(READY) ## repeat the studies of docs/experiments.md and docs/choosing.md (about twenty minutes)
-	@for name in $(EXPERIMENTS); do echo "$$name" && $(BIN)/python -m experiments.$$name --write || exit 1; done
+	@for name in $(EXPERIMENTS); do echo "$$name" && $(BIN)/python -m benchmarks.experiments.$$name --write || exit 1; done
 
 NOTEBOOKS ?= examples/course/*.ipynb
 course: $(READY) ## execute the notebooks of examples/course, and store them with their outputs (about a minute)

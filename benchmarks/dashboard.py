@@ -18,10 +18,10 @@ from bokeh.client.session import pull_session
 
 from benchmarks.rounds import constant_job
 from paramserver.client.connection.client import Client
-from paramserver.client.dashboard.process import dashboard_of
-from paramserver.client.local.cluster import START_S, LocalCluster
 from paramserver.client.progress.status import step
-from paramserver.wire.system.processes import start_command
+from paramserver.dashboard.process import dashboard_of
+from paramserver.launch.local.cluster import START_S, LocalCluster
+from paramserver.system.processes import start_command
 
 VIEWERS = {
     "browser": "Chromium draws the page on this machine, so it competes with the job for the cores",

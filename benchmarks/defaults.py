@@ -76,7 +76,7 @@ def small() -> Ways:
     )
 
     def command(*options: str) -> None:
-        call = "from paramserver.client.cli import main; main()"
+        call = "from paramserver.cli import main; main()"
         run = ["--run", tempfile.mkdtemp()]
         subprocess.run(
             [sys.executable, "-c", call, "train", folder / "job.toml", *run, *options], check=True, capture_output=True

@@ -18,8 +18,8 @@ from typing import NamedTuple
 from benchmarks.page import ROOT, environment, number, table, write_between
 from benchmarks.rounds import constant_job
 from paramserver import Client, Job
-from paramserver.client.local.cluster import LocalCluster
 from paramserver.lab.planner.trials import run_locally
+from paramserver.launch.local.cluster import LocalCluster
 from paramserver.wire.errors import ParamserverError
 
 PAGE = ROOT / "docs/guarantees.md"

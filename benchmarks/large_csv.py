@@ -21,7 +21,7 @@ from pyarrow import csv
 
 from benchmarks.soak import measure
 from paramserver import Job, train
-from paramserver.client.local.cluster import LocalCluster
+from paramserver.launch.local.cluster import LocalCluster
 
 WORKERS, SHARDS, COLUMNS, BLOCK_ROWS = 2, 64, 20, 100_000
 

@@ -23,9 +23,9 @@ from typing import Any
 from benchmarks.deployment import Deployment
 from benchmarks.machines import Machine, Network, Traffic, Unavailable
 from benchmarks.page import ROOT, environment, number, table, write_between
+from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
-from paramserver.wire.system.temporary import TemporaryFolder
 
 PAGE = ROOT / "docs/performance.md"
 

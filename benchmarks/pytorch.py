@@ -21,12 +21,12 @@ from pathlib import Path
 from benchmarks.machines import Network
 from benchmarks.memory import SAMPLE_EVERY_S, family, proportional_bytes
 from benchmarks.page import ROOT, environment, number, table, write_between
-from paramserver.client.local.process import child_environment
+from paramserver.launch.local.process import child_environment
+from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
-from paramserver.wire.system.temporary import TemporaryFolder
 
 SCRIPT = str(ROOT / "benchmarks/pytorch_loops.py")
-COMMAND = [sys.executable, "-m", "paramserver.client.cli"]
+COMMAND = [sys.executable, "-m", "paramserver.cli"]
 
 #: The description of each model, and its timed steps in a turn.
 MODELS = {

@@ -13,8 +13,8 @@ import typer
 
 from benchmarks import constant
 from benchmarks.sockets import time_sockets
-from paramserver.client.local.cluster import check_counts, check_transport
 from paramserver.lab.planner.trials import run_locally
+from paramserver.launch.local.cluster import check_counts, check_transport
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job, WireSection
 from paramserver.wire.tensors.layout import MAX_ELEMENTS

@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver import Client, Job
-from paramserver.client.local.cluster import START_S, LocalCluster
+from paramserver.launch.local.cluster import START_S, LocalCluster
 from paramserver.wire.tensors.layout import Array, theta_sha256
 
 #: θ has 3 MB, which is two chunks in messages.

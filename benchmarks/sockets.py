@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.wire.system.sockets import disable_pacing
+from paramserver.system.sockets import disable_pacing
 
 Array = NDArray[Any]
 

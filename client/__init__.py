@@ -1,1 +1,1 @@
-"""Submits jobs to a server, watches them and fetches their parameters; local processes; the command line."""
+"""The small client: connects to a server, submits jobs, watches them and fetches their parameters."""

@@ -32,13 +32,13 @@ from paramserver.server.rpc.partition_service import FollowerControl, PartitionS
 from paramserver.server.rpc.training_service import TrainingService
 from paramserver.server.storage.key_list import KeyList
 from paramserver.server.storage.state_directory import KEPT_JOBS, StateDirectory
+from paramserver.system.new_files import PRIVATE, write_text
+from paramserver.system.signals import on_end
+from paramserver.system.sockets import raise_descriptor_limit
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.methods import Loader, load_nothing
 from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE, own_key
-from paramserver.wire.system.new_files import PRIVATE, write_text
-from paramserver.wire.system.signals import on_end
-from paramserver.wire.system.sockets import raise_descriptor_limit
 from paramserver.wire.tensors.partitions import ALONE, Place
 from paramserver.wire.transport.address import (
     address_fault,

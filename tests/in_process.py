@@ -8,13 +8,13 @@ from concurrent.futures import Executor
 from pathlib import Path
 from typing import Any, Self
 
-from paramserver.client.local import in_process
 from paramserver.models.loading.access import NO_CODE, Access
 from paramserver.server.controller.controller import Controller
 from paramserver.server.partition.store import Store
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.snapshot import Snapshot, theta_by_name
 from paramserver.server.storage.state_directory import _read, _snapshots
+from paramserver.training.in_process import client as in_process
 from paramserver.wire.errors import failure
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array, theta_sha256

@@ -10,6 +10,9 @@ from pkgutil import resolve_name
 
 import paramserver as ps
 
+#: The modules that users import, and their files.
+PUBLIC_MODULES = {"jax": "jax/__init__.py", "testing": "testing.py", "torch": "torch/__init__.py"}
+
 #: Classes that must have an example, as every function must.
 MAIN_CLASSES = {"Classifier", "Client", "Job", "LocalCluster", "Model", "Regressor", "Result", "TrainedModel", "Worker"}
 
@@ -20,12 +23,12 @@ MAY_SKIP = {"paramserver.plan"}
 def public_names() -> list[str]:
     """Return the full name of everything public. PyTorch and JAX need not be installed."""
     names = [f"paramserver.{name}" for name in ps.__all__ if name != "__version__"]
-    for path in sorted(Path(ps.__file__).parent.glob("[!_]*.py")):
-        statements = ast.parse(path.read_bytes()).body
+    for module, file in PUBLIC_MODULES.items():
+        statements = ast.parse(Path(ps.__file__).parent.joinpath(file).read_bytes()).body
         (listed,) = (
             s.value for s in statements if isinstance(s, ast.Assign) and ast.unparse(s.targets[0]) == "__all__"
         )
-        names += [f"paramserver.{path.stem}.{name}" for name in ast.literal_eval(listed)]
+        names += [f"paramserver.{module}.{name}" for name in ast.literal_eval(listed)]
     return names
 
 

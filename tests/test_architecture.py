@@ -1,15 +1,11 @@
-"""The direction of imports, the purity of the engine, and the content of the wheel."""
+"""The direction of imports, the purity of the engine, and other rules for all source files."""
 
 from __future__ import annotations
 
 import ast
-import os
 import re
-import shutil
-import subprocess
-import sys
-import zipfile
 from collections.abc import Iterator
+from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -18,23 +14,37 @@ import pytest
 ROOT = Path(__file__).parent.parent
 PACKAGE = ROOT / "src/paramserver"
 
-_CORE = {"v1", "wire", "models", "server", "worker"}
+_CORE = {"v1", "wire", "system", "models", "server", "worker"}
+_TRAINING = _CORE | {"tabular", "client", "launch", "dashboard", "training"}
 #: What each package may import of the others.
 ALLOWED = {
     "v1": set(),
-    "wire": {"v1"},
-    "models": {"v1", "wire"},
-    "server": {"v1", "wire"},
-    "worker": {"v1", "wire", "models"},
+    "system": set(),
+    "wire": {"v1", "system"},
+    "models": {"v1", "system", "wire"},
+    "server": {"v1", "system", "wire"},
+    "worker": {"v1", "system", "wire", "models"},
     "tabular": _CORE,
-    "frameworks": _CORE,
     "client": _CORE | {"tabular"},
-    "training": _CORE | {"tabular", "frameworks", "client"},
-    "lab": _CORE | {"tabular", "frameworks", "client", "training"},
+    "launch": _CORE | {"client"},
+    "dashboard": _CORE | {"client", "launch"},
+    "training": _TRAINING,
+    "torch": _TRAINING,
+    "jax": _TRAINING,
+    "lab": _TRAINING,
+    "cli": _TRAINING | {"lab"},
 }
 
-#: Interfaces for users. They may import any package, and only other interfaces import them.
-INTERFACES = ("paramserver.client.cli", "paramserver.tabular.estimators")
+#: The estimators are built on `train`. They may import any package, and no package imports them.
+ESTIMATORS = "paramserver.tabular.estimators"
+
+#: The only imports against the layers.
+UPWARD = {
+    # `train` hands a PyTorch module over to the folder that knows PyTorch.
+    ("paramserver.training.train_call", "paramserver.torch.on_server"),
+    # All errors are defined in one module.
+    ("paramserver.system.linux.memory_files", "paramserver.wire.errors"),
+}
 
 #: The subpackages of the server from top to bottom. Each imports only from those below it.
 SERVER_LAYERS = ("monitoring", "rpc", "follower", "controller", "storage", "partition", "engine")
@@ -58,12 +68,26 @@ def module_of(path: Path) -> str:
     return ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__")
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _forget_nodes() -> Iterator[None]:
+    """Free the syntax trees, which would slow down every later garbage collection."""
+    yield
+    nodes.cache_clear()
+
+
 MODULES = {module_of(path): path for package in ALLOWED for path in sources(package)}
+
+
+@cache
+def nodes(path: Path) -> list[ast.AST]:
+    """Return the nodes of a file that the rules of this module look at."""
+    kinds = ast.Import, ast.ImportFrom, ast.Attribute, ast.Call
+    return [node for node in ast.walk(ast.parse(path.read_bytes())) if isinstance(node, kinds)]
 
 
 def imports(path: Path) -> Iterator[str]:
     """Yield every module that a file imports, also inside functions and for type checkers."""
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+    for node in nodes(path):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -73,26 +97,28 @@ def imports(path: Path) -> Iterator[str]:
                 yield submodule if submodule in MODULES else str(node.module)
 
 
-@pytest.mark.exhaustive
+def test_every_package_has_a_layer() -> None:
+    assert {path.parent.name for path in PACKAGE.glob("*/__init__.py")} == ALLOWED.keys()
+
+
 @pytest.mark.parametrize("package", ALLOWED)
 def test_a_package_imports_only_the_layers_below_it(package: str) -> None:
     wrong = [
         f"{module_of(path)} imports {module}"
         for path in sources(package)
-        if not module_of(path).startswith(INTERFACES)
+        if module_of(path) != ESTIMATORS
         for module in imports(path)
         if module.startswith("paramserver.")
-        and (module.startswith(INTERFACES) or module.split(".")[1] not in {package, *ALLOWED[package]})
+        and (module_of(path), module) not in UPWARD
+        and (module == ESTIMATORS or module.split(".")[1] not in {package, *ALLOWED[package]})
     ]
     assert not wrong, "\n".join(sorted({*wrong}))
 
 
-@pytest.mark.long
 def test_imports_have_no_cycle() -> None:
     TopologicalSorter({name: {*imports(path)} & MODULES.keys() for name, path in MODULES.items()}).prepare()
 
 
-@pytest.mark.long
 def test_a_subpackage_of_the_server_imports_only_those_below_it() -> None:
     server = PACKAGE / "server"
     assert {path.parent.name for path in server.glob("*/__init__.py")} == {*SERVER_LAYERS}
@@ -129,24 +155,22 @@ NOT_PORTABLE = re.compile(
 )
 
 
-@pytest.mark.long
 def test_only_one_folder_has_platform_specific_code() -> None:
     wrong = []
     for name, path in MODULES.items():
-        if not name.startswith("paramserver.wire.system"):
+        if not name.startswith("paramserver.system"):
             text = path.read_text(encoding="utf-8")
             found = [*SYSTEM_MODULES.intersection(imports(path)), *(each[0] for each in NOT_PORTABLE.finditer(text))]
-            for node in ast.walk(ast.parse(text)):
+            for node in nodes(path):
                 match node:
                     case ast.Attribute(ast.Name(module), used) if module in PORTABLE:
                         found += [f"{module}.{used}"] * (used not in PORTABLE[module].split())
                     case ast.ImportFrom(module) if module in PORTABLE:
                         found.append(f"from {module} import")
             wrong += [f"{name} uses {each}" for each in found]
-    assert not wrong, "\n".join([*wrong, "move it to wire/system/, or add it to PORTABLE if all systems have it"])
+    assert not wrong, "\n".join([*wrong, "move it to system/, or add it to PORTABLE if all systems have it"])
 
 
-@pytest.mark.long
 def test_only_objects_of_the_users_own_program_are_unpickled() -> None:
     for path in MODULES.values():
         # `calls.py` reads only what its own parent or child has written to their socket pair.
@@ -156,65 +180,9 @@ def test_only_objects_of_the_users_own_program_are_unpickled() -> None:
             assert not re.search(r"allow_pickle\s*=\s*True", path.read_text(encoding="utf-8")), path
 
 
-def replace_by_text(link: Path) -> None:
-    """This is how Git checks out a link on Windows."""
-    target = link.readlink()
-    link.unlink()
-    link.write_text(str(target), encoding="utf-8")
-
-
-def cloned(tmp_path: Path, has_links: bool) -> Path:
-    clone = tmp_path / "clone"
-    for folder in ("src", "protos", *ALLOWED.keys() - {"v1"}):
-        shutil.copytree(ROOT / folder, clone / folder, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, clone)
-    for name in () if has_links else ALLOWED:
-        replace_by_text(clone / "src/paramserver" / name)
-    return clone
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("has_links", [True, False])
-def test_the_wheel_has_all_modules_even_if_a_clone_has_no_links(tmp_path: Path, has_links: bool) -> None:
-    builders = pytest.importorskip("hatchling.builders.wheel", reason="hatchling builds the wheel")
-    clone = cloned(tmp_path, has_links)
-    files = (path for entry in PACKAGE.iterdir() for path in (entry, *entry.rglob("*")))
-    expected = {
-        path.relative_to(PACKAGE.parent).as_posix(): path.read_bytes()
-        for path in files
-        if "__pycache__" not in path.parts and path.is_file()
-    }
-    (wheel,) = builders.WheelBuilder(str(clone)).build(directory=str(tmp_path), versions=["standard"])
-    assert len(expected) > len(MODULES)
-    with zipfile.ZipFile(wheel) as archive:
-        assert {name: archive.read(name) for name in archive.namelist() if ".dist-info/" not in name} == expected
-
-
-@pytest.mark.long
-def test_an_editable_install_works_in_a_clone_without_links(tmp_path: Path) -> None:
-    clone = cloned(tmp_path, has_links=False)
-    program = (
-        "import pathlib, paramserver.v1.paramserver_pb2 as pb, paramserver.worker.turn as t\n"
-        "from paramserver.models.loading.import_path import is_installed\n"
-        "for file in pb.__file__, t.__file__, 'examples/huber.py': print(file, is_installed(pathlib.Path(file)))"
-    )
-    environment = os.environ | {"PYTHONPATH": str(clone / "src")}
-    found = subprocess.check_output([sys.executable, "-P", "-c", program], cwd=clone, env=environment, encoding="utf-8")
-    assert found.splitlines() == [
-        f"{clone}/protos/paramserver/v1/paramserver_pb2.py True",
-        f"{clone}/worker/turn.py True",
-        "examples/huber.py False",
-    ]
-
-
-@pytest.mark.parametrize("name", ALLOWED)
-def test_make_check_names_a_link_that_has_become_a_file(tmp_path: Path, name: str) -> None:
-    shutil.copytree(PACKAGE, tmp_path / "src/paramserver", symlinks=True)
-    replace_by_text(tmp_path / "src/paramserver" / name)
-    found = subprocess.run(["make", "-f", ROOT / "Makefile", "check"], cwd=tmp_path, capture_output=True)
-    assert found.returncode
-    assert f"src/paramserver/{name} must be a symbolic link".encode() in found.stderr
+def test_only_one_folder_imports_pytorch() -> None:
+    importing = {name for name, path in MODULES.items() if "torch" in {each.split(".")[0] for each in imports(path)}}
+    assert {name.split(".")[1] for name in importing} == {"torch"}
 
 
 def uses_default_encoding(call: ast.Call) -> bool:
@@ -229,14 +197,13 @@ def uses_default_encoding(call: ast.Call) -> bool:
     return "text" in keywords if name.startswith("subprocess.") else is_method and name.endswith(_TEXT_METHODS)
 
 
-@pytest.mark.long
 def test_text_is_read_and_written_with_an_explicit_encoding() -> None:
     """The default is cp1252 or the like on Windows. Ruff's rule for this misses most calls of the methods of `Path`."""
-    others = [path for folder in ("examples", "experiments", "benchmarks") for path in (ROOT / folder).rglob("*.py")]
+    others = [path for folder in ("examples", "benchmarks") for path in (ROOT / folder).rglob("*.py")]
     wrong = [
         f"{path.relative_to(ROOT)}:{node.lineno}"
         for path in (*MODULES.values(), *PACKAGE.glob("*.py"), *others)
-        for node in ast.walk(ast.parse(path.read_bytes()))
+        for node in nodes(path)
         if isinstance(node, ast.Call) and uses_default_encoding(node)
     ]
     assert not wrong, "\n".join(wrong)
@@ -248,7 +215,6 @@ def test_the_portable_tests_use_nothing_that_only_linux_has() -> None:
         assert not re.findall(_ONLY_LINUX, path.read_text(encoding="utf-8")), path
 
 
-@pytest.mark.long
 def test_the_core_loads_without_the_extras() -> None:
     extras = {"scipy", "sklearn", "pandas", "polars", "matplotlib", "numba", "torch", "jax"}
     for path in (path for package in _CORE for path in sources(package)):

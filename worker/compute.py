@@ -20,12 +20,12 @@ from paramserver.models.loading.error_text import exit_call
 from paramserver.models.loading.file_versions import check_code
 from paramserver.models.loading.model_names import load_model, method_loader
 from paramserver.models.model import Model, curvature, evaluate, has_out_parameter, loss_and_gradient, loss_unit
+from paramserver.system.linux.malloc import release_gaps
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError, NotFinite
 from paramserver.wire.job.methods import Methods, resolve
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.moments import Moments
-from paramserver.wire.system.linux.malloc import release_gaps
 from paramserver.wire.tensors.embeddings import Keys, Table, check_job
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.arithmetic import describe_platform

@@ -18,10 +18,10 @@ from paramserver.models.batches import Batch
 from paramserver.models.loading.access import Access, Trust
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.models.model import check_gradient
+from paramserver.system.sockets import new_event_loop
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, ParamserverError, Unreachable
 from paramserver.wire.job.states import to_word
-from paramserver.wire.system.sockets import new_event_loop
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server, addresses_of, check_addresses
 from paramserver.wire.transport.features import CUSTOM_LOOP_FEATURES

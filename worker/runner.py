@@ -14,10 +14,10 @@ from functools import partial
 from typing import Any, TypeVar
 
 from paramserver.models.loading.access import Access
+from paramserver.system.linux.malloc import release_free_memory
+from paramserver.system.linux.progress import Meter
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
-from paramserver.wire.system.linux.malloc import release_free_memory
-from paramserver.wire.system.linux.progress import Meter
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
 from paramserver.worker.exchange.stream import Stream

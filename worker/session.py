@@ -12,13 +12,13 @@ import numpy as np
 
 from paramserver.models.loading.access import NO_CODE, Access
 from paramserver.models.loading.error_text import describe_error, withheld
+from paramserver.system.linux.malloc import release_free_memory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError, ParamserverError, PeerGone, ProtocolError, Unreachable, failure_kind
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import to_enum, to_word
 from paramserver.wire.statistics.message_size import MAX_REASON, check_statistics
 from paramserver.wire.statistics.moments import Moments
-from paramserver.wire.system.linux.malloc import release_free_memory
 from paramserver.worker import user_warnings
 from paramserver.worker.compute import GradientComputation, exit_as_model_error
 from paramserver.worker.exchange.exchange import Exchange

@@ -1,4 +1,4 @@
-"""The experiments of docs/experiments.md, each a command: `python -m experiments.NAME`.
+"""The experiments of docs/experiments.md, each a command: `python -m benchmarks.experiments.NAME`.
 
 They call `paramserver.compare`, and share `report` for tables and pictures.
 """

@@ -1,6 +1,6 @@
 """Byzantine study: accuracy with hostile workers, by attack and aggregation.
 
-python -m experiments.byzantine [--seeds 0 1 2 3 4] [--write]
+python -m benchmarks.experiments.byzantine [--seeds 0 1 2 3 4] [--write]
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from matplotlib.figure import Figure
 from numpy.typing import NDArray
 
 import paramserver as ps
+from benchmarks.experiments.label_skew import compare_on_digits
+from benchmarks.experiments.report import Experiment, Row, command, distinct, spread, tidy
 from benchmarks.page import table
-from experiments.label_skew import compare_on_digits
-from experiments.report import Experiment, Row, command, distinct, spread, tidy
 
 WORKERS, HOSTILE, ROUNDS = 10, 3, 300
 

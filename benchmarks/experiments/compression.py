@@ -1,6 +1,6 @@
 """Compression: bytes that workers push until a fixed accuracy, by codec.
 
-python -m experiments.compression [--seeds 0 1 2 3 4] [--write]
+python -m benchmarks.experiments.compression [--seeds 0 1 2 3 4] [--write]
 
 Counts the tensor bytes of the pushed gradients, without headers and without the parameters that workers pull.
 """
@@ -15,11 +15,11 @@ from typing import Any, get_args
 from matplotlib.figure import Figure
 
 import paramserver as ps
+from benchmarks.experiments.report import COLOURS, EVERY_ROUND, Experiment, Row, command, distinct, spread, tidy
 from benchmarks.page import table
-from experiments.report import COLOURS, EVERY_ROUND, Experiment, Row, command, distinct, spread, tidy
 from paramserver.wire.job.schema import WireSection
 
-METHODS = Path(__file__).parents[1] / "examples/methods"
+METHODS = Path(__file__).parents[2] / "examples/methods"
 SHARDS, TARGET, RATE, MOST_ROUNDS = 4, 0.95, 0.2, 3000
 #: Number of parameters of a perceptron with one hidden layer of 128 for the digits.
 SIZE = 64 * 128 + 128 + 128 * 10 + 10

@@ -1,6 +1,6 @@
 """Delay study: the accuracy of async training with gradients of a fixed age.
 
-python -m experiments.delays [--seeds 0 1 2 3 4] [--write]
+python -m benchmarks.experiments.delays [--seeds 0 1 2 3 4] [--write]
 
 With d + 1 shards of equal speed, every gradient is d versions old: between its pull and its push, each other shard
 pushes once. All delays have the same number of updates and the same batch size.
@@ -16,9 +16,9 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import ScalarFormatter
 
 import paramserver as ps
+from benchmarks.experiments import fashion
+from benchmarks.experiments.report import Experiment, Row, Spread, command, curve, distinct, spread, tidy
 from benchmarks.page import table
-from experiments import fashion
-from experiments.report import Experiment, Row, Spread, command, curve, distinct, spread, tidy
 
 DELAYS = (0, 1, 2, 4, 8, 16, 32)
 
@@ -39,7 +39,7 @@ class Setting(NamedTuple):
 
 SETTINGS = {
     "digits": Setting("builtin:digits/train", "builtin:digits/test", 1500, 0.2),
-    "Fashion-MNIST": Setting("experiments.fashion:train", "experiments.fashion:test", 1500, 0.1),
+    "Fashion-MNIST": Setting("benchmarks.experiments.fashion:train", "benchmarks.experiments.fashion:test", 1500, 0.1),
 }
 #: Learning rates to try, relative to that rate.
 SHARES = (1.0, 0.3, 0.1, 0.03)

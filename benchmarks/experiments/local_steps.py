@@ -1,6 +1,6 @@
 """Local steps: communication rounds to a fixed accuracy, by the number of local steps in a round.
 
-python -m experiments.local_steps [--seeds 0 1 2 3 4] [--write]
+python -m benchmarks.experiments.local_steps [--seeds 0 1 2 3 4] [--write]
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator, NullFormatter, ScalarFormatter
 
+from benchmarks.experiments.label_skew import compare_on_digits
+from benchmarks.experiments.report import EVERY_ROUND, Experiment, Row, command, curve, distinct, spread, tidy
 from benchmarks.page import table
-from experiments.label_skew import compare_on_digits
-from experiments.report import EVERY_ROUND, Experiment, Row, command, curve, distinct, spread, tidy
 
 SHARDS, TARGET, RATE = 8, 0.95, 0.2
 STEPS = (1, 4, 16, 64)

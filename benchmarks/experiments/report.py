@@ -105,7 +105,7 @@ class Experiment(NamedTuple):
 
 def command(experiment: Experiment, arguments: Sequence[str] | None = None) -> None:
     """Run the command line of an experiment."""
-    parser = argparse.ArgumentParser(prog=f"python -m experiments.{experiment.name}")
+    parser = argparse.ArgumentParser(prog=f"python -m benchmarks.experiments.{experiment.name}")
     parser.add_argument(
         "--seeds", type=int, nargs="+", default=list(range(SEEDS)), help="seeds of the runs of each case"
     )
@@ -129,7 +129,7 @@ def command(experiment: Experiment, arguments: Sequence[str] | None = None) -> N
     experiment.draw(rows, figure)
     figure.savefig(chosen.out / f"{experiment.name}.png", dpi=110)
     if chosen.write:
-        picture = f"![{experiment.name}](../experiments/results/{experiment.name}.png)"
+        picture = f"![{experiment.name}](../benchmarks/experiments/results/{experiment.name}.png)"
         write_between(PAGE, experiment.name, [*lines, "", picture])
 
 

@@ -1,6 +1,6 @@
 """Draws a picture for each rule of thumb in docs/choosing.md.
 
-python -m experiments.rules_of_thumb [--write]
+python -m benchmarks.experiments.rules_of_thumb [--write]
 
 The first three time real processes, so keep the machine idle.
 """
@@ -18,11 +18,11 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 import paramserver as ps
+from benchmarks.experiments.report import RESULTS, Spread, curve, tidy
 from benchmarks.page import environment, write_between
-from experiments.report import RESULTS, Spread, curve, tidy
-from paramserver.wire.system.cores import usable_cores
+from paramserver.system.cores import usable_cores
 
-PAGE = Path(__file__).parents[1] / "docs/choosing.md"
+PAGE = Path(__file__).parents[2] / "docs/choosing.md"
 
 #: Number of timed runs for each point.
 REPEATS = 5
@@ -121,7 +121,7 @@ RULES: Sequence[Callable[[Axes], None]] = short_runs, long_gradients, cores, lar
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Measure, and write the pictures."""
-    parser = argparse.ArgumentParser(prog="python -m experiments.rules_of_thumb")
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.experiments.rules_of_thumb")
     parser.add_argument("--out", type=Path, default=RESULTS, help="folder of the pictures (default: %(default)s)")
     parser.add_argument("--write", action="store_true", help=f"put a description of the machine into docs/{PAGE.name}")
     chosen, machine = parser.parse_args(arguments), environment()

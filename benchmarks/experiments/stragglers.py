@@ -1,6 +1,6 @@
 """Straggler study: the time to a fixed loss with four workers, one of them five times slower, by mode.
 
-python -m experiments.stragglers [--seeds 0 1 2 3 4] [--write]
+python -m benchmarks.experiments.stragglers [--seeds 0 1 2 3 4] [--write]
 
 The server and the workers are real processes. Only the duration of a gradient is simulated: workers sleep. A client
 pulls θ continuously and computes the loss on all training examples.
@@ -20,13 +20,13 @@ from typing import Any, NamedTuple
 import numpy as np
 from matplotlib.figure import Figure
 
+from benchmarks.experiments.label_skew import digits
+from benchmarks.experiments.report import COLOURS, Experiment, Row, command, distinct, spread, tidy
+from benchmarks.experiments.slow import SLOWNESS
 from benchmarks.page import table
-from experiments.label_skew import digits
-from experiments.report import COLOURS, Experiment, Row, command, distinct, spread, tidy
-from experiments.slow import SLOWNESS
 from paramserver import Client, Job
-from paramserver.client.local.cluster import LocalCluster
-from paramserver.client.local.process import LocalProcess
+from paramserver.launch.local.cluster import LocalCluster
+from paramserver.launch.local.process import LocalProcess
 from paramserver.models.batches import Batch
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import Model, loss_and_gradient

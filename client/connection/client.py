@@ -27,6 +27,8 @@ from paramserver.server.controller.timeline import Death, Span
 from paramserver.server.storage.repartition import repartition
 from paramserver.server.storage.run_state import newest_snapshots
 from paramserver.server.storage.snapshot_transfer import chunks
+from paramserver.system.linux.progress import limit_unsent
+from paramserver.system.processes import user_name
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub
 from paramserver.wire.errors import Busy, JobLost, NotAllowed, NotReady, ProtocolError, RequestError, Unreachable
@@ -34,8 +36,6 @@ from paramserver.wire.job.names import is_same_user
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import own_certificate
 from paramserver.wire.security.printable import make_printable, printable
-from paramserver.wire.system.linux.progress import limit_unsent
-from paramserver.wire.system.processes import user_name
 from paramserver.wire.tensors.embeddings import tables_from_proto
 from paramserver.wire.tensors.layout import Array, Layout, read_values
 from paramserver.wire.transport.address import Server, addresses_of, check_name, port_of

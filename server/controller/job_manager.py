@@ -31,6 +31,7 @@ from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import Reach, Saved, StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.server.storage.wal_reader import remove_segments
+from paramserver.system.linux.malloc import release_free_memory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import (
     Busy,
@@ -47,7 +48,6 @@ from paramserver.wire.errors import (
 from paramserver.wire.job.methods import Loader, load_nothing, resolve
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.named_keys import ROOT
-from paramserver.wire.system.linux.malloc import release_free_memory
 from paramserver.wire.tensors.partitions import Place
 
 log = logging.getLogger(__name__)

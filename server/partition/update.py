@@ -22,10 +22,10 @@ from paramserver.server.partition.optimizers.optimizer import drop_subnormal
 from paramserver.server.partition.optimizers.replace import REPLACE
 from paramserver.server.partition.optimizers.schedule import learning_rate
 from paramserver.server.partition.round_sum import Blocks, Terms
+from paramserver.system.cores import usable_cores
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import Ending
-from paramserver.wire.system.cores import usable_cores
 from paramserver.wire.tensors import kernels
 from paramserver.wire.tensors.layout import Array, Layout, is_finite
 

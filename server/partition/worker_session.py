@@ -14,9 +14,9 @@ from paramserver.server.partition.embeddings.arriving import Arriving, ArrivingR
 from paramserver.server.partition.embeddings.tablestore import TableStore
 from paramserver.server.partition.presence import Presence
 from paramserver.server.partition.totals import Totals
+from paramserver.system.linux.progress import Meter
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError
-from paramserver.wire.system.linux.progress import Meter
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.transport.connection import Connection
 from paramserver.wire.transport.data_channel import DataChannel

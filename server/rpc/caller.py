@@ -9,8 +9,8 @@ from urllib.parse import unquote
 
 import grpc
 
+from paramserver.system.linux.progress import Meter, plain_ip, sockets
 from paramserver.wire.errors import ParamserverError, status_code
-from paramserver.wire.system.linux.progress import Meter, plain_ip, sockets
 from paramserver.wire.transport.address import split_address
 
 Context = grpc.aio.ServicerContext[Any, Any]

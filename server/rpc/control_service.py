@@ -19,12 +19,12 @@ from paramserver.server.rpc.status import SharedStatus, add_data, describe, desc
 from paramserver.server.rpc.timeline import describe_timeline
 from paramserver.server.storage.snapshot import Snapshot as JobSnapshot
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
+from paramserver.system.linux.progress import Meter, silence_limit
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import Busy, NotReady, RequestError
 from paramserver.wire.job.names import is_same_user
 from paramserver.wire.job.schema import Job
-from paramserver.wire.system.linux.progress import Meter, silence_limit
 
 #: Seconds between two messages to a client that watches a job.
 WATCH_EVERY_S = 0.2

@@ -12,9 +12,9 @@ import socket
 from collections.abc import Coroutine
 from typing import Any
 
+from paramserver.system.sockets import disable_pacing
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security.keys import own_key
-from paramserver.wire.system.sockets import disable_pacing
 from paramserver.wire.transport.address import join_address
 from paramserver.wire.transport.connection import Connection
 from paramserver.wire.transport.tcp import TOKEN_BYTES, open_connection, prepare

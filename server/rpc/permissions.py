@@ -8,10 +8,10 @@ import time
 from typing import NamedTuple
 
 from paramserver.server.rpc.caller import Context, caller
+from paramserver.system.logs import event
 from paramserver.wire.errors import NotAllowed
 from paramserver.wire.security.certificates import TLS_NAME
 from paramserver.wire.security.named_keys import ROOT, Holder, Role, holder_of
-from paramserver.wire.system.logs import event
 
 log = logging.getLogger(__name__)
 

@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterable
 from google.protobuf import json_format
 
 from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.system.new_files import PRIVATE, write_text
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotAllowed, NotSaved, RequestError, StateError, Unreachable, did_you_mean
 from paramserver.wire.security.named_keys import ROOT, Holder
-from paramserver.wire.system.new_files import PRIVATE, write_text
 
 #: The file of the list in a state directory.
 KEYS_FILE = "keys.json"

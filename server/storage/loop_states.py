@@ -13,10 +13,10 @@ from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
+from paramserver.system.new_files import PRIVATE, atomically
+from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.named_keys import ROOT
-from paramserver.wire.system.new_files import PRIVATE, atomically
-from paramserver.wire.system.temporary import TemporaryFolder
 
 log = logging.getLogger(__name__)
 

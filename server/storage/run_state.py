@@ -16,8 +16,8 @@ import numpy as np
 from paramserver.server.partition.store import Frozen
 from paramserver.server.storage.snapshot import Snapshot, read_metadata
 from paramserver.server.storage.state_directory import StateDirectory, folders_of, newest_state
+from paramserver.system.disk import sync_folder
 from paramserver.wire.errors import StateError
-from paramserver.wire.system.disk import sync_folder
 from paramserver.wire.tensors.embeddings import TableRows, concatenate_table_rows
 from paramserver.wire.tensors.layout import Array
 

@@ -9,10 +9,10 @@ import numpy as np
 
 from paramserver.server.partition.embeddings.rows import Contents
 from paramserver.server.storage.snapshot import Parameters, Snapshot, parse
+from paramserver.system.memory import physical_bytes
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, StateError
 from paramserver.wire.job.schema import MAX_STEPS, Job
-from paramserver.wire.system.memory import physical_bytes
 from paramserver.wire.tensors.embeddings import check_tables
 from paramserver.wire.tensors.partitions import partition_layouts
 

@@ -34,10 +34,10 @@ from paramserver.server.storage.fresh_start import check_fresh_start
 from paramserver.server.storage.snapshot import FORMAT, Snapshot, parse, read_metadata
 from paramserver.server.storage.snapshot_transfer import belongs_to
 from paramserver.server.storage.wal_reader import policy_of, reach, remove_segments, segments, with_policy
+from paramserver.system import disk
+from paramserver.system.new_files import PRIVATE, create
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import TrainSection
-from paramserver.wire.system import disk
-from paramserver.wire.system.new_files import PRIVATE, create
 
 log = logging.getLogger(__name__)
 

@@ -18,9 +18,9 @@ from paramserver.server.storage.wal_format import (
     opening,
     read_record,
 )
+from paramserver.system.disk import sync_read_only
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import TrainSection
-from paramserver.wire.system.disk import sync_read_only
 
 
 def segments(folder: Path, job: str) -> list[tuple[SegmentName, Path]]:

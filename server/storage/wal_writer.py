@@ -11,9 +11,9 @@ from typing import NamedTuple
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_format import SegmentName, commit_record, opening
 from paramserver.server.storage.wal_reader import segments
+from paramserver.system import disk
+from paramserver.system.new_files import PRIVATE
 from paramserver.wire.job.schema import TrainSection
-from paramserver.wire.system import disk
-from paramserver.wire.system.new_files import PRIVATE
 
 #: Maximum number of buffers per system call, which is below the limit of every system.
 _BUFFERS = 512

@@ -9,16 +9,10 @@ The names in `__init__.pyi` are the public interface. Every other module may cha
 """
 
 import ast
-import os
 from importlib import import_module
 from importlib.metadata import version
 from pkgutil import get_data
 from typing import Any
-
-# In a clone, the subpackages are links to the top-level folders. Git for Windows checks out links as text files.
-if os.path.isfile(os.path.join(__path__[0], "wire")):
-    _clone = os.path.dirname(os.path.dirname(__path__[0]))
-    __path__ += [_clone, os.path.join(_clone, "protos", "paramserver")]
 
 #: The module of each public name. The stub is the only list of them, as in Scientific Python's SPEC 1.
 _MODULES = {

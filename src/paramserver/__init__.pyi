@@ -5,9 +5,6 @@ from paramserver.client.connection.client import Client as Client
 from paramserver.client.connection.client import Point as Point
 from paramserver.client.connection.client import Update as Update
 from paramserver.client.connection.client import Validation as Validation
-from paramserver.client.local.cluster import LocalCluster as LocalCluster
-from paramserver.client.local.ray_cluster import RayCluster as RayCluster
-from paramserver.client.local.speed import Network as Network
 from paramserver.client.privacy import Privacy as Privacy
 from paramserver.client.privacy import noise_for as noise_for
 from paramserver.lab.comparing.compare import compare as compare
@@ -18,11 +15,14 @@ from paramserver.lab.plot import plot as plot
 from paramserver.lab.simulation import Moment as Moment
 from paramserver.lab.simulation import SimulatedWorker as SimulatedWorker
 from paramserver.lab.simulation import simulate as simulate
+from paramserver.launch.local.cluster import LocalCluster as LocalCluster
+from paramserver.launch.local.ray_cluster import RayCluster as RayCluster
 from paramserver.models.batches import Batch as Batch
 from paramserver.models.model import Model as Model
 from paramserver.server.controller.timeline import Span as Span
 from paramserver.tabular.estimators import Classifier as Classifier
 from paramserver.tabular.estimators import Regressor as Regressor
+from paramserver.training.in_process.speed import Network as Network
 from paramserver.training.progress.loggers import MLflowLogger as MLflowLogger
 from paramserver.training.progress.loggers import TensorBoardLogger as TensorBoardLogger
 from paramserver.training.results.result import Result as Result

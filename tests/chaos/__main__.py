@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from paramserver.client.cli.output import print_json
+from paramserver.cli.output import print_json
 from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.training.directory.files import new_run
 from paramserver.wire.job.schema import Job

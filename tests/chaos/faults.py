@@ -15,9 +15,9 @@ from typing import Any
 from unittest.mock import patch
 
 from paramserver.client.connection.client import Update
-from paramserver.client.local.cluster import LocalCluster
-from paramserver.client.local.process import LocalProcess
 from paramserver.client.progress.terminal import Progress
+from paramserver.launch.local.cluster import LocalCluster
+from paramserver.launch.local.process import LocalProcess
 from paramserver.training.results.result import Result
 from paramserver.training.settings.private_calls import refuse_repeats
 from paramserver.training.train_call import train
@@ -159,7 +159,7 @@ def proxied(seed: int) -> Iterator[list[LocalProcess]]:
         return LocalProcess(name, logs, module, *arguments, **named)
 
     try:
-        with patch("paramserver.client.local.cluster.LocalProcess", start):
+        with patch("paramserver.launch.local.cluster.LocalProcess", start):
             yield proxies
         assert proxies[0].alive, proxies[0].exit_report()
     finally:

@@ -18,9 +18,9 @@ from typing import Any
 
 import grpc
 
+from paramserver.system.linux.malloc import keep_freed_memory
+from paramserver.system.new_files import write_text
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.system.linux.malloc import keep_freed_memory
-from paramserver.wire.system.new_files import write_text
 from paramserver.wire.transport.grpc_channels import add_port, open_async_channel
 
 SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"].full_name

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.client.cli.app import app
-from paramserver.client.cli.output import print_status
+from paramserver.cli.app import app
+from paramserver.cli.output import print_status
 from paramserver.client.connection.status import Status
-from paramserver.client.local.process import LocalProcess
+from paramserver.launch.local.process import LocalProcess
+from paramserver.system.streams import tolerate_any_encoding
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
-from paramserver.wire.system.streams import tolerate_any_encoding
 
 
 def output(encoding: str, *arguments: object, status: int = 0) -> bytes:
@@ -95,7 +95,7 @@ def test_training_predictions_and_errors_in_cp1252(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text(f"x,y\n{rows}", encoding="utf-8")
     job = '[task]\nuse = "logistic_regression"\n[data]\nsource = "a.csv"\nlabel = "y"\n[train]\nsteps = 20\n'
     (tmp_path / "job.toml").write_text(job, encoding="utf-8")
-    cli, run = ("cp1252", "paramserver.client.cli"), tmp_path / "run"
+    cli, run = ("cp1252", "paramserver.cli"), tmp_path / "run"
     assert b"\ntheta sha256 " in output(*cli, "train", tmp_path / "job.toml", "--run", run, "--workers", 1)
     # Predictions are data, so nothing is replaced.
     assert {*output(*cli, "predict", run, tmp_path / "a.csv").decode().split()} == {"θ", "猫"}

@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from paramserver import Client, RequestError
-from paramserver.client.cli.app import app
+from paramserver.cli.app import app
 
 
 @pytest.mark.parametrize("timeout_s", [-1.0, math.nan])

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from paramserver.client.cli import main
+from paramserver.cli import main
 from paramserver.client.defaults import RATES, complete
 from paramserver.models.loading.access import Access
 from paramserver.wire.job.optimizer_section import OPTIMIZER_OPTIONS

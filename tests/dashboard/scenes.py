@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from paramserver.client.connection.status import JobSummary, Status
-from paramserver.client.dashboard.view import View, with_answer
+from paramserver.dashboard.view import View, with_answer
 from paramserver.v1 import paramserver_pb2 as pb
 
 

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from paramserver.client.connection.status import Status
-from paramserver.client.dashboard.diagnosis import diagnose, loss_rise
-from paramserver.client.dashboard.view import View, with_error
+from paramserver.dashboard.diagnosis import diagnose, loss_rise
+from paramserver.dashboard.view import View, with_error
 from paramserver.v1 import paramserver_pb2 as pb
-from tests.client.dashboard.scenes import seen, status, worker
+from tests.dashboard.scenes import seen, status, worker
 
 NORMAL = "Training runs normally"
 FULL = "snapshot in state: No space left on device"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from paramserver.client.dashboard.origins import refusal
+from paramserver.dashboard.origins import refusal
 
 
 @pytest.mark.parametrize(

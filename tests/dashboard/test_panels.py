@@ -7,12 +7,12 @@ import re
 
 import pytest
 
-from paramserver.client.dashboard import panels
-from paramserver.client.dashboard.curve import curve
-from paramserver.client.dashboard.diagnosis import diagnose
-from paramserver.client.dashboard.workers_panel import Turn, turns, workers
+from paramserver.dashboard import panels
+from paramserver.dashboard.curve import curve
+from paramserver.dashboard.diagnosis import diagnose
+from paramserver.dashboard.workers_panel import Turn, turns, workers
 from paramserver.v1 import paramserver_pb2 as pb
-from tests.client.dashboard.scenes import seen, status, worker
+from tests.dashboard.scenes import seen, status, worker
 
 HOSTILE = "\"'><script>alert(1)</script>"
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from paramserver.client.connection.status import Status
-from paramserver.client.dashboard.view import NEWS_S, WINDOW, with_error
-from tests.client.dashboard.scenes import seen, status, worker
+from paramserver.dashboard.view import NEWS_S, WINDOW, with_error
+from tests.dashboard.scenes import seen, status, worker
 
 
 def test_a_worker_that_has_been_fast_for_hours_is_soon_seen_as_slow() -> None:

@@ -76,7 +76,7 @@ def test_the_modes_are_drawn(tmp_path: Path) -> None:
 
 def trained(job: str, folder: Path, *options: str) -> dict[str, Any]:
     """Train an example from another directory, since the job's paths are relative to its folder."""
-    command = [sys.executable, "-m", "paramserver.client.cli", "train", str(EXAMPLES / job), "--json", *options]
+    command = [sys.executable, "-m", "paramserver.cli", "train", str(EXAMPLES / job), "--json", *options]
     environment = {"PATH": "/usr/bin:/bin", "HOME": str(folder)}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr

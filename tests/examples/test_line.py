@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.client.cli.app import app
+from paramserver.cli.app import app
 from tests.processes.cluster import Cluster, until
 
 ROOT = Path(__file__).parents[2]

@@ -15,7 +15,7 @@ import pytest
 from sklearn.datasets import load_digits
 
 import paramserver as ps
-from paramserver.client.local.process import LocalProcess
+from paramserver.launch.local.process import LocalProcess
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.user_code import load_object
 from tests.processes.cluster import until
@@ -239,7 +239,7 @@ def serving(folder: Path, *arguments: str) -> Iterator[str]:
     """Start a server and a worker as a user would; yield the address."""
     file = folder / "address"
     server = LocalProcess(
-        "server", folder, "paramserver.client.local.server", "--listen", "127.0.0.1:0", "--address-file", str(file),
+        "server", folder, "paramserver.launch.local.server", "--listen", "127.0.0.1:0", "--address-file", str(file),
         *arguments,
     )  # fmt: skip
     worker = None

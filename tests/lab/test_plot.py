@@ -18,8 +18,8 @@ from matplotlib import pyplot
 from matplotlib.colors import to_hex
 
 import paramserver as ps
+from paramserver.system.processes import kill
 from paramserver.training.directory.run_directory import RunDirectory
-from paramserver.wire.system.processes import kill
 from tests.processes.gate import Gate, slow_model
 
 X = np.random.default_rng(0).normal(size=(400, 5))

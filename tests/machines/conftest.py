@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.machines import Network, Unavailable
-from paramserver.wire.system.temporary import TemporaryFolder
+from paramserver.system.temporary import TemporaryFolder
 
 
 @cache

@@ -49,7 +49,7 @@ def start(folder: Path, machines: Sequence[Machine], run: str, env: Mapping[str,
         arguments = "run", "job.toml", run.format(name=machine.name), "--server-per-machine"
         own = {**env, "RANK": str(rank), "WORLD_SIZE": str(len(machines))}
         with (folder / f"rank-{rank}.log").open("w") as log:
-            ranks.append(machine.start([sys.executable, "-m", "paramserver.client.cli", *arguments], own, stderr=log))
+            ranks.append(machine.start([sys.executable, "-m", "paramserver.cli", *arguments], own, stderr=log))
     return ranks
 
 

@@ -50,7 +50,7 @@ class OtherSystem:
         cluster = Cluster(self._folder)
         control = cluster.server()
         options = "--server", control.address, "--name", "other", "--once", "--processes", "2", "--shards", "1,2,3"
-        other = self.start("-m", "paramserver.client.cli", "work", *options)
+        other = self.start("-m", "paramserver.cli", "work", *options)
         try:
             cluster.worker(control, "linux", "--shards", "0")
             until(lambda: other.poll() is not None or len(control.status().workers) == 2, "both workers", DEADLINE_S)

@@ -19,8 +19,8 @@ def macos(tmp_path: Path) -> OtherSystem:
 
 def test_the_imitation_is_in_effect_and_a_server_gets_enough_descriptors(macos: OtherSystem) -> None:
     program = """
-from paramserver.wire.system import sockets
-from paramserver.wire.system.linux import memory_files, namespaces
+from paramserver.system import sockets
+from paramserver.system.linux import memory_files, namespaces
 print(memory_files.AVAILABLE, repr(namespaces.namespace("net")), sockets.raise_descriptor_limit() > 256)
 """
     assert macos.run("-c", program).split() == ["False", "''", "True"]

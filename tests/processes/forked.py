@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from paramserver.system import parent_death
 from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE
-from paramserver.wire.system import parent_death
 
 #: A process of a test, however it was started.
 Process = subprocess.Popen[bytes]
@@ -40,10 +40,10 @@ _WORKER = "paramserver.worker.reconnect", "paramserver.tabular.shards.dataset", 
 #: The modules to import before the fork, keyed by the module that runs. Other programs get `_CLIENT`.
 _MODULES = {
     "paramserver.server": _SERVER,
-    "paramserver.client.local.server": _SERVER,
+    "paramserver.launch.local.server": _SERVER,
     "paramserver.worker": _WORKER,
 }
-_CLIENT = ("paramserver.client.cli.app", *_WORKER)
+_CLIENT = ("paramserver.cli.app", *_WORKER)
 
 #: Variables that no import reads. Any other difference in the environment needs another fork server.
 _READ_LATER = "PYTEST_CURRENT_TEST", "LOCAL_RANK", KEY_VARIABLE, RUN_VARIABLE

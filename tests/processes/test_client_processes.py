@@ -124,7 +124,7 @@ def test_programs_started_with_nohup_survive_their_terminal(cluster: Cluster, is
 
     def start(*command: str) -> subprocess.Popen[bytes]:
         # Ignore SIGHUP as `nohup` does, and SIGINT as a shell script does for background jobs.
-        ignoring = ["sh", "-c", "trap '' HUP INT; exec \"$@\"", "sh", sys.executable, "-m", "paramserver.client.cli"]
+        ignoring = ["sh", "-c", "trap '' HUP INT; exec \"$@\"", "sh", sys.executable, "-m", "paramserver.cli"]
         with (cluster.folder / f"{len(cluster.processes)}-{command[0]}.log").open("wb") as log:
             process = subprocess.Popen(
                 [*ignoring, *command], cwd=cluster.folder, env=subprocess_env(), stdout=log, stderr=log
@@ -156,7 +156,7 @@ def test_programs_started_with_nohup_survive_their_terminal(cluster: Cluster, is
 #: Sends itself SIGHUP at the moment when gRPC has begun a call, but not yet started the thread that serves it.
 SIGNAL_INSIDE_GRPC = """
 import signal, sys
-from paramserver.client.cli.app import main
+from paramserver.cli.app import main
 
 def interrupt(frame, event, _function):
     if event == "call" and frame.f_code.co_name == "_run_channel_spin_thread":

@@ -11,7 +11,7 @@ from tests.processes.cluster import Cluster
 BLOCKER = """
 import sys
 
-for name in ("tabular", "frameworks", "client", "training", "lab"):
+for name in ("tabular", "client", "launch", "dashboard", "training", "torch", "jax", "lab", "cli"):
     sys.modules[f"paramserver.{name}"] = None
 """
 PROJECT = """

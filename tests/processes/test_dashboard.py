@@ -14,8 +14,8 @@ import pytest
 
 import paramserver as ps
 from paramserver.client.connection.client import Client, Update
-from paramserver.client.dashboard.diagnosis import diagnose
-from paramserver.client.dashboard.poller import Poller
+from paramserver.dashboard.diagnosis import diagnose
+from paramserver.dashboard.poller import Poller
 from paramserver.wire.errors import RequestError
 from tests.browser.stage import start_dashboard
 from tests.processes.cluster import Cluster, listens, until

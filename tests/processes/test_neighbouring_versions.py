@@ -39,7 +39,7 @@ def next_version(folder: Path) -> list[str]:
         text = text.replace(before[0], f"{before[0]}    keep_something: int = 5\n")
     job.write_text(text, encoding="utf-8")
     proto = folder / "paramserver/v1/paramserver.proto"
-    text = proto.read_text(encoding="utf-8")
+    text = (ROOT / "protos/paramserver/v1/paramserver.proto").read_text(encoding="utf-8")
     for message in ("Join", "Welcome", "JobStarted", "SubmitRequest", "StatusResponse", "Push"):
         assert f"\nmessage {message} {{\n" in text
         text = text.replace(f"\nmessage {message} {{\n", f"\nmessage {message} {{\n  string something_new = 1000;\n")

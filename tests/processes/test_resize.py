@@ -120,7 +120,7 @@ def kill_with_children(program: subprocess.Popen[bytes]) -> None:
 def train_and_kill(folder: Path, servers: int, is_logged: bool) -> None:
     """Train more steps on this many servers, and record in the file `first` which steps must not be lost."""
     before = reported_steps(folder)
-    command = [sys.executable, "-m", "paramserver.client.cli", *TRAIN, "--workers", "1", "--servers", str(servers)]
+    command = [sys.executable, "-m", "paramserver.cli", *TRAIN, "--workers", "1", "--servers", str(servers)]
     with (folder / "said.txt").open("wb") as said:
         program = forked.Forked(command, cwd=folder, env=subprocess_env(), stdout=said, stderr=said)
 

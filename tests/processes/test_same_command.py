@@ -48,7 +48,7 @@ optimizer.name = "adam"
 server.snapshot_every_s = 0.1
 """
 
-CLI = (sys.executable, "-m", "paramserver.client.cli")
+CLI = (sys.executable, "-m", "paramserver.cli")
 
 
 def write_project(folder: Path) -> None:

@@ -107,7 +107,7 @@ def test_tables_are_exported_as_keys_and_rows_and_a_custom_loop_gives_the_same_t
     worker = cluster.worker(control, "w")
     control.train(job)
     out = cluster.folder / "theta.safetensors"
-    command = [sys.executable, "-m", "paramserver.client.cli", "export"]
+    command = [sys.executable, "-m", "paramserver.cli", "export"]
     environment = os.environ | {"PYTHONPATH": ":".join(str(Path(path).resolve()) for path in sys.path if path)}
     done = subprocess.run(
         [*command, "--server", control.address, "--out", str(out), "--json"],

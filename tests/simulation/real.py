@@ -26,8 +26,8 @@ from paramserver.server.storage import snapshot as snapshot_format
 from paramserver.server.storage import state_directory as snapshots
 from paramserver.server.storage import wal as log
 from paramserver.server.storage import wal_writer
+from paramserver.system import disk
 from paramserver.wire.job.schema import Job
-from paramserver.wire.system import disk
 from paramserver.wire.transport import shared_memory as sharing
 from paramserver.worker import reconnect, runner
 from tests.simulation.disk import Flock, Os

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.wire.system import cores
+from paramserver.system import cores
 
 V1 = "4:memory:/other\n2:cpu,cpuacct:/docker/a\n0::/\n"
 V2 = "0::/pods/a\n"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.wire.system import new_files
+from paramserver.system import new_files
 
 
 def mode(path: Path) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import resource
 
-from paramserver.wire.system.sockets import raise_descriptor_limit
+from paramserver.system.sockets import raise_descriptor_limit
 
 
 def test_the_soft_limit_is_raised_to_the_hard_one() -> None:

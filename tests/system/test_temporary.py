@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.wire.system import temporary
-from paramserver.wire.system.temporary import TemporaryFolder, remove_abandoned
+from paramserver.system import temporary
+from paramserver.system.temporary import TemporaryFolder, remove_abandoned
 
 OWNER = """
 import os, sys
-from paramserver.wire.system.temporary import TemporaryFolder
+from paramserver.system.temporary import TemporaryFolder
 folder = TemporaryFolder()
 (folder.path / "data").write_text("rows")
 if os.fork() == 0:

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.system.new_files import PRIVATE, create
+from paramserver.system.owners import is_own_file, listed_exposure
+from paramserver.system.windows_access import EVERYONE, Permissions, current_user, permissions_of
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security import keys
-from paramserver.wire.system.new_files import PRIVATE, create
-from paramserver.wire.system.owners import is_own_file, listed_exposure
-from paramserver.wire.system.windows_access import EVERYONE, Permissions, current_user, permissions_of
 
 ANN, BOB, SYSTEM, ADMINISTRATORS = "S-1-5-21-7-1001", "S-1-5-21-7-1002", "S-1-5-18", "S-1-5-32-544"
 #: The masks that icacls calls F, R, RA, AD and WDAC.

@@ -17,7 +17,7 @@ def _loaded_framework(request: pytest.FixtureRequest, monkeypatch: pytest.Monkey
     monkeypatch.setattr(forked, "LIBRARIES", ("jax" if re.search("jax|flax", request.node.nodeid) else "torch",))
 
 
-@pytest.fixture(params=["tests.frameworks.on_server", "paramserver.torch"], ids=["on the server", "in a loop"])
+@pytest.fixture(params=["tests.torch.on_server", "paramserver.torch"], ids=["on the server", "in a loop"])
 def either(request: pytest.FixtureRequest) -> Any:
     """Each of the two calls that train a module."""
     return import_module(request.param).train

@@ -15,8 +15,8 @@ pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 import torch
 
 import paramserver as ps
-from paramserver.frameworks.pytorch import module as torch_module
-from paramserver.frameworks.pytorch.arithmetic import ask_for_determinism, sample
+from paramserver.torch.model import module as torch_module
+from paramserver.torch.model.arithmetic import ask_for_determinism, sample
 from paramserver.worker.arithmetic import describe_platform
 
 CPU = torch.device("cpu")
@@ -24,7 +24,7 @@ X, Y = np.ones((8, 3), np.float32), np.ones((8, 1), np.float32)
 
 PRINT_HASH = """
 import torch
-from paramserver.frameworks.pytorch.arithmetic import sample
+from paramserver.torch.model.arithmetic import sample
 from paramserver.worker.arithmetic import describe_platform
 print(describe_platform().arithmetic, describe_platform(sample(torch.device("cpu"))).arithmetic)
 """

@@ -12,9 +12,9 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 from torch import nn  # noqa: E402
 
 import paramserver as ps  # noqa: E402
-from paramserver.frameworks.pytorch.module import TorchModule  # noqa: E402
+from paramserver.torch.model.module import TorchModule  # noqa: E402
 from paramserver.worker.steps.private import clipped_sum  # noqa: E402
-from tests.frameworks.on_server import train  # noqa: E402
+from tests.torch.on_server import train  # noqa: E402
 
 X = torch.randn(400, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()

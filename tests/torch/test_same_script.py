@@ -18,7 +18,7 @@ from tests.processes.cluster import subprocess_env
 torch = pytest.importorskip("torch")
 
 from paramserver.torch import load  # noqa: E402
-from tests.frameworks.on_server import train  # noqa: E402
+from tests.torch.on_server import train  # noqa: E402
 
 SCRIPT = f"""{PACE}
 import sys, torch

@@ -19,11 +19,11 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 from torch.utils.data import DataLoader, RandomSampler, SubsetRandomSampler  # noqa: E402
 
 import paramserver as ps  # noqa: E402
-from paramserver.client.cli import main  # noqa: E402
+from paramserver.cli import main  # noqa: E402
 from paramserver.models.loading.access import Access  # noqa: E402
 from paramserver.torch import Model, load  # noqa: E402
-from tests.frameworks.on_server import train  # noqa: E402
 from tests.in_process import initialise  # noqa: E402
+from tests.torch.on_server import train  # noqa: E402
 
 RNG = np.random.default_rng(0)
 IMAGES = RNG.normal(size=(240, 1, 8, 8)).astype(np.float32)
@@ -469,7 +469,7 @@ def test_anything_that_would_be_lost_is_refused_by_name() -> None:
 
 
 def test_several_gpus_are_assigned_round_robin(monkeypatch: pytest.MonkeyPatch) -> None:
-    from paramserver.frameworks.pytorch import layers
+    from paramserver.torch.model import layers
 
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     found = []

@@ -10,7 +10,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 
 import paramserver as ps  # noqa: E402
-from tests.frameworks.on_server import train  # noqa: E402
+from tests.torch.on_server import train  # noqa: E402
 
 nn, functional = torch.nn, torch.nn.functional
 ROWS, TOKENS, CLASSES = 37, 6, 5

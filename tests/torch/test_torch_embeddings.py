@@ -16,7 +16,7 @@ from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 import paramserver as ps  # noqa: E402
 from paramserver.torch import load  # noqa: E402
-from tests.frameworks.on_server import train  # noqa: E402
+from tests.torch.on_server import train  # noqa: E402
 
 RNG = np.random.default_rng(0)
 #: Few examples have one of the last rows.

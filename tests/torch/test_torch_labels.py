@@ -9,7 +9,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 
-from tests.frameworks.on_server import train  # noqa: E402
+from tests.torch.on_server import train  # noqa: E402
 
 RNG = np.random.default_rng(0)
 

@@ -15,7 +15,7 @@ from torch.utils.data import Subset, TensorDataset  # noqa: E402
 
 import paramserver as ps  # noqa: E402
 from paramserver.torch import load  # noqa: E402
-from tests.frameworks.on_server import train  # noqa: E402
+from tests.torch.on_server import train  # noqa: E402
 
 torch.manual_seed(0)
 X = torch.randn(60, 5)

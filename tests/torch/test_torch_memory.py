@@ -14,10 +14,10 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 
 from torch.utils._python_dispatch import TorchDispatchMode  # noqa: E402
 
-from paramserver.frameworks.pytorch.module import TorchModule  # noqa: E402
 from paramserver.models.batches import Batch  # noqa: E402
 from paramserver.models.loading import session_objects  # noqa: E402
 from paramserver.torch import Model  # noqa: E402
+from paramserver.torch.model.module import TorchModule  # noqa: E402
 
 ROWS, DIM = 20_000, 64
 #: Bytes of the one large tensor that every module here has.

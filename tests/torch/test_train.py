@@ -18,8 +18,8 @@ from torch.utils.data import ChainDataset, DataLoader, RandomSampler, SubsetRand
 
 import paramserver as ps  # noqa: E402
 from paramserver.torch import load, train  # noqa: E402
-from paramserver.training.pytorch import processes  # noqa: E402
-from paramserver.worker.replica.peers import Alone, FellBehind  # noqa: E402
+from paramserver.torch.one_call import processes  # noqa: E402
+from paramserver.torch.replica.peers import Alone, FellBehind  # noqa: E402
 from tests.processes.cluster import until  # noqa: E402
 
 X = torch.randn(70, 5, generator=torch.Generator().manual_seed(0))

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pytest
 
 import paramserver as ps
-from paramserver.client.cli import main
+from paramserver.cli import main
 
 RNG = np.random.default_rng(0)
 ROWS = 240

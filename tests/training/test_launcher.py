@@ -69,7 +69,7 @@ def test_missing_ranks_are_reported_once_with_the_remedy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("paramserver.training.launcher.START_S", 0)
-    monkeypatch.setattr("paramserver.client.ranks.rank.automatic_processes", lambda: 1)
+    monkeypatch.setattr("paramserver.launch.ranks.rank.automatic_processes", lambda: 1)
     job = Job.from_dict({"task": {"use": "mlp"}, "data": {"source": "builtin:linear"}, "train": {"steps": 3}})
     assert run_first_rank(job, tmp_path, tmp_path / "run", Launch(0, 3), False, None).status == "done"
     [message] = [message for message in caplog.messages if "ranks" in message]

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from paramserver import resume, train
-from paramserver.client.local.cluster import LocalCluster
+from paramserver.launch.local.cluster import LocalCluster
 from paramserver.server.storage.run_state import newest_snapshots
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job

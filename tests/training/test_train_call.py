@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from paramserver.client.local.in_process import InProcessClient
+from paramserver.training.in_process.client import InProcessClient
 from paramserver.training.settings.keywords import FAMILIAR_NAMES
 
 RANDOM = np.random.default_rng(0)

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from paramserver.client.local.cluster import LocalCluster
+from paramserver.launch.local.cluster import LocalCluster
 from paramserver.models.loading.access import Access
 from paramserver.server.storage.snapshot import theta_by_name
 from paramserver.v1 import paramserver_pb2 as pb

@@ -34,7 +34,7 @@ def stubs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     # Run in a separate process, because its descriptors would clash with ours and protoc writes to stderr.
     command = [sys.executable, "-m", "grpc_tools.protoc", f"-I{PROTO.parent}", f"--python_out={out}"]
     subprocess.run([*command, f"--grpc_python_out={out}", PROTO.name], check=True, timeout=DEADLINE_S)
-    subprocess.run([sys.executable, "-m", "paramserver.client.cli", "key", "--pem", str(out / "pem")], check=True)
+    subprocess.run([sys.executable, "-m", "paramserver.cli", "key", "--pem", str(out / "pem")], check=True)
     return out
 
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import grpc
 
-from paramserver.wire.system.linux.progress import Meter, sockets
+from paramserver.system.linux.progress import Meter, sockets
 from paramserver.worker.exchange.stream import Stream
 
 #: A measurement sends payloads of these sizes, 1 MB in all. It stops early once they have taken `ENOUGH_S`.

@@ -14,12 +14,12 @@ from typing import Any, Self
 
 import grpc
 
+from paramserver.system.cores import give_way
+from paramserver.system.linux.progress import limit_unsent
+from paramserver.system.logs import warn_once
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError
 from paramserver.wire.statistics.message_size import check_size
-from paramserver.wire.system.cores import give_way
-from paramserver.wire.system.linux.progress import limit_unsent
-from paramserver.wire.system.logs import warn_once
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport import shared_memory as sharing
 from paramserver.wire.transport.address import port_of

@@ -1,6 +1,6 @@
 """A language model on slow links: one machine alone, and four with an exchange in every step or with local steps.
 
-python -m experiments.language_model [--ways alone local] [--write]
+python -m benchmarks.experiments.language_model [--ways alone local] [--write]
 
 It needs PyTorch, and Linux with the rights for `benchmarks.machines`. Ways that do not run keep their earlier results.
 """
@@ -19,8 +19,8 @@ from typing import Any
 from benchmarks.deployment import Deployment
 from benchmarks.machines import Machine, Network, Process
 from benchmarks.page import ROOT, table, write_between
+from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
-from paramserver.wire.system.temporary import TemporaryFolder
 
 MACHINES, MBIT, LOCAL_STEPS = 4, 20, 25
 
@@ -34,7 +34,7 @@ WAYS = {
 #: After each of these steps, another machine is killed and started again.
 KILLS = (600, 1200)
 
-RESULTS = ROOT / "experiments/results/language_model.csv"
+RESULTS = ROOT / "benchmarks/experiments/results/language_model.csv"
 
 
 class Training:
@@ -108,7 +108,7 @@ def tell(rows: list[dict[str, Any]]) -> list[str]:
 
 def main() -> None:
     """Run the command line. Unknown arguments go to the training script."""
-    parser = argparse.ArgumentParser(prog="python -m experiments.language_model")
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.experiments.language_model")
     parser.add_argument("--ways", nargs="*", choices=WAYS, default=list(WAYS))
     parser.add_argument("--out", type=Path, default=RESULTS, help="file of the results (default: %(default)s)")
     parser.add_argument("--write", action="store_true", help="put the table into docs/experiments.md")

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.wire.system.memory import anonymous, grown, prefer_huge_pages
+from paramserver.system.memory import anonymous, grown, prefer_huge_pages
 from paramserver.wire.tensors.layout import Array
 
 #: From this size on, huge pages pay off: random reads miss the address cache (TLB) less often.

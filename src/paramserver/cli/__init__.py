@@ -15,9 +15,9 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run one command and exit with its status."""
     try:
         # The import takes a second. Ctrl-C during it must not print a traceback.
-        from paramserver.client.cli import app as entry
-        from paramserver.wire.system.logs import quiet_grpc
-        from paramserver.wire.system.streams import tolerate_any_encoding
+        from paramserver.cli import app as entry
+        from paramserver.system.logs import quiet_grpc
+        from paramserver.system.streams import tolerate_any_encoding
     except KeyboardInterrupt:
         print("interrupted", file=sys.stderr)
         sys.exit(130)

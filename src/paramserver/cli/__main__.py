@@ -1,6 +1,6 @@
-"""`python -m paramserver.client.cli`: the same as `paramserver`."""
+"""`python -m paramserver.cli`: the same as `paramserver`."""
 
-from paramserver.client.cli import main
+from paramserver.cli import main
 
 if __name__ == "__main__":
     main()

@@ -12,17 +12,17 @@ from typing import Annotated, Any, NoReturn
 import typer
 from typer.core import TyperGroup
 
-from paramserver.client.cli.dashboard_command import dashboard
-from paramserver.client.cli.key_command import key_app
-from paramserver.client.cli.launch_command import launch
-from paramserver.client.cli.local_commands import demo, run, serve, train, work
-from paramserver.client.cli.model_commands import evaluate, predict
-from paramserver.client.cli.plan_command import plan
-from paramserver.client.cli.server_commands import checkpoint, export, jobs, resume, set_policy, status, stop, watch
+from paramserver.cli.dashboard_command import dashboard
+from paramserver.cli.key_command import key_app
+from paramserver.cli.launch_command import launch
+from paramserver.cli.local_commands import demo, run, serve, train, work
+from paramserver.cli.model_commands import evaluate, predict
+from paramserver.cli.plan_command import plan
+from paramserver.cli.server_commands import checkpoint, export, jobs, resume, set_policy, status, stop, watch
 from paramserver.models.loading.user_code import check_may_start, only_the_main_thread_starts
+from paramserver.system.signals import ENDING, Terminated, handle
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.security.keys import use_no_key
-from paramserver.wire.system.signals import ENDING, Terminated, handle
 
 
 class _Commands(TyperGroup):

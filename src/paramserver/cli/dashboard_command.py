@@ -9,11 +9,11 @@ from typing import Annotated
 
 import typer
 
-from paramserver.client.cli.server_commands import Server
-from paramserver.client.dashboard.process import check_installed
+from paramserver.cli.server_commands import Server
+from paramserver.dashboard.process import check_installed
+from paramserver.system.new_files import write_text
 from paramserver.wire.errors import RequestError, Unreachable
 from paramserver.wire.security.keys import own_certificate
-from paramserver.wire.system.new_files import write_text
 from paramserver.wire.transport.address import DEFAULT_SERVER, address_for_clients, addresses_of, is_loopback
 
 
@@ -33,7 +33,7 @@ def dashboard(
     The page shows the loss, the workers, the jobs, and what is wrong. It only reads.
     """
     check_installed()
-    from paramserver.client.dashboard.web import serve
+    from paramserver.dashboard.web import serve
 
     # The page waits for a server that is away, but a malformed address or a missing key is an error.
     with suppress(Unreachable):

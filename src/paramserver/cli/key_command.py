@@ -11,9 +11,10 @@ from typing import Annotated, Any
 
 import typer
 
-from paramserver.client.cli.output import print_json
-from paramserver.client.cli.server_commands import TIMEOUT_S, AsJson, Server, Timeout
+from paramserver.cli.output import print_json
+from paramserver.cli.server_commands import TIMEOUT_S, AsJson, Server, Timeout
 from paramserver.client.connection.retry import RetryPolicy, open_channel
+from paramserver.system.new_files import PRIVATE, atomically
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import KeyServiceStub
 from paramserver.wire.errors import RequestError
@@ -29,7 +30,6 @@ from paramserver.wire.security.keys import (
 )
 from paramserver.wire.security.named_keys import ROLES, read_named_key
 from paramserver.wire.security.printable import make_printable
-from paramserver.wire.system.new_files import PRIVATE, atomically
 from paramserver.wire.transport.address import DEFAULT_SERVER, addresses_of
 
 #: File names of the three parts of a certificate, as gRPC and OpenSSL call them.

@@ -11,14 +11,14 @@ from typing import Annotated
 
 import typer
 
-from paramserver.client.launch import ranks
-from paramserver.client.launch.launcher import RESTARTS, Launcher
-from paramserver.client.launch.run_server import ADDRESS, listen_at, run_directory
-from paramserver.client.local.cluster import MOST_PROCESSES
-from paramserver.client.ranks.rank import key_text
+from paramserver.launch.local.cluster import MOST_PROCESSES
+from paramserver.launch.ranks.rank import key_text
+from paramserver.launch.script import ranks
+from paramserver.launch.script.launcher import RESTARTS, Launcher
+from paramserver.launch.script.run_server import ADDRESS, listen_at, run_directory
+from paramserver.system.cores import usable_cores, visible_gpus
 from paramserver.wire.errors import RequestError, ScriptFailed
 from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE, named_key, own_key, use_no_key
-from paramserver.wire.system.cores import usable_cores, visible_gpus
 from paramserver.wire.transport.address import DEFAULT_PORT, address_fault, addresses_of, is_loopback
 from paramserver.wire.transport.handshake import check_key
 

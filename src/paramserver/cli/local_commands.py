@@ -10,13 +10,13 @@ from typing import Annotated, Any
 
 import typer
 
-from paramserver.client.cli.output import print_json, print_result, print_submitted
-from paramserver.client.cli.server_commands import AsJson
+from paramserver.cli.output import print_json, print_result, print_submitted
+from paramserver.cli.server_commands import AsJson
 from paramserver.client.progress.terminal import progress_on_stderr
+from paramserver.system.signals import exit_now
 from paramserver.training.results.result import Result
 from paramserver.wire.errors import JobFailed, RequestError
 from paramserver.wire.job.schema import Job
-from paramserver.wire.system.signals import exit_now
 
 Transport = Annotated[
     str,
@@ -218,7 +218,7 @@ def _print(result: Result, as_json: bool) -> None:
 
 def serve(context: typer.Context) -> None:
     """Start a server, which stores and updates the parameters."""
-    from paramserver.client.local.server import main
+    from paramserver.launch.local.server import main
 
     exit_now(main(context.args))
 

@@ -9,11 +9,11 @@ from typing import Annotated
 
 import typer
 
-from paramserver.client.cli.output import print_json, print_metrics
-from paramserver.client.cli.server_commands import TIMEOUT_S, AsJson, Timeout, client_of
+from paramserver.cli.output import print_json, print_metrics
+from paramserver.cli.server_commands import TIMEOUT_S, AsJson, Timeout, client_of
+from paramserver.system.new_files import atomically
+from paramserver.system.streams import print_data_as_utf8
 from paramserver.wire.errors import RequestError
-from paramserver.wire.system.new_files import atomically
-from paramserver.wire.system.streams import print_data_as_utf8
 from paramserver.wire.transport.address import DEFAULT_SERVER
 
 Base = Annotated[

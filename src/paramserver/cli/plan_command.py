@@ -9,8 +9,8 @@ from typing import Annotated
 
 import typer
 
-from paramserver.client.cli.output import print_json
-from paramserver.client.cli.server_commands import AsJson
+from paramserver.cli.output import print_json
+from paramserver.cli.server_commands import AsJson
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
 
@@ -56,8 +56,8 @@ def plan(
 
     This takes about half a minute, in which nothing else should use the processor.
     """
-    from paramserver.client.local.speed import Network
     from paramserver.lab.planner.planning import plan as plan_job
+    from paramserver.training.in_process.speed import Network
 
     if server is not None and (workers, network, latency) != (None, None, None):
         raise RequestError(

@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from paramserver.client.cli.output import describe_state, print_jobs, print_json, print_status
+from paramserver.cli.output import describe_state, print_jobs, print_json, print_status
 from paramserver.client.connection.client import ENDED, Client, Update
 from paramserver.client.connection.status import Status
 from paramserver.client.progress.status import is_loop, job_summary, summary

@@ -11,9 +11,9 @@ from statistics import median, median_low
 from typing import Literal, NamedTuple
 
 from paramserver.client.connection.client import ENDED
-from paramserver.client.dashboard.view import Pace, View
-from paramserver.client.dashboard.words import counted, listed, rounded, time_span
 from paramserver.client.progress.status import idle_workers, is_loop, mode, step
+from paramserver.dashboard.view import Pace, View
+from paramserver.dashboard.words import counted, listed, rounded, time_span
 from paramserver.server.engine.times import HOLDS_UP
 
 #: A worker is slow if a gradient takes it this many times as long as the others, and this much longer.

@@ -11,16 +11,16 @@ from bokeh.models import BasicTickFormatter, ColumnDataSource, CustomJS, InlineS
 from bokeh.models.widgets.markups import Div
 from bokeh.plotting import figure
 
-from paramserver.client.dashboard import panels
-from paramserver.client.dashboard.curve import curve
-from paramserver.client.dashboard.diagnosis import diagnose
-from paramserver.client.dashboard.view import View
-from paramserver.client.dashboard.workers_panel import workers
+from paramserver.dashboard import panels
+from paramserver.dashboard.curve import curve
+from paramserver.dashboard.diagnosis import diagnose
+from paramserver.dashboard.view import View
+from paramserver.dashboard.workers_panel import workers
 
 #: A page looks for a new view this often.
 REFRESH_MS = 200
 
-_FILES = files("paramserver.client.dashboard")
+_FILES = files("paramserver.dashboard")
 _TEMPLATE, _STYLE = (_FILES.joinpath(name).read_text(encoding="utf-8") for name in ("page.html", "panels.css"))
 
 #: As in page.html. People with any kind of colour blindness can tell the first two apart (Okabe and Ito, 2008).

@@ -10,10 +10,10 @@ from html import escape
 
 from paramserver.client.connection.client import ENDED
 from paramserver.client.connection.status import JobSummary, Status
-from paramserver.client.dashboard.diagnosis import Finding
-from paramserver.client.dashboard.view import View, job_name
-from paramserver.client.dashboard.words import rounded, time_span
 from paramserver.client.progress.status import mode, step
+from paramserver.dashboard.diagnosis import Finding
+from paramserver.dashboard.view import View, job_name
+from paramserver.dashboard.words import rounded, time_span
 
 #: The page shows this many findings below the first one, and this many jobs.
 MOST_OTHERS, MOST_JOBS = 2, 4

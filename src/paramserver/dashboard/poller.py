@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from paramserver.client.connection.client import Client
 from paramserver.client.connection.status import JobSummary, Status
-from paramserver.client.dashboard.view import View, with_answer, with_error
+from paramserver.dashboard.view import View, with_answer, with_error
 from paramserver.wire.errors import ParamserverError
 
 #: The server counts as away if it does not answer within this time.

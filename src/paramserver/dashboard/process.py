@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 
-from paramserver.client.local.cluster import GRACE_S, START_S
-from paramserver.client.local.process import LocalProcess
+from paramserver.launch.local.cluster import GRACE_S, START_S
+from paramserver.launch.local.process import LocalProcess
+from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security.keys import run_key_for
-from paramserver.wire.system.temporary import TemporaryFolder
 from paramserver.wire.transport.address import Server, addresses_of
 
 log = logging.getLogger(__name__)
@@ -57,7 +57,7 @@ def dashboard_of(server: Server) -> Iterator[str]:
     folder = TemporaryFolder()
     file = folder.path / "address"
     arguments = "dashboard", "--server", server, "--listen", "127.0.0.1:0", "--address-file", str(file)
-    child = LocalProcess("dashboard", folder.path, "paramserver.client.cli", *arguments, key=run_key_for(server))
+    child = LocalProcess("dashboard", folder.path, "paramserver.cli", *arguments, key=run_key_for(server))
     try:
         deadline = time.monotonic() + START_S
         while not file.exists():

@@ -19,11 +19,11 @@ from tornado.ioloop import IOLoop
 from tornado.netutil import bind_sockets
 from tornado.web import OutputTransform, RequestHandler
 
-from paramserver.client.dashboard.origins import refusal
-from paramserver.client.dashboard.page import REFRESH_MS, Page
-from paramserver.client.dashboard.poller import Poller
+from paramserver.dashboard.origins import refusal
+from paramserver.dashboard.page import REFRESH_MS, Page
+from paramserver.dashboard.poller import Poller
+from paramserver.system.sockets import new_event_loop
 from paramserver.wire.errors import RequestError
-from paramserver.wire.system.sockets import new_event_loop
 from paramserver.wire.transport.address import address_fault, join_address, split_address
 
 #: Pause between two polls.

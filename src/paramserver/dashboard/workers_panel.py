@@ -11,8 +11,8 @@ from statistics import median
 from typing import NamedTuple
 
 from paramserver.client.connection.client import ENDED
-from paramserver.client.dashboard.view import Pace, View
-from paramserver.client.dashboard.words import counted, listed, time_span
+from paramserver.dashboard.view import Pace, View
+from paramserver.dashboard.words import counted, listed, time_span
 from paramserver.server.engine.times import Seconds, bottleneck
 from paramserver.v1 import paramserver_pb2 as pb
 

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from numbers import Real
 from typing import Any
 
-from paramserver.frameworks.settings import OPTAX_DEFAULTS, with_canonical_names
 from paramserver.training.results.result import Result
+from paramserver.training.settings.framework_names import OPTAX_DEFAULTS, with_canonical_names
 from paramserver.training.settings.private_calls import PrivateCall, check_separate
 from paramserver.training.train_call import train as _train
 from paramserver.wire.errors import RequestError
@@ -22,8 +22,8 @@ try:
 except ImportError:
     raise RequestError("paramserver.jax needs JAX, which is missing: pip install jax") from None
 
-from paramserver.frameworks.array_examples import array_examples
-from paramserver.frameworks.jax_function import JaxFunction, JaxPredictor, tree_of
+from paramserver.jax.function import JaxFunction, JaxPredictor, tree_of
+from paramserver.models.array_examples import array_examples
 
 __all__ = ["Model", "train"]
 

@@ -11,9 +11,9 @@ import jax
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.frameworks.array_examples import ArrayExamples, array_examples
-from paramserver.frameworks.denominators import checked_denominator, split_loss
+from paramserver.models.array_examples import ArrayExamples, array_examples
 from paramserver.models.batches import Batch
+from paramserver.models.denominators import checked_denominator, split_loss
 from paramserver.models.examples import tree_map
 from paramserver.models.framework_model import FrameworkModel, Sample, blocks_of, sample_inputs, scores_of
 from paramserver.models.model import Params

@@ -18,7 +18,6 @@ from typing import Any, TypeAlias, Unpack
 
 import numpy as np
 
-from paramserver.client.local.in_process import InProcessClient, LocalStream, Training
 from paramserver.models.batches import Batch
 from paramserver.models.embeddings import with_rows
 from paramserver.models.loading.access import Access
@@ -31,6 +30,7 @@ from paramserver.server.storage.snapshot import Snapshot
 from paramserver.tabular.shards.scoring import open_test
 from paramserver.tabular.training_data import encoding_of
 from paramserver.training.directory.unrecorded import Unrecorded
+from paramserver.training.in_process.client import InProcessClient, LocalStream, Training
 from paramserver.training.progress.callbacks import ProgressArgument, asks_to_stop, progress_function
 from paramserver.training.results.result import Result
 from paramserver.training.runs.training_run import TrainingRun

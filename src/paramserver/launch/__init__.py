@@ -1,1 +1,1 @@
-"""PyTorch modules and JAX functions as models, and the examples that they read."""
+"""Starts servers, workers and scripts: on this machine, on Ray, or under a launcher such as `srun`."""

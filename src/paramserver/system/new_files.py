@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, cast
 
-from paramserver.wire.system import disk, windows_access
+from paramserver.system import disk, windows_access
 
 log = logging.getLogger(__name__)
 

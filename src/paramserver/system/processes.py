@@ -15,10 +15,10 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from paramserver.wire.system import parent_death
+from paramserver.system import parent_death
 
 if sys.platform == "win32":
-    from paramserver.wire.system import windows_processes
+    from paramserver.system import windows_processes
 
 #: How long a Python process may take to start. On Windows, a virus scanner reads each library when it is first loaded.
 LONGEST_START_S = 180.0 if sys.platform == "win32" else 30.0

@@ -19,8 +19,8 @@ import weakref
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from paramserver.wire.system import disk
-from paramserver.wire.system.linux.namespaces import boot_id
+from paramserver.system import disk
+from paramserver.system.linux.namespaces import boot_id
 
 _PREFIX = "paramserver-"
 _OWNER = "owner"

@@ -24,7 +24,7 @@ from collections.abc import Mapping, Sequence
 from ctypes.wintypes import HANDLE
 from typing import Any
 
-from paramserver.wire.system.parent_death import EVENT_VARIABLE
+from paramserver.system.parent_death import EVENT_VARIABLE
 
 _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
 _kernel.CreateJobObjectW.restype = _kernel.CreateEventW.restype = HANDLE

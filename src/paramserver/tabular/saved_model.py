@@ -22,11 +22,11 @@ from google.protobuf.json_format import ParseDict, ParseError
 from numpy.typing import NDArray
 
 from paramserver.models.loading.error_text import detail
+from paramserver.system.new_files import atomically
 from paramserver.tabular.encoding import Encoding, Standardizer
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
-from paramserver.wire.system.new_files import atomically
 from paramserver.wire.tensors.layout import Array
 
 JOB, DATA, SCALING, THETA = "job.json", "data.json", "scaling.safetensors", "theta.safetensors"

@@ -14,9 +14,10 @@ from typing import Any, Literal
 
 from paramserver.client.connection.client import Client
 from paramserver.client.defaults import shards_of_module
-from paramserver.client.replica import Replica, loop_job
 from paramserver.models.loading.access import Access
-from paramserver.training import script
+from paramserver.torch.replica import script
+from paramserver.torch.replica.peers import Alone, Peers
+from paramserver.torch.replica.replica import Replica, loop_job
 from paramserver.training.progress.callbacks import ProgressArgument
 from paramserver.training.results.result import Result
 from paramserver.training.results.trained_model import load as load_trained
@@ -24,7 +25,6 @@ from paramserver.training.settings.private_calls import remember
 from paramserver.wire.errors import NotReady, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.address import Server
-from paramserver.worker.replica.peers import Alone, Peers
 
 try:
     import torch
@@ -32,25 +32,25 @@ except ImportError:
     raise RequestError("paramserver.torch needs PyTorch, which is missing: see https://pytorch.org") from None
 
 
-from paramserver.frameworks.pytorch.arguments import Model, check_module, trainable
-from paramserver.frameworks.pytorch.arithmetic import ask_for_determinism, sample
-from paramserver.frameworks.pytorch.loop.local_run import LocalRun
-from paramserver.frameworks.pytorch.loop.objects import Objects, Variables
-from paramserver.frameworks.pytorch.loop.outer_step import LocalSteps, OuterStep
-from paramserver.frameworks.pytorch.loop.run import Run
-from paramserver.frameworks.pytorch.loop.step import Step
-from paramserver.frameworks.pytorch.loop.vector import GradientVector
-from paramserver.frameworks.pytorch.module import TorchModule
-from paramserver.frameworks.pytorch.objective import Objective
-from paramserver.frameworks.pytorch.random_numbers import seeded
 from paramserver.models.loading.file_versions import check_code
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.loading.user_code import check_may_start
-from paramserver.training.pytorch.call import run_loop
-from paramserver.training.pytorch.identity import MODEL, RECIPE
-from paramserver.training.pytorch.loaders import batch_rows, count_batches, loaders_of
-from paramserver.training.pytorch.optimizers import optimizer_class, unpack, with_schedule
-from paramserver.training.pytorch.recipe import Length, Recipe, divide_settings, parameters_of, watched_score
+from paramserver.torch.loop.local_run import LocalRun
+from paramserver.torch.loop.objects import Objects, Variables
+from paramserver.torch.loop.outer_step import LocalSteps, OuterStep
+from paramserver.torch.loop.run import Run
+from paramserver.torch.loop.step import Step
+from paramserver.torch.loop.vector import GradientVector
+from paramserver.torch.model.arguments import Model, check_module, trainable
+from paramserver.torch.model.arithmetic import ask_for_determinism, sample
+from paramserver.torch.model.module import TorchModule
+from paramserver.torch.model.objective import Objective
+from paramserver.torch.model.random_numbers import seeded
+from paramserver.torch.one_call.call import run_loop
+from paramserver.torch.one_call.identity import MODEL, RECIPE
+from paramserver.torch.one_call.loaders import batch_rows, count_batches, loaders_of
+from paramserver.torch.one_call.optimizers import optimizer_class, unpack, with_schedule
+from paramserver.torch.one_call.recipe import Length, Recipe, divide_settings, parameters_of, watched_score
 
 # A DataLoader forks its workers while our connections are open. They never use gRPC, whose handlers would start its
 # threads again in each of them, and have crashed there. gRPC reads this when it opens its first connection.

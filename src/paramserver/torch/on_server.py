@@ -11,7 +11,8 @@ import torch
 from torch.utils.data import DataLoader
 
 from paramserver.client.defaults import RATES
-from paramserver.frameworks.pytorch.arguments import (
+from paramserver.tabular.saved_model import read_saved
+from paramserver.torch.model.arguments import (
     check_examples,
     check_loss_parameters,
     check_module,
@@ -19,11 +20,10 @@ from paramserver.frameworks.pytorch.arguments import (
     take_untrained,
     trainable,
 )
-from paramserver.frameworks.pytorch.examples import examples_of
-from paramserver.frameworks.pytorch.module import TorchModule, set_state
-from paramserver.frameworks.settings import with_canonical_names
-from paramserver.tabular.saved_model import read_saved
+from paramserver.torch.model.examples import examples_of
+from paramserver.torch.model.module import TorchModule, set_state
 from paramserver.training.results.result import Result
+from paramserver.training.settings.framework_names import with_canonical_names
 from paramserver.training.settings.private_calls import PrivateCall, check_separate
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.privacy import REPEATED_ROWS

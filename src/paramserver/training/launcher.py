@@ -15,16 +15,18 @@ from pathlib import Path
 from typing import NamedTuple
 
 from paramserver.client.defaults import complete
-from paramserver.client.local.cluster import GRACE_S, START_S
 from paramserver.client.progress.terminal import Progress
-from paramserver.client.ranks import rendezvous
-from paramserver.client.ranks.environment import find_rank, number_in
-from paramserver.client.ranks.rank import Answer, Rank, describe
-from paramserver.client.ranks.roles import Member
-from paramserver.client.ranks.roster import Roster, wait_until
+from paramserver.launch.local.cluster import GRACE_S, START_S
+from paramserver.launch.ranks import rendezvous
+from paramserver.launch.ranks.environment import find_rank, number_in
+from paramserver.launch.ranks.rank import Answer, Rank, describe
+from paramserver.launch.ranks.roles import Member
+from paramserver.launch.ranks.roster import Roster, wait_until
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
 from paramserver.server.storage.repartition import check_divisible
+from paramserver.system.new_files import atomically, make_private, write_text
+from paramserver.system.owners import is_own_folder
 from paramserver.training.directory.files import FAILURE, LOGS, RESULT, SERVERS, result_entry, writing
 from paramserver.training.directory.run_directory import RunDirectory, check_usable
 from paramserver.training.results.result import Result
@@ -44,8 +46,6 @@ from paramserver.wire.security.keys import (
     new_key,
     write_key,
 )
-from paramserver.wire.system.new_files import atomically, make_private, write_text
-from paramserver.wire.system.owners import is_own_folder
 from paramserver.wire.transport.address import DEFAULT_PORT, address_fault, join_address, split_address
 from paramserver.wire.transport.handshake import check_key
 from paramserver.wire.transport.interfaces import any_host, own_hosts

@@ -14,18 +14,21 @@ from typing import Any, Literal, Unpack
 
 from paramserver.client.connection.client import Client
 from paramserver.client.connection.status import Status
-from paramserver.client.dashboard.process import check_can_show, dashboard_of
-from paramserver.client.local.cluster import LocalCluster, check_counts, check_transport
-from paramserver.client.local.process import MAX_RESTARTS
-from paramserver.client.local.ray_cluster import RayCluster
 from paramserver.client.progress.status import idle_advice
 from paramserver.client.progress.terminal import Progress
+from paramserver.dashboard.process import check_can_show, dashboard_of
+from paramserver.launch.local.cluster import LocalCluster, check_counts, check_transport
+from paramserver.launch.local.process import MAX_RESTARTS
+from paramserver.launch.local.ray_cluster import RayCluster
 from paramserver.models.embeddings import declared_tables
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
 from paramserver.models.loading.model_names import load_model, method_loader
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.server.storage.repartition import check_divisible, with_partitions
+from paramserver.system.cores import usable_cores
+from paramserver.system.signals import exit_on_sigterm
+from paramserver.system.temporary import remove_abandoned
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.unrecorded import Unrecorded
 from paramserver.training.progress.callbacks import ProgressArgument, progress_function
@@ -40,9 +43,6 @@ from paramserver.wire.job.methods import resolve
 from paramserver.wire.job.names import check_job_name
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.section import is_custom
-from paramserver.wire.system.cores import usable_cores
-from paramserver.wire.system.signals import exit_on_sigterm
-from paramserver.wire.system.temporary import remove_abandoned
 from paramserver.wire.tensors.embeddings import check_job
 from paramserver.wire.transport.address import Server
 
@@ -129,7 +129,7 @@ def train(
     """
     check_may_start("train()")
     if _is_module(model):
-        from paramserver.training.pytorch.on_server import train_module
+        from paramserver.torch.on_server import train_module
 
         processes: dict[str, Any] = {"workers": workers, "servers": servers, "server": server, "restarts": restarts}
         processes |= {"transport": transport, "job_name": job_name, "on_start": on_start, "dashboard": dashboard}

@@ -13,7 +13,7 @@ import pytest
 pytest.importorskip("sklearn")
 pytest.importorskip("matplotlib")
 
-report = importlib.import_module("experiments.report")
+report = importlib.import_module("benchmarks.experiments.report")
 
 EXPERIMENTS = ("byzantine", "delays", "local_steps", "stragglers", "compression")
 
@@ -26,7 +26,7 @@ def test_an_experiment_writes_runs_table_and_picture(
     page = tmp_path / "page.md"
     shutil.copy(report.PAGE, page)
     monkeypatch.setattr(report, "PAGE", page)
-    experiment = importlib.import_module(f"experiments.{name}").EXPERIMENT
+    experiment = importlib.import_module(f"benchmarks.experiments.{name}").EXPERIMENT
     report.command(experiment, ["--tiny", "--seeds", "0", "--out", str(tmp_path), "--write"])
     seeds = ["0"]
     if name == "delays":
@@ -37,7 +37,7 @@ def test_an_experiment_writes_runs_table_and_picture(
         found = [row["seed"] for row in csv.DictReader(lines)]
     assert all(found.count(seed) == len(found) / len(seeds) > 1 for seed in seeds)
     assert (tmp_path / f"{name}.png").read_bytes().startswith(b"\x89PNG")
-    assert page.read_text() != report.RESULTS.parents[1].joinpath("docs/experiments.md").read_text()
+    assert page.read_text() != report.RESULTS.parents[2].joinpath("docs/experiments.md").read_text()
     assert f"![{name}]" in page.read_text()
     shown = capsys.readouterr().out
     report.command(experiment, ["--draw-only", "--out", str(tmp_path)])
@@ -48,7 +48,7 @@ def test_an_experiment_writes_runs_table_and_picture(
 def test_the_study_of_backup_workers_writes_runs_table_and_picture(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    study = importlib.import_module("experiments.backup_workers")
+    study = importlib.import_module("benchmarks.experiments.backup_workers")
     page = tmp_path / "page.md"
     shutil.copy(report.PAGE, page)
     monkeypatch.setattr(report, "PAGE", page)
@@ -62,7 +62,7 @@ def test_the_study_of_backup_workers_writes_runs_table_and_picture(
 
 @pytest.mark.long
 def test_the_rules_of_thumb_produce_the_pictures_on_their_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    rules = importlib.import_module("experiments.rules_of_thumb")
+    rules = importlib.import_module("benchmarks.experiments.rules_of_thumb")
     for name, value in {"REPEATS": 1, "STEPS": [2], "BATCHES": [16], "WORKERS": [1], "FAR_BATCHES": [256]}.items():
         monkeypatch.setattr(rules, name, value)
     train = rules.train
@@ -70,6 +70,6 @@ def test_the_rules_of_thumb_produce_the_pictures_on_their_page(tmp_path: Path, m
         rules, "train", lambda workers, batch, steps, *more: train(workers, batch, min(steps, 3), *more)
     )
     rules.main(["--out", str(tmp_path)])
-    shown = re.findall(r"\(\.\./experiments/results/(\w+\.svg)\)", rules.PAGE.read_text(encoding="utf-8"))
+    shown = re.findall(r"\(\.\./benchmarks/experiments/results/(\w+\.svg)\)", rules.PAGE.read_text(encoding="utf-8"))
     assert len(shown) == len(rules.RULES)
     assert sorted(shown) == sorted(file.name for file in tmp_path.glob("*.svg"))

@@ -3,7 +3,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from experiments.label_skew import deal_by_label, digits
+from benchmarks.experiments.label_skew import deal_by_label, digits
 from paramserver.wire.job.schema import DataSection
 from paramserver.worker.data.batch_order import dealt_rows, shard_range
 

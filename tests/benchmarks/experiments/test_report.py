@@ -7,7 +7,7 @@ import pytest
 
 pytest.importorskip("matplotlib")
 
-report = importlib.import_module("experiments.report")
+report = importlib.import_module("benchmarks.experiments.report")
 
 
 def test_a_spread_shows_the_median_the_extremes_and_runs_that_missed_the_target() -> None:

@@ -11,7 +11,7 @@ import pytest
 from rich.console import Console
 
 from paramserver import Update
-from paramserver.client.cli.output import print_status
+from paramserver.cli.output import print_status
 from paramserver.client.connection.status import Status, WorkerStatus
 from paramserver.client.progress.live import LiveView, fit_to_terminal, ranges, render
 from paramserver.client.progress.status import StepRate, activity, idle_workers, missing_workers, summary

@@ -6,7 +6,6 @@ import math
 
 import pytest
 
-from paramserver.client.local.speed import Speed
 from paramserver.lab.planner.comparison import (
     SetUp,
     Target,
@@ -17,6 +16,7 @@ from paramserver.lab.planner.comparison import (
     target_of,
     why_not,
 )
+from paramserver.training.in_process.speed import Speed
 
 
 def compared(alone_s: float, steps: float, cores: int = 4) -> list[SetUp]:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import paramserver as ps
-from paramserver.client.cli.app import main
+from paramserver.cli.app import main
 from paramserver.lab.planner import planning, trials
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.jobs import make_job

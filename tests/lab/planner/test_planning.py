@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 import paramserver as ps
-from paramserver.client.cli.app import main
-from paramserver.client.local.speed import SPEED_UP
+from paramserver.cli.app import main
 from paramserver.lab.planner import planning, trials
 from paramserver.lab.planner.recipes import with_changes
 from paramserver.lab.planner.trials import Trial
+from paramserver.training.in_process.speed import SPEED_UP
 
 JOB = """
 [task]

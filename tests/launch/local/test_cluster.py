@@ -16,7 +16,7 @@ from typing import Any, cast
 import pytest
 
 from paramserver import Client, Job, JobFailed, RequestError
-from paramserver.client.local.cluster import LocalCluster, check_counts
+from paramserver.launch.local.cluster import LocalCluster, check_counts
 from paramserver.wire.security.keys import INSECURE, KEY_VARIABLE, new_key, own_key, use_key_for
 from tests.jobs import make_job
 
@@ -32,7 +32,7 @@ train.steps = 100_000_000
 
 def pids_of(folder: Path) -> dict[str, list[int]]:
     """Return the servers and workers that were started with paths in `folder`."""
-    found: dict[str, list[int]] = {"paramserver.client.local.server": [], "paramserver.worker": []}
+    found: dict[str, list[int]] = {"paramserver.launch.local.server": [], "paramserver.worker": []}
     for entry in Path("/proc").iterdir():
         try:
             command = (entry / "cmdline").read_bytes().decode().split("\0") if entry.name.isdigit() else []
@@ -59,7 +59,7 @@ def wait_until_gone(pids: list[int], timeout_s: float = 10.0) -> None:
 def start_training(folder: Path) -> tuple[subprocess.Popen[str], list[int]]:
     """Start `paramserver train` as a shell would, and return once it trains with a server and two workers."""
     (folder / "job.toml").write_text(LONG)
-    command = [sys.executable, "-m", "paramserver.client.cli", "train", "job.toml", "--run", str(folder / "run")]
+    command = [sys.executable, "-m", "paramserver.cli", "train", "job.toml", "--run", str(folder / "run")]
     command += "--workers", "2"
     parent = subprocess.Popen(command, cwd=folder, stderr=subprocess.PIPE, text=True, env=environment())
     assert parent.stderr is not None
@@ -70,7 +70,7 @@ def start_training(folder: Path) -> tuple[subprocess.Popen[str], list[int]]:
             break
     found = pids_of(folder)
     assert {module: len(pids) for module, pids in found.items()} == {
-        "paramserver.client.local.server": 1,
+        "paramserver.launch.local.server": 1,
         "paramserver.worker": 2,
     }, "".join(seen)
     return parent, [pid for pids in found.values() for pid in pids]
@@ -132,7 +132,7 @@ def test_child_processes_do_not_receive_the_terminals_ctrl_c(tmp_path: Path) -> 
 def test_an_exception_leaves_no_process_behind_not_even_a_stopped_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("paramserver.client.local.cluster.GRACE_S", 0.2)
+    monkeypatch.setattr("paramserver.launch.local.cluster.GRACE_S", 0.2)
 
     def freeze_one_and_fail() -> None:
         os.kill(pids_of(tmp_path)["paramserver.worker"][0], signal.SIGSTOP)
@@ -147,7 +147,7 @@ def test_an_exception_leaves_no_process_behind_not_even_a_stopped_one(
 @pytest.mark.parametrize(
     ("module", "message"),
     [
-        ("paramserver.client.local.server", "server was killed by signal 9"),
+        ("paramserver.launch.local.server", "server was killed by signal 9"),
         ("paramserver.worker", r"worker-0 was killed by signal 9"),
     ],
 )

@@ -1,4 +1,4 @@
-"""`RayCluster` when Ray is not installed. The tests that use Ray are in tests/frameworks."""
+"""`RayCluster` when Ray is not installed. The tests that use Ray are in test_ray.py."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.client.local.process import LocalProcess, Supervisor
+from paramserver.launch.local.process import LocalProcess, Supervisor
 
 DEADLINE_S = 30.0
 

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from paramserver.client.ranks.roles import Member, WorkerPlan, plan_followers, plan_workers
-from paramserver.client.ranks.roster import SILENT_S, Roster, ServerLost
+from paramserver.launch.ranks.roles import Member, WorkerPlan, plan_followers, plan_workers
+from paramserver.launch.ranks.roster import SILENT_S, Roster, ServerLost
 
 
 def on(machines: str, capacity: int = 16) -> list[Member]:
@@ -57,7 +57,7 @@ def test_the_worker_of_a_silent_rank_is_moved_and_its_server_is_reported_missing
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     now = [0.0]
-    monkeypatch.setattr("paramserver.client.ranks.roster.time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr("paramserver.launch.ranks.roster.time", SimpleNamespace(monotonic=lambda: now[0]))
     roster, (first, second, third) = Roster(), on("abb")
     third = third.model_copy(update={"followers": {1: "b:7"}})
     for member in (first, second, third):

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from paramserver.client.connection.client import Client
-from paramserver.client.launch.launcher import Launcher
-from paramserver.client.launch.presence import keep_open
-from paramserver.client.launch.ranks import Group, find_group
+from paramserver.launch.script.launcher import Launcher
+from paramserver.launch.script.presence import keep_open
+from paramserver.launch.script.ranks import Group, find_group
 from paramserver.wire.errors import JobFailed, RunInUse, ScriptFailed
 from paramserver.wire.job.schema import LOOP_TASK, Job
 from tests.processes.cluster import listens, subprocess_env, until
@@ -21,7 +21,7 @@ from tests.processes.cluster import listens, subprocess_env, until
 
 def start(folder: Path, code: str, *arguments: str) -> subprocess.Popen[str]:
     (folder / "train.py").write_text(f"import os, sys, time\nrank = os.environ['LOCAL_RANK']\n{code}", encoding="utf-8")
-    command = [sys.executable, "-m", "paramserver.client.cli", "launch", "--processes", "2", "--listen", "127.0.0.1:0"]
+    command = [sys.executable, "-m", "paramserver.cli", "launch", "--processes", "2", "--listen", "127.0.0.1:0"]
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     return subprocess.Popen([*command, "train.py", *arguments], cwd=folder, env=subprocess_env(), text=True, **pipes)
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from paramserver.client.launch.notes import Note
-from paramserver.client.launch.output import STDERR, STDOUT, Output
+from paramserver.launch.script.notes import Note
+from paramserver.launch.script.output import STDERR, STDOUT, Output
 
 
 @pytest.fixture

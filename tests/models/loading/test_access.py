@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from paramserver import Job, train
-from paramserver.client.local import process
+from paramserver.launch.local import process
 from paramserver.models.loading.access import Access, Trust
 from paramserver.models.loading.file_versions import with_versions
 from paramserver.models.loading.model_names import load_model
@@ -111,7 +111,7 @@ def test_a_url_below_an_allowed_one_may_be_read(base: Path) -> None:
         Access(base, folders=(Path(folder),)).check_data_url("s3://shared/data/train.csv")
 
 
-@pytest.mark.parametrize("module", ["os", "subprocess", "numpy", "paramserver.client.local.process", "xml.dom.minidom"])
+@pytest.mark.parametrize("module", ["os", "subprocess", "numpy", "paramserver.launch.local.process", "xml.dom.minidom"])
 def test_installed_modules_are_not_imported_unless_allowed(base: Path, module: str) -> None:
     with pytest.raises(ModelError, match=rf"may not import '{module}'.*--allow {module}"):
         Access(base, Trust.BASE).check_code(module, ModelError)

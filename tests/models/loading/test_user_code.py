@@ -79,8 +79,8 @@ def test_a_file_that_failed_may_be_repaired_and_loaded_again(tmp_path):
 MODEL = "class Model: ...\n"
 START = """
 from paramserver import Client, Job, Worker, resume, train
-from paramserver.client.cli import main
-from paramserver.client.local.cluster import LocalCluster
+from paramserver.cli import main
+from paramserver.launch.local.cluster import LocalCluster
 
 job = Job.from_dict({"task": {"use": "one.py:Model"}, "data": {"source": "builtin:linear"}})
 """

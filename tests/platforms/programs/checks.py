@@ -9,10 +9,10 @@ from pathlib import Path
 import numpy as np
 
 import paramserver as ps
-from paramserver.client.local import cluster as local_cluster
-from paramserver.client.local.cluster import LocalCluster
+from paramserver.launch.local import cluster as local_cluster
+from paramserver.launch.local.cluster import LocalCluster
 from paramserver.server.storage.run_state import stored_jobs
-from paramserver.wire.system.processes import kill
+from paramserver.system.processes import kill
 
 DEADLINE_S = 300.0
 
@@ -97,7 +97,7 @@ def growing_table():
 
 def killed_parent():
     """Print the ids of a server and of a launched command, and die once both are running."""
-    from paramserver.client.launch.copies import Copies
+    from paramserver.launch.script.copies import Copies
 
     with LocalCluster(0) as cluster:
         command = [sys.executable, "-c", "import os, time; print(os.getpid(), flush=True); time.sleep(3600)"]

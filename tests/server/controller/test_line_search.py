@@ -12,10 +12,10 @@ from sklearn.datasets import load_diabetes
 from sklearn.linear_model import LogisticRegression, PoissonRegressor
 
 import paramserver as ps
-from paramserver.client.local.in_process import InProcessClient
 from paramserver.models.batches import Batch
 from paramserver.models.loading.access import Access
 from paramserver.server.engine import events as ev
+from paramserver.training.in_process.client import InProcessClient
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.compute import Gradient, GradientComputation

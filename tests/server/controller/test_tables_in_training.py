@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.client.local.in_process import LocalStream
 from paramserver.models.loading.access import Access
 from paramserver.server.controller.controller import Controller
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.snapshot import Snapshot, parse
+from paramserver.training.in_process.client import LocalStream
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job

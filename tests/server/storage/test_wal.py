@@ -473,7 +473,7 @@ class Acknowledgements:
 
         monkeypatch.setattr(WriteAheadLog, "append", watched)
         monkeypatch.setattr(Session, "deliver", heard)
-        monkeypatch.setattr("paramserver.client.local.in_process.Identity", partial(Identity, acknowledge=True))
+        monkeypatch.setattr("paramserver.training.in_process.client.Identity", partial(Identity, acknowledge=True))
 
 
 @pytest.mark.exhaustive

@@ -11,7 +11,7 @@ import pytest
 #: Prints the heap size in MiB with three large blocks, after freeing them, and after the release. Touches no pages.
 PROGRAM = """
 import ctypes
-from paramserver.wire.system.linux.malloc import release_free_memory, keep_freed_memory
+from paramserver.system.linux.malloc import release_free_memory, keep_freed_memory
 
 libc = ctypes.CDLL(None)
 libc.malloc.restype = libc.sbrk.restype = ctypes.c_void_p
@@ -41,7 +41,7 @@ def test_more_than_two_gigabytes_are_kept_until_they_are_released() -> None:
 #: Frees a block of 64 MiB below another one. Prints how many MiB each of two calls releases.
 GAPS = """
 import ctypes
-from paramserver.wire.system.linux.malloc import keep_freed_memory, release_gaps
+from paramserver.system.linux.malloc import keep_freed_memory, release_gaps
 
 def resident():
     with open("/proc/self/status") as status:

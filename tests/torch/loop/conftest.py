@@ -30,7 +30,7 @@ def _run(script: str, folder: Path, log: Path, environment: dict[str, str]) -> N
     sys.argv[:], sys.orig_argv[:] = [script], [sys.executable, script]
     multiprocessing.set_start_method("fork", force=True)
     if "INSTRUMENTED" in environment:
-        importlib.import_module("tests.frameworks.loop.instruments").install()
+        importlib.import_module("tests.torch.loop.instruments").install()
     runpy.run_path(script, run_name="__main__")
     # `multiprocessing` would skip this.
     atexit._run_exitfuncs()

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler
 
-from paramserver.frameworks.pytorch.loop.step import Step
+from paramserver.torch.loop.step import Step
 
 
 def install() -> None:

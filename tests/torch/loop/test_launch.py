@@ -13,8 +13,8 @@ import pytest
 from paramserver.client.connection.client import Client
 from paramserver.client.progress.status import model, summary
 from paramserver.wire.errors import RequestError
-from tests.frameworks.loop.conftest import Scripts
 from tests.processes.cluster import listens, subprocess_env, until
+from tests.torch.loop.conftest import Scripts
 
 pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 
@@ -27,7 +27,7 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 def test_launch_restarts_a_process_and_a_server_that_has_lost_its_disk(tmp_path: Path, alone: str) -> None:
-    command = [sys.executable, "-m", "paramserver.client.cli", "launch", "--processes", "2", "--listen", "127.0.0.1:0"]
+    command = [sys.executable, "-m", "paramserver.cli", "launch", "--processes", "2", "--listen", "127.0.0.1:0"]
     environment = subprocess_env() | {"DISTURB": ",".join(f"wait update {step}" for step in (1, 11, 15, 18))}
     output, errors, server = tmp_path / "output", tmp_path / "errors", f"@{tmp_path}/runs/points/logs/server.address"
     with output.open("w") as stdout, errors.open("w") as stderr:

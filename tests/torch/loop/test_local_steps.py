@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.frameworks.loop.conftest import Scripts
-from tests.frameworks.loop.test_recovery import POINTS, release_step, waiting_at
+from tests.torch.loop.conftest import Scripts
+from tests.torch.loop.test_recovery import POINTS, release_step, waiting_at
 
 pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 
@@ -17,9 +17,9 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from paramserver.frameworks.pytorch.loop.objects import Objects
-from paramserver.frameworks.pytorch.loop.outer_step import OuterStep
 from paramserver.torch import LocalSteps, join
+from paramserver.torch.loop.objects import Objects
+from paramserver.torch.loop.outer_step import OuterStep
 from paramserver.wire.errors import NotFinite, RequestError
 from paramserver.wire.tensors.codecs import Origin, codec_named, round_in_place
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.frameworks.loop.conftest import Scripts
-from tests.frameworks.loop.test_recovery import release_step, waiting_at
+from tests.torch.loop.conftest import Scripts
+from tests.torch.loop.test_recovery import release_step, waiting_at
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 

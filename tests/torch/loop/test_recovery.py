@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.frameworks.loop.conftest import Script, Scripts
 from tests.processes.cluster import Control, until
+from tests.torch.loop.conftest import Script, Scripts
 
 pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 

@@ -18,8 +18,8 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 from torch import nn  # noqa: E402
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset  # noqa: E402
 
-from paramserver.frameworks.pytorch.loop.batches import part_sizes  # noqa: E402
 from paramserver.torch import Variables, join  # noqa: E402
+from paramserver.torch.loop.batches import part_sizes  # noqa: E402
 
 X = torch.arange(48.0).reshape(16, 3).sin()
 LOADER = DataLoader(TensorDataset(X, X.sum(1, keepdim=True)), batch_size=16)

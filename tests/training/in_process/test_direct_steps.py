@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from paramserver.client.local.direct_steps import DirectSteps
+from paramserver.training.in_process.direct_steps import DirectSteps
 from tests.in_process import Training, at_once
 from tests.jobs import make_job
 

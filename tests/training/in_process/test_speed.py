@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from paramserver.client.local.speed import SPEED_UP, Network, Speed, Traffic, between, busiest_share, fixed_part
+from paramserver.training.in_process.speed import SPEED_UP, Network, Speed, Traffic, between, busiest_share, fixed_part
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ import pytest
 from safetensors.numpy import load_file
 
 import paramserver as ps
-from paramserver.client.cli import main
+from paramserver.cli import main
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
 
 SETTINGS: dict[str, Any] = {"standardize": True, "missing": "mean", "workers": 0}

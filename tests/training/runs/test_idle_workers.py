@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from paramserver.client.local.cluster import LocalCluster
+from paramserver.launch.local.cluster import LocalCluster
 
 
 @pytest.mark.exhaustive

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from paramserver import Job, JobFailed, RequestError, Update, resume, train
-from paramserver.client.local.cluster import LocalCluster
+from paramserver.launch.local.cluster import LocalCluster
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from tests.chaos.faults import Chaos, run_chaos

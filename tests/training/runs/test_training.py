@@ -29,13 +29,13 @@ from paramserver import (
     resume,
     train,
 )
-from paramserver.client.cli import main
+from paramserver.cli import main
 from paramserver.client.connection.client import user_and_host
-from paramserver.client.local.cluster import LocalCluster
 from paramserver.lab.demo import show
+from paramserver.launch.local.cluster import LocalCluster
+from paramserver.system.signals import Terminated
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.states import to_enum
-from paramserver.wire.system.signals import Terminated
 from paramserver.wire.tensors.layout import theta_sha256
 from tests.shard_rows import rows_of_shard
 

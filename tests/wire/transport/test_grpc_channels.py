@@ -16,7 +16,6 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.transport.grpc_channels import add_port
 from paramserver.worker.exchange.stream import Stream
-from tests.test_architecture import ALLOWED
 
 ROOT = Path(__file__).parents[3]
 
@@ -59,7 +58,7 @@ def test_a_web_proxy_is_not_used_to_reach_a_server(monkeypatch: pytest.MonkeyPat
 
 
 def test_one_module_opens_all_channels_and_ports() -> None:
-    for root in ("src", "protos", *ALLOWED.keys() - {"v1"}, "benchmarks", "experiments"):
+    for root in ("src", "server", "worker", "client", "benchmarks"):
         for path in (ROOT / root).rglob("*.py"):
             if path.name != "grpc_channels.py":
                 assert not re.search(r"secure_(channel|port)\(", path.read_text(encoding="utf-8")), path

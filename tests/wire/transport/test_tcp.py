@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from paramserver.server.rpc.data_port import MAX_UNAUTHENTICATED, DataPort
-from paramserver.wire.system.sockets import disable_pacing
+from paramserver.system.sockets import disable_pacing
 from paramserver.wire.transport.address import join_address
 from paramserver.wire.transport.tcp import connect, identity_of
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from paramserver.frameworks.array_examples import ArrayExamples
+from paramserver.models.array_examples import ArrayExamples
 from paramserver.models.examples import Examples
 from paramserver.models.loading.access import Access
 from paramserver.tabular.shards.dataset import sketch_of_table

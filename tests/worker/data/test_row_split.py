@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from scipy.sparse import csr_array
 
 import paramserver as ps
-from paramserver.frameworks.array_examples import ArrayExamples
+from paramserver.models.array_examples import ArrayExamples
 from paramserver.models.loading.access import Access
 from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.readers import arrow_files, npy_folder

@@ -14,16 +14,16 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 
-from paramserver.client.local.process import ONE_THREAD
 from paramserver.lab.simulation import Moment, simulate
+from paramserver.launch.local.process import ONE_THREAD
 from paramserver.models.loading import session_objects
+from paramserver.system.cores import usable_cores
+from paramserver.system.processes import OWN_SESSION
+from paramserver.system.temporary import TemporaryFolder
 from paramserver.training.progress.callbacks import asks_to_stop
 from paramserver.wire import errors
 from paramserver.wire.errors import JobFailed, RequestError
 from paramserver.wire.job.watched import Watched
-from paramserver.wire.system.cores import usable_cores
-from paramserver.wire.system.processes import OWN_SESSION
-from paramserver.wire.system.temporary import TemporaryFolder
 
 #: Epochs between two scores, if the user does not set `validate_every`.
 SCORE_EVERY = 0.1

@@ -12,8 +12,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.client.connection.client import Point
-from paramserver.client.local.cluster import check_counts
 from paramserver.client.progress.terminal import Progress
+from paramserver.launch.local.cluster import check_counts
 from paramserver.models.loading.access import Access
 from paramserver.tabular.readers.formats import open_source
 from paramserver.training.directory.unrecorded import Unrecorded

@@ -8,13 +8,13 @@ from typing import NamedTuple, Self
 
 from paramserver.client.connection.client import ENDED, Client, Point, Update
 from paramserver.client.connection.status import Status
-from paramserver.client.local.cluster import LocalCluster, check_counts
 from paramserver.lab.demo import paced
 from paramserver.lab.demo.regression import RATE, STEPS, DemoResult, compare, demo_job
+from paramserver.launch.local.cluster import LocalCluster, check_counts
 from paramserver.server.controller.timeline import Span
+from paramserver.system.processes import kill
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.job.schema import Job
-from paramserver.wire.system.processes import kill
 from paramserver.wire.tensors.layout import Array
 
 #: Seconds per step for a fast worker and for the slow one, and the seconds that each mode runs for.

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from paramserver.client.local.speed import Speed
 from paramserver.lab.planner.recipes import Changes
+from paramserver.training.in_process.speed import Speed
 from paramserver.wire.tensors.layout import Array
 
 #: Share of the time that a set-up must save to be chosen, if it has more workers and if it has other settings.

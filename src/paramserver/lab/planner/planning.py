@@ -13,9 +13,6 @@ from typing import Any, NamedTuple
 
 from paramserver.client.connection.client import Point
 from paramserver.client.defaults import complete
-from paramserver.client.local.cluster import check_counts
-from paramserver.client.local.in_process import likely_steps
-from paramserver.client.local.speed import Network, Speed, Traffic, fixed_part
 from paramserver.lab.planner import trials
 from paramserver.lab.planner.comparison import (
     SetUp,
@@ -39,15 +36,18 @@ from paramserver.lab.planner.recipes import (
 )
 from paramserver.lab.planner.trials import Trial
 from paramserver.lab.simulation import SimulatedWorker
+from paramserver.launch.local.cluster import check_counts
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import method_loader
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.server.engine.policies import make_policy
+from paramserver.system.cores import usable_cores
+from paramserver.training.in_process.client import likely_steps
+from paramserver.training.in_process.speed import Network, Speed, Traffic, fixed_part
 from paramserver.training.settings.private_calls import refuse_repeats
 from paramserver.wire.errors import NotFinite, RequestError
 from paramserver.wire.job.methods import resolve
 from paramserver.wire.job.schema import Job
-from paramserver.wire.system.cores import usable_cores
 
 #: Seconds for the trial that sets the target loss, and the time limit for other trials to reach that loss.
 LEARN_S, MOST_S = 3.0, 6.0

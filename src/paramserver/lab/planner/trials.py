@@ -9,15 +9,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from paramserver.client.connection.client import ENDED, Client, Point, Update, new_job_id
-from paramserver.client.local.cluster import LocalCluster
-from paramserver.client.local.in_process import InProcessClient
 from paramserver.lab.planner.recipes import with_changes
 from paramserver.lab.simulation import SimulatedWorker, simulate
+from paramserver.launch.local.cluster import LocalCluster
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
+from paramserver.system.temporary import TemporaryFolder
+from paramserver.training.in_process.client import InProcessClient
 from paramserver.wire.errors import Busy, JobFailed, NotReady, ParamserverError, RequestError, failure
 from paramserver.wire.job.schema import Job
-from paramserver.wire.system.temporary import TemporaryFolder
 
 #: Share of the steps whose time does not count: the first ones compile code and touch memory for the first time.
 WARM_UP = 0.2

@@ -1,1 +1,1 @@
-"""Starts servers and workers: as processes of this machine, on Ray, or inside this process."""
+"""Starts servers and workers as processes of this machine, or on Ray."""

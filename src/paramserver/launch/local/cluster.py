@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import NamedTuple, Self
 
 from paramserver.client.connection.client import Client
-from paramserver.client.local.process import MAX_RESTARTS, LocalProcess, Supervisor
+from paramserver.launch.local.process import MAX_RESTARTS, LocalProcess, Supervisor
 from paramserver.models.loading.user_code import check_may_start
+from paramserver.system.processes import LONGEST_START_S
+from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, RequestError, did_you_mean
 from paramserver.wire.security.keys import ensure_signing_key, key_beside, new_key, use_key_for, write_key
-from paramserver.wire.system.processes import LONGEST_START_S
-from paramserver.wire.system.temporary import TemporaryFolder
 from paramserver.wire.tensors.partitions import ALONE, Place
 from paramserver.worker.session import TRANSPORTS
 
@@ -257,7 +257,7 @@ class LocalCluster:
             arguments += "--peers", ",".join(peers)
         if self._state is not None:
             arguments += "--state", str(self._state if is_alone else self._state / name)
-        self._servers.append(self._launch(name, "paramserver.client.local.server", *arguments))
+        self._servers.append(self._launch(name, "paramserver.launch.local.server", *arguments))
         return self._servers[-1]
 
     def _wait_for(self, server: LocalProcess) -> str:

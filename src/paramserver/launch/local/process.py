@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from paramserver.system.linux.malloc import WITHOUT_GAPS
+from paramserver.system.processes import start_module
 from paramserver.wire.security.keys import RUN_VARIABLE
-from paramserver.wire.system.linux.malloc import WITHOUT_GAPS
-from paramserver.wire.system.processes import start_module
 
 #: Lines of a log that an error message quotes.
 _TAIL_LINES = 15

@@ -23,18 +23,18 @@ from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 from paramserver.client.connection.client import Client
-from paramserver.client.local.cluster import GRACE_S, START_S, LocalCluster, Others, check_counts
-from paramserver.client.ranks.rank import Answer, Rank, describe, worker_name
-from paramserver.client.ranks.roles import Member, plan_followers
-from paramserver.client.ranks.roster import Roster, ServerLost, wait_until
+from paramserver.launch.local.cluster import GRACE_S, START_S, LocalCluster, Others, check_counts
+from paramserver.launch.ranks.rank import Answer, Rank, describe, worker_name
+from paramserver.launch.ranks.roles import Member, plan_followers
+from paramserver.launch.ranks.roster import Roster, ServerLost, wait_until
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import method_loader
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.server.resize import resize
 from paramserver.server.storage.state_directory import folders_of
+from paramserver.system import disk
 from paramserver.wire.errors import ParamserverError, RequestError, Unreachable
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key, use_key_for
-from paramserver.wire.system import disk
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.address import join_address, split_address
 from paramserver.wire.transport.interfaces import any_host

@@ -1,4 +1,4 @@
-"""`python -m paramserver.client.local.server`: the server process, which can also load user-defined methods.
+"""`python -m paramserver.launch.local.server`: the server process, which can also load user-defined methods.
 
 `paramserver.server` alone has only built-in methods: user code is loaded by the package `models`, which the server
 package must not import.
@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.server.__main__ import main as run_server
+from paramserver.system.signals import exit_now
 from paramserver.wire.job.methods import Loader
 from paramserver.wire.job.schema import Job
-from paramserver.wire.system.signals import exit_now
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -11,12 +11,11 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple, Self
 
-from paramserver.client.local.cluster import GRACE_S, LocalCluster, Others
-from paramserver.client.local.process import MAX_RESTARTS, LocalProcess, Supervisor
-from paramserver.client.ranks.roles import Member, Role, WorkerPlan
-from paramserver.client.ranks.roster import SILENT_S
-from paramserver.wire.errors import JobFailed
-from paramserver.wire.system.cores import (
+from paramserver.launch.local.cluster import GRACE_S, LocalCluster, Others
+from paramserver.launch.local.process import MAX_RESTARTS, LocalProcess, Supervisor
+from paramserver.launch.ranks.roles import Member, Role, WorkerPlan
+from paramserver.launch.ranks.roster import SILENT_S
+from paramserver.system.cores import (
     automatic_processes,
     bind_to_cores,
     bound_cores,
@@ -24,7 +23,8 @@ from paramserver.wire.system.cores import (
     listed_gpus,
     reachable_cores,
 )
-from paramserver.wire.system.linux.namespaces import boot_id, namespace
+from paramserver.system.linux.namespaces import boot_id, namespace
+from paramserver.wire.errors import JobFailed
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.address import join_address, split_address
 from paramserver.wire.transport.interfaces import any_host

@@ -13,9 +13,9 @@ from typing import Any
 
 import grpc
 
-from paramserver.client.ranks.rank import Answer, key_text
-from paramserver.client.ranks.roles import Member, Role
-from paramserver.client.ranks.roster import Roster
+from paramserver.launch.ranks.rank import Answer, key_text
+from paramserver.launch.ranks.roles import Member, Role
+from paramserver.launch.ranks.roster import Roster
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security.keys import use_key_for
 from paramserver.wire.transport.address import join_address, split_address

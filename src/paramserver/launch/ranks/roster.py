@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Container, Sequence
 
-from paramserver.client.ranks.roles import Member, Role, WorkerPlan, plan_workers
+from paramserver.launch.ranks.roles import Member, Role, WorkerPlan, plan_workers
 
 #: A rank that has not reported for this long counts as lost.
 SILENT_S = 15.0

@@ -12,13 +12,13 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from paramserver.client.launch.notes import Note, Notes
-from paramserver.client.launch.output import STDERR, STDOUT, Output
-from paramserver.client.local.cluster import GRACE_S
-from paramserver.client.local.process import child_environment
+from paramserver.launch.local.cluster import GRACE_S
+from paramserver.launch.local.process import child_environment
+from paramserver.launch.script.notes import Note, Notes
+from paramserver.launch.script.output import STDERR, STDOUT, Output
+from paramserver.system.processes import end_family, pipe_selector, start_command
+from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import ScriptFailed
-from paramserver.wire.system.processes import end_family, pipe_selector, start_command
-from paramserver.wire.system.temporary import TemporaryFolder
 
 log = logging.getLogger(__name__)
 

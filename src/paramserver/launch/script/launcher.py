@@ -13,21 +13,21 @@ from pathlib import Path
 from typing import Self
 
 from paramserver.client.connection.client import ENDED
-from paramserver.client.launch.copies import Copies
-from paramserver.client.launch.notes import Note
-from paramserver.client.launch.output import STDOUT
-from paramserver.client.launch.presence import Presence, keep_open, status_of, stop_job
-from paramserver.client.launch.run_server import RunServer
-from paramserver.client.local.process import ONE_THREAD
 from paramserver.client.progress.status import idle_processes, idle_workers
-from paramserver.client.ranks.roster import SILENT_S, wait_until
+from paramserver.launch.local.process import ONE_THREAD
+from paramserver.launch.ranks.roster import SILENT_S, wait_until
+from paramserver.launch.script.copies import Copies
+from paramserver.launch.script.notes import Note
+from paramserver.launch.script.output import STDOUT
+from paramserver.launch.script.presence import Presence, keep_open, status_of, stop_job
+from paramserver.launch.script.run_server import RunServer
 from paramserver.models.loading.user_code import check_may_start
+from paramserver.system.logs import duration
+from paramserver.system.new_files import make_private
+from paramserver.system.signals import Terminated
+from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, ParamserverError, RequestError
 from paramserver.wire.security.keys import RUN_VARIABLE, derive_key, ensure_signing_key, named_key, new_key
-from paramserver.wire.system.logs import duration
-from paramserver.wire.system.new_files import make_private
-from paramserver.wire.system.signals import Terminated
-from paramserver.wire.system.temporary import TemporaryFolder
 from paramserver.worker.identity import new_name
 
 log = logging.getLogger(__name__)

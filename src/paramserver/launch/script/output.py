@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from paramserver.client.launch.notes import Note
+from paramserver.launch.script.notes import Note
 
 STDOUT, STDERR = 1, 2
 

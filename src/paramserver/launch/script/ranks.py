@@ -17,12 +17,15 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from paramserver.client.launch.launcher import SERVER_VARIABLE, Launcher
-from paramserver.client.launch.presence import Presence, keep_open
-from paramserver.client.launch.run_server import ADDRESS, listen_at, run_directory
 from paramserver.client.progress.status import idle_processes
-from paramserver.client.ranks.environment import find_rank, number_in
-from paramserver.client.ranks.rank import key_text
+from paramserver.launch.ranks.environment import find_rank, number_in
+from paramserver.launch.ranks.rank import key_text
+from paramserver.launch.script.launcher import SERVER_VARIABLE, Launcher
+from paramserver.launch.script.presence import Presence, keep_open
+from paramserver.launch.script.run_server import ADDRESS, listen_at, run_directory
+from paramserver.system.logs import duration, warn_once
+from paramserver.system.new_files import write_text
+from paramserver.system.owners import is_own_file
 from paramserver.wire.errors import RequestError, Unreachable
 from paramserver.wire.security.keys import (
     KEY_VARIABLE,
@@ -32,9 +35,6 @@ from paramserver.wire.security.keys import (
     key_beside,
     use_key_for,
 )
-from paramserver.wire.system.logs import duration, warn_once
-from paramserver.wire.system.new_files import write_text
-from paramserver.wire.system.owners import is_own_file
 from paramserver.wire.transport.address import DEFAULT_PORT, address_fault, join_address, split_address
 from paramserver.wire.transport.handshake import check_key
 from paramserver.wire.transport.interfaces import own_hosts

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from paramserver.wire.system import disk
-from paramserver.wire.system.temporary import TemporaryFolder
+from paramserver.system import disk
+from paramserver.system.temporary import TemporaryFolder
 
 #: Must change when the format of the files or the interpretation of cells changes.
 VERSION = 7

@@ -27,7 +27,7 @@ from paramserver.wire.errors import DataError, RequestError, did_you_mean
 log = logging.getLogger(__name__)
 
 #: The modules of the built-in models. A job may use them even if a file only imports them.
-_MODELS = ("paramserver.tabular.models.", "paramserver.frameworks.")
+_MODELS = ("paramserver.tabular.models.", "paramserver.torch.model.", "paramserver.jax.function.")
 
 
 class Trust(Enum):

@@ -24,8 +24,8 @@ T = TypeVar("T")
 #: The name of the path among the globals of a function, and among the attributes of a module's spec.
 ATTRIBUTE = "__paramserver_path__"
 
-#: The folders of paramserver. In an editable install, its subpackages are links, or are in the later folders.
-_PACKAGE, *_LATER = map(Path, sys.modules["paramserver"].__path__)
+#: The folder of paramserver. In an editable install, three of its subpackages are links.
+_PACKAGE = Path(sys.modules["paramserver"].__path__[0])
 
 #: Folders of installed code: the standard library, third-party packages and paramserver itself.
 _INSTALLED = frozenset(
@@ -33,7 +33,7 @@ _INSTALLED = frozenset(
     for path in (
         *(Path(sysconfig.get_path(name)) for name in ("stdlib", "platstdlib", "purelib", "platlib")),
         _PACKAGE,
-        *(folder / entry.name for folder in (_PACKAGE, *_LATER) for entry in _PACKAGE.iterdir()),
+        *_PACKAGE.iterdir(),
     )
 )
 

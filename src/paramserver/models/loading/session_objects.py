@@ -24,8 +24,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.loading.import_path import ATTRIBUTE, ImportPath, call_with, is_installed, path_of
+from paramserver.system.memory import drop_pages
 from paramserver.wire.errors import ModelError
-from paramserver.wire.system.memory import drop_pages
 
 #: The extension of files that `write` creates.
 SUFFIX = ".pickle"

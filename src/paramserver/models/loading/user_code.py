@@ -25,10 +25,10 @@ from paramserver.models.loading.access import Access
 from paramserver.models.loading.error_text import describe_error
 from paramserver.models.loading.import_path import ATTRIBUTE, beside, call_with
 from paramserver.models.loading.imported_files import CodeFile, reached_from, sources_of
+from paramserver.system.processes import started_at
 from paramserver.wire.errors import DataError, RequestError, did_you_mean
 from paramserver.wire.job.schema_errors import NAME_A_CLASS, NAME_ARRAYS
 from paramserver.wire.job.section import is_custom
-from paramserver.wire.system.processes import started_at
 
 _GUARD = 'put code that starts something under `if __name__ == "__main__":`'
 

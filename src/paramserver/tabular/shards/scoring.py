@@ -15,6 +15,7 @@ from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import ANY_FILE, Access
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import Model, classifies
+from paramserver.system.logs import warn_once
 from paramserver.tabular.encoding import Encoding, log_unknown
 from paramserver.tabular.readers.formats import known_columns, open_source
 from paramserver.tabular.shards.conversion import (
@@ -39,7 +40,6 @@ from paramserver.wire.statistics.labels import (
     labels_of,
 )
 from paramserver.wire.statistics.notes import left_out_note
-from paramserver.wire.system.logs import warn_once
 from paramserver.worker.data.examples import all_examples, are_read_by_model
 
 log = logging.getLogger(__name__)

@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
-from paramserver.frameworks.pytorch.loop.digest import digest
-from paramserver.frameworks.pytorch.loop.seeds import seed_all, seed_of
+from paramserver.torch.loop.digest import digest
+from paramserver.torch.loop.seeds import seed_all, seed_of
 from paramserver.wire.errors import RequestError
 
 log = logging.getLogger(__name__)

@@ -14,15 +14,15 @@ from typing import Any, NoReturn
 import torch
 from torch.utils.data import DataLoader
 
-from paramserver.frameworks.pytorch.loop.batches import Batches
-from paramserver.frameworks.pytorch.loop.digest import digest
-from paramserver.frameworks.pytorch.loop.objects import Objects, read
-from paramserver.frameworks.pytorch.loop.outer_step import OuterStep
-from paramserver.frameworks.pytorch.loop.run import Run
-from paramserver.frameworks.pytorch.loop.step import Step
-from paramserver.frameworks.pytorch.loop.vector import GradientVector
+from paramserver.torch.loop.batches import Batches
+from paramserver.torch.loop.digest import digest
+from paramserver.torch.loop.objects import Objects, read
+from paramserver.torch.loop.outer_step import OuterStep
+from paramserver.torch.loop.run import Run
+from paramserver.torch.loop.step import Step
+from paramserver.torch.loop.vector import GradientVector
+from paramserver.torch.replica.peers import Peers, Totals
 from paramserver.wire.errors import RequestError
-from paramserver.worker.replica.peers import Peers, Totals
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from typing import Any, BinaryIO
 import numpy as np
 import torch
 
-from paramserver.frameworks.pytorch.loop.digest import digest
+from paramserver.torch.loop.digest import digest
 from paramserver.wire.errors import RequestError
 
 log = logging.getLogger(__name__)

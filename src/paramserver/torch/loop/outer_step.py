@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from paramserver.frameworks.pytorch.loop.objects import Objects
+from paramserver.torch.loop.objects import Objects
 from paramserver.wire.errors import NotFinite, RequestError
 from paramserver.wire.tensors.codecs.int8 import BUCKET
 from paramserver.wire.tensors.layout import Array, Layout, is_finite

@@ -12,14 +12,14 @@ from typing import Any, BinaryIO, NoReturn
 import torch
 from torch.utils.data import DataLoader
 
-from paramserver.frameworks.pytorch.loop.batches import Batches, check_loader
-from paramserver.frameworks.pytorch.loop.digest import digest
-from paramserver.frameworks.pytorch.loop.objects import Objects, read
-from paramserver.frameworks.pytorch.loop.seeds import seed_all, seed_of
-from paramserver.frameworks.pytorch.loop.step import Step
-from paramserver.frameworks.pytorch.loop.vector import GradientVector
+from paramserver.torch.loop.batches import Batches, check_loader
+from paramserver.torch.loop.digest import digest
+from paramserver.torch.loop.objects import Objects, read
+from paramserver.torch.loop.seeds import seed_all, seed_of
+from paramserver.torch.loop.step import Step
+from paramserver.torch.loop.vector import GradientVector
+from paramserver.torch.replica.peers import FellBehind, Peers
 from paramserver.wire.errors import RequestError, StateError
-from paramserver.worker.replica.peers import FellBehind, Peers
 
 log = logging.getLogger(__name__)
 

@@ -11,10 +11,10 @@ import math
 import numpy as np
 import torch
 
-from paramserver.frameworks.pytorch.loop.objects import Objects
+from paramserver.torch.loop.objects import Objects
+from paramserver.torch.replica.peers import Totals
 from paramserver.wire.errors import RequestError
 from paramserver.wire.tensors.layout import Array, Layout, is_finite
-from paramserver.worker.replica.peers import Totals
 
 #: For each tensor: whether it has a value. A gradient of None is not zero, since it also stops weight decay.
 USED = "used"

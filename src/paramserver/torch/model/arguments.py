@@ -9,10 +9,10 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
-from paramserver.frameworks.pytorch.examples import TorchExamples
-from paramserver.frameworks.pytorch.layers import without_compiler
-from paramserver.frameworks.pytorch.module import TorchModule
-from paramserver.frameworks.pytorch.random_numbers import seeded
+from paramserver.torch.model.examples import TorchExamples
+from paramserver.torch.model.layers import without_compiler
+from paramserver.torch.model.module import TorchModule
+from paramserver.torch.model.random_numbers import seeded
 from paramserver.wire.errors import ModelError, RequestError
 
 

@@ -22,9 +22,9 @@ from torch.utils.data import (
     default_collate,
 )
 
-from paramserver.frameworks.array_examples import as_array, inputs_and_targets
-from paramserver.frameworks.pytorch.random_numbers import seeded
+from paramserver.models.array_examples import as_array, inputs_and_targets
 from paramserver.models.examples import Examples, rows_in, tree_leaves, tree_map
+from paramserver.torch.model.random_numbers import seeded
 from paramserver.wire.errors import DataError
 
 #: The names that Hugging Face datasets give to targets.

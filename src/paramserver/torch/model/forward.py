@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 
-from paramserver.frameworks.pytorch.layers import without_compiler
 from paramserver.models.examples import tree_map
+from paramserver.torch.model.layers import without_compiler
 from paramserver.wire.errors import ModelError
 
 #: Maximum error from casting float64 values to the module's precision, relative to their standard deviation.

@@ -15,29 +15,29 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from paramserver.frameworks.pytorch.arithmetic import ask_for_determinism, sample
-from paramserver.frameworks.pytorch.embeddings import (
+from paramserver.models.batches import Batch
+from paramserver.models.examples import tree_map
+from paramserver.models.framework_model import FrameworkModel, Sample, blocks_of
+from paramserver.models.loading.session_objects import on_disk
+from paramserver.models.model import Params
+from paramserver.torch.model.arithmetic import ask_for_determinism, sample
+from paramserver.torch.model.embeddings import (
     SparseEmbeddings,
     sparse_weights,
     with_whole_weights,
 )
-from paramserver.frameworks.pytorch.examples import TorchExamples, examples_of, inputs_of
-from paramserver.frameworks.pytorch.forward import Forward, Mover
-from paramserver.frameworks.pytorch.layers import (
+from paramserver.torch.model.examples import TorchExamples, examples_of, inputs_of
+from paramserver.torch.model.forward import Forward, Mover
+from paramserver.torch.model.layers import (
     allow_single_rows,
     default_device,
     evaluation_note,
     parts_in_evaluation,
     without_compiler,
 )
-from paramserver.frameworks.pytorch.objective import Objective, as_numpy, output_tensor
-from paramserver.frameworks.pytorch.random_numbers import seeded
-from paramserver.frameworks.pytorch.vmap import stacked_gradients
-from paramserver.models.batches import Batch
-from paramserver.models.examples import tree_map
-from paramserver.models.framework_model import FrameworkModel, Sample, blocks_of
-from paramserver.models.loading.session_objects import on_disk
-from paramserver.models.model import Params
+from paramserver.torch.model.objective import Objective, as_numpy, output_tensor
+from paramserver.torch.model.random_numbers import seeded
+from paramserver.torch.model.vmap import stacked_gradients
 from paramserver.wire.errors import ModelError
 from paramserver.wire.tensors.embeddings import Keys, Table
 

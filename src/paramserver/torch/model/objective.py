@@ -12,12 +12,12 @@ import torch
 from numpy.typing import NDArray
 from torch.nn import functional
 
-from paramserver.frameworks.denominators import checked_denominator, split_loss
-from paramserver.frameworks.pytorch.denominator import denominator_of, divides_by_zero, graph_without_values, terms_of
-from paramserver.frameworks.pytorch.examples import split
-from paramserver.frameworks.pytorch.forward import Forward
-from paramserver.frameworks.pytorch.random_numbers import seeded
+from paramserver.models.denominators import checked_denominator, split_loss
 from paramserver.models.framework_model import scores_of
+from paramserver.torch.model.denominator import denominator_of, divides_by_zero, graph_without_values, terms_of
+from paramserver.torch.model.examples import split
+from paramserver.torch.model.forward import Forward
+from paramserver.torch.model.random_numbers import seeded
 from paramserver.wire.errors import ModelError
 
 #: The usual label of targets that the loss ignores.

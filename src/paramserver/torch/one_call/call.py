@@ -12,20 +12,20 @@ import torch
 
 from paramserver.client.connection.client import Client
 from paramserver.client.connection.status import Status
-from paramserver.client.local.cluster import check_counts
 from paramserver.client.progress.status import idle_advice
-from paramserver.training import script
+from paramserver.launch.local.cluster import check_counts
+from paramserver.system.signals import exit_on_sigterm
+from paramserver.torch.one_call.identity import claim, name_on_server
+from paramserver.torch.one_call.loop import Loop
+from paramserver.torch.one_call.optimizers import interval_note
+from paramserver.torch.one_call.processes import NAME, local_processes
+from paramserver.torch.one_call.recipe import Recipe
+from paramserver.torch.one_call.report import Report
+from paramserver.torch.replica import script
 from paramserver.training.directory.files import STATE
 from paramserver.training.progress.callbacks import ProgressArgument
-from paramserver.training.pytorch.identity import claim, name_on_server
-from paramserver.training.pytorch.loop import Loop
-from paramserver.training.pytorch.optimizers import interval_note
-from paramserver.training.pytorch.processes import NAME, local_processes
-from paramserver.training.pytorch.recipe import Recipe
-from paramserver.training.pytorch.report import Report
 from paramserver.training.results.result import Result
 from paramserver.wire.errors import ParamserverError
-from paramserver.wire.system.signals import exit_on_sigterm
 from paramserver.wire.transport.address import Server
 
 log = logging.getLogger(__name__)

@@ -7,16 +7,16 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from paramserver.frameworks.pytorch.loop.batches import Batches
-from paramserver.frameworks.pytorch.loop.digest import digest
-from paramserver.frameworks.pytorch.random_numbers import seeded
-from paramserver.training import script
+from paramserver.system.new_files import write_text
+from paramserver.torch.loop.batches import Batches
+from paramserver.torch.loop.digest import digest
+from paramserver.torch.model.random_numbers import seeded
+from paramserver.torch.one_call.loaders import examples_in
+from paramserver.torch.one_call.recipe import Recipe
+from paramserver.torch.replica import script
 from paramserver.training.directory.files import STATE
-from paramserver.training.pytorch.loaders import examples_in
-from paramserver.training.pytorch.recipe import Recipe
 from paramserver.training.settings.digests import examples_digest, object_digest
 from paramserver.wire.errors import RequestError
-from paramserver.wire.system.new_files import write_text
 
 #: In a run directory: what identifies the training, and the trained model.
 RECIPE, MODEL = "recipe.json", "model"

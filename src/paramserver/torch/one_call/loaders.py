@@ -19,10 +19,10 @@ from torch.utils.data import (
 )
 
 from paramserver.client.defaults import BATCH_SIZE
-from paramserver.frameworks.pytorch.arguments import take_batch_size
-from paramserver.frameworks.pytorch.examples import TorchExamples, examples_of, rows_of_loader
-from paramserver.frameworks.pytorch.loop.batches import check_loader
 from paramserver.models.framework_model import BLOCK
+from paramserver.torch.loop.batches import check_loader
+from paramserver.torch.model.arguments import take_batch_size
+from paramserver.torch.model.examples import TorchExamples, examples_of, rows_of_loader
 from paramserver.training.settings.held_out import hold_out
 from paramserver.wire.errors import DataError
 

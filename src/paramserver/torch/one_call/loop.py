@@ -12,8 +12,13 @@ from typing import Any
 import numpy as np
 import torch
 
-from paramserver.frameworks.pytorch.forward import Forward, Mover
-from paramserver.frameworks.pytorch.layers import (
+from paramserver.torch.loop.batches import Batches
+from paramserver.torch.loop.local_run import rounds_of
+from paramserver.torch.loop.objects import Variables
+from paramserver.torch.loop.run import Run
+from paramserver.torch.loop.step import Step
+from paramserver.torch.model.forward import Forward, Mover
+from paramserver.torch.model.layers import (
     allow_single_rows,
     batch_norms,
     default_device,
@@ -21,17 +26,12 @@ from paramserver.frameworks.pytorch.layers import (
     parts_in_evaluation,
     without_compiler,
 )
-from paramserver.frameworks.pytorch.loop.batches import Batches
-from paramserver.frameworks.pytorch.loop.local_run import rounds_of
-from paramserver.frameworks.pytorch.loop.objects import Variables
-from paramserver.frameworks.pytorch.loop.run import Run
-from paramserver.frameworks.pytorch.loop.step import Step
-from paramserver.frameworks.pytorch.random_numbers import seeded
-from paramserver.training import script
-from paramserver.training.pytorch.loaders import Loader, count_batches, examples_in, first_batches
-from paramserver.training.pytorch.recipe import Recipe
+from paramserver.torch.model.random_numbers import seeded
+from paramserver.torch.one_call.loaders import Loader, count_batches, examples_in, first_batches
+from paramserver.torch.one_call.recipe import Recipe
+from paramserver.torch.replica import script
+from paramserver.torch.replica.peers import FellBehind
 from paramserver.wire.errors import JobFailed, RequestError
-from paramserver.worker.replica.peers import FellBehind
 from paramserver.worker.steps.denominators import CHECKED_STEPS, NOT_ADDITIVE, inexact_loss_note, is_additive
 
 log = logging.getLogger(__name__)

@@ -16,15 +16,15 @@ from typing import Any
 
 import torch
 
-from paramserver.client.local.cluster import LocalCluster
-from paramserver.client.local.process import LocalProcess, Supervisor
+from paramserver.launch.local.cluster import LocalCluster
+from paramserver.launch.local.process import LocalProcess, Supervisor
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.user_code import load_written
-from paramserver.training.pytorch.loop import Loop
-from paramserver.training.pytorch.recipe import Recipe
+from paramserver.system.signals import exit_now
+from paramserver.system.temporary import TemporaryFolder
+from paramserver.torch.one_call.loop import Loop
+from paramserver.torch.one_call.recipe import Recipe
 from paramserver.wire.errors import JobFailed, ModelError
-from paramserver.wire.system.signals import exit_now
-from paramserver.wire.system.temporary import TemporaryFolder
 
 log = logging.getLogger(__name__)
 

@@ -10,13 +10,13 @@ from typing import Any, NamedTuple
 
 import torch
 
-from paramserver.frameworks.pytorch.embeddings import sparse_weights
-from paramserver.frameworks.pytorch.layers import without_compiler
-from paramserver.frameworks.pytorch.loop.run import Run
-from paramserver.frameworks.pytorch.objective import Objective
-from paramserver.frameworks.settings import with_canonical_names
-from paramserver.training.pytorch.loaders import Loader
-from paramserver.training.pytorch.optimizers import Scheduled, optimizer_class, options_of
+from paramserver.torch.loop.run import Run
+from paramserver.torch.model.embeddings import sparse_weights
+from paramserver.torch.model.layers import without_compiler
+from paramserver.torch.model.objective import Objective
+from paramserver.torch.one_call.loaders import Loader
+from paramserver.torch.one_call.optimizers import Scheduled, optimizer_class, options_of
+from paramserver.training.settings.framework_names import with_canonical_names
 from paramserver.training.settings.keywords import Settings
 from paramserver.wire.errors import RequestError, did_you_mean
 from paramserver.wire.job.watched import Watched

@@ -14,24 +14,24 @@ import torch
 
 from paramserver.client.connection.client import Point, Update, Validation
 from paramserver.client.connection.status import Status
-from paramserver.frameworks.pytorch.layers import without_compiler
-from paramserver.frameworks.pytorch.loop.step import Step
-from paramserver.frameworks.pytorch.module import TorchModule
-from paramserver.frameworks.pytorch.objective import as_numpy
-from paramserver.frameworks.pytorch.random_numbers import seeded
+from paramserver.system.signals import CtrlC
 from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.training_data import TrainingData
+from paramserver.torch.loop.step import Step
+from paramserver.torch.model.layers import without_compiler
+from paramserver.torch.model.module import TorchModule
+from paramserver.torch.model.objective import as_numpy
+from paramserver.torch.model.random_numbers import seeded
+from paramserver.torch.one_call.identity import MODEL
+from paramserver.torch.one_call.loaders import examples_in
+from paramserver.torch.one_call.loop import Loop
+from paramserver.torch.one_call.recipe import Recipe
 from paramserver.training.progress.callbacks import ProgressArgument, asks_to_stop, progress_function
-from paramserver.training.pytorch.identity import MODEL
-from paramserver.training.pytorch.loaders import examples_in
-from paramserver.training.pytorch.loop import Loop
-from paramserver.training.pytorch.recipe import Recipe
 from paramserver.training.results.result import Result
 from paramserver.training.results.trained_model import TrainedModel
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.job.schema import Job
-from paramserver.wire.system.signals import CtrlC
 from paramserver.wire.tensors.layout import theta_sha256
 
 log = logging.getLogger(__name__)

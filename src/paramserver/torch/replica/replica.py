@@ -14,8 +14,10 @@ import grpc
 
 from paramserver.client.connection.client import ENDED, Client
 from paramserver.client.connection.retry import open_channel
-from paramserver.client.launch import notes
+from paramserver.launch.script import notes
 from paramserver.models.framework_model import Sample
+from paramserver.torch.replica.peers import FellBehind, State, Totals
+from paramserver.torch.replica.session import Assigned, ReplicaSession
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import LoopServiceStub
 from paramserver.wire.errors import Busy, JobFailed, NotReady, NotSaved, RequestError, Unreachable, from_rpc_error
@@ -26,8 +28,6 @@ from paramserver.wire.transport.address import Server, addresses_of
 from paramserver.worker.arithmetic import describe_platform
 from paramserver.worker.compute import Gradient
 from paramserver.worker.identity import new_name
-from paramserver.worker.replica.peers import FellBehind, State, Totals
-from paramserver.worker.replica.session import Assigned, ReplicaSession
 
 log = logging.getLogger(__name__)
 

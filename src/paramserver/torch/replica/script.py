@@ -12,10 +12,10 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import NoReturn
 
-from paramserver.client.launch.notes import NOTES_VARIABLE
-from paramserver.client.launch.ranks import server_of_script
-from paramserver.wire.system.processes import start_again
-from paramserver.worker.replica.peers import FellBehind
+from paramserver.launch.script.notes import NOTES_VARIABLE
+from paramserver.launch.script.ranks import server_of_script
+from paramserver.system.processes import start_again
+from paramserver.torch.replica.peers import FellBehind
 
 log = logging.getLogger(__name__)
 

@@ -13,11 +13,11 @@ from typing import NamedTuple
 import numpy as np
 
 from paramserver.models.loading.access import Access
+from paramserver.system.sockets import new_event_loop
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.moments import Moments
-from paramserver.wire.system.sockets import new_event_loop
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.transport.features import FEATURES, LOOP
 from paramserver.worker.compute import Gradient, GradientComputation

@@ -11,9 +11,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from paramserver.system.owners import is_own_folder
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
-from paramserver.wire.system.owners import is_own_folder
 
 #: The summary of the run, written when an attempt ends.
 RESULT = "result.json"

@@ -18,6 +18,8 @@ from paramserver.client.connection.client import Point, Validation, new_job_id
 from paramserver.models.loading.session_objects import PREFIX, SUFFIX
 from paramserver.server.controller.timeline import Death, Span
 from paramserver.server.storage.run_state import repair_state, stored_jobs
+from paramserver.system import disk
+from paramserver.system.new_files import make_private, write_text
 from paramserver.tabular.saved_model import DATA, JOB, SCALING, THETA, write_theta
 from paramserver.tabular.training_data import TrainingData
 from paramserver.training.directory.files import (
@@ -40,8 +42,6 @@ from paramserver.training.directory.run_origin import ORIGIN, RunOrigin, own_rec
 from paramserver.training.results.timeline import chrome_trace
 from paramserver.wire.errors import RequestError, RunInUse
 from paramserver.wire.job.schema import Job
-from paramserver.wire.system import disk
-from paramserver.wire.system.new_files import make_private, write_text
 
 log = logging.getLogger(__name__)
 

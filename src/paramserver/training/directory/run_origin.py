@@ -8,11 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from paramserver.system.new_files import write_text
 from paramserver.tabular.saved_model import JOB
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import ensure_signing_key, is_signed, sign
-from paramserver.wire.system.new_files import write_text
 
 ORIGIN = "origin.json"
 

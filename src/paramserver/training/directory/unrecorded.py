@@ -7,10 +7,10 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 
 from paramserver.client.connection.client import Point, Validation, new_job_id
+from paramserver.system.temporary import TemporaryFolder
 from paramserver.tabular.training_data import TrainingData
 from paramserver.training.directory.files import STATE
 from paramserver.wire.job.schema import Job
-from paramserver.wire.system.temporary import TemporaryFolder
 
 
 class Unrecorded(AbstractContextManager["Unrecorded"]):

@@ -19,9 +19,6 @@ from typing import Any
 from paramserver.client.connection.client import Update, as_update
 from paramserver.client.connection.status import Status
 from paramserver.client.evaluate import in_data_units
-from paramserver.client.local.direct_steps import DirectSteps
-from paramserver.client.local.in_process_state import InProcessState
-from paramserver.client.local.speed import Speed
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import method_loader
 from paramserver.server.controller.controller import Controller
@@ -31,11 +28,14 @@ from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.rpc.status import describe_job
 from paramserver.server.storage.snapshot import Snapshot, theta_by_name
+from paramserver.system.signals import SignalGuard
+from paramserver.system.sockets import new_event_loop
+from paramserver.training.in_process.direct_steps import DirectSteps
+from paramserver.training.in_process.speed import Speed
+from paramserver.training.in_process.state import InProcessState
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady
 from paramserver.wire.job.schema import Job
-from paramserver.wire.system.signals import SignalGuard
-from paramserver.wire.system.sockets import new_event_loop
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import (

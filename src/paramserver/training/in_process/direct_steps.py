@@ -13,7 +13,7 @@ from paramserver.server.engine import events as ev
 from paramserver.server.partition.intake import Received
 from paramserver.server.partition.round_sum import Held
 from paramserver.server.partition.worker_session import Session
-from paramserver.wire.system.signals import SignalGuard
+from paramserver.system.signals import SignalGuard
 from paramserver.wire.tensors.layout import Array, is_finite, pack
 from paramserver.wire.tensors.sum_tree import PartialSums, sum_tree
 from paramserver.wire.transport.shared_memory import can_be_opened

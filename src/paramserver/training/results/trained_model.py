@@ -30,6 +30,7 @@ from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import check_code
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import Model, call
+from paramserver.system.new_files import write_text
 from paramserver.tabular.columns.column_roles import EVERY
 from paramserver.tabular.encoding import Encoding, log_unknown
 from paramserver.tabular.linear_units import to_training_units, unscaled
@@ -48,7 +49,6 @@ from paramserver.wire.errors import DataError, ModelError, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import KEY_VARIABLE
 from paramserver.wire.statistics.labels import kind_of_labels, labels_of
-from paramserver.wire.system.new_files import write_text
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server
 from paramserver.worker.data.examples import are_read_by_model, batch_of

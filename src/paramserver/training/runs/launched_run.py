@@ -9,17 +9,17 @@ from pathlib import Path
 from typing import NamedTuple
 
 from paramserver.client.connection.client import Client, Update
-from paramserver.client.local.cluster import START_S, LocalCluster, Others
-from paramserver.client.local.in_process import InProcessClient
 from paramserver.client.progress.terminal import Progress
-from paramserver.client.ranks.rank import Rank, worker_name
-from paramserver.client.ranks.roles import Member, plan_followers
-from paramserver.client.ranks.roster import SILENT_S, Roster, ServerLost, wait_until
+from paramserver.launch.local.cluster import START_S, LocalCluster, Others
+from paramserver.launch.ranks.rank import Rank, worker_name
+from paramserver.launch.ranks.roles import Member, plan_followers
+from paramserver.launch.ranks.roster import SILENT_S, Roster, ServerLost, wait_until
 from paramserver.models.loading.access import Access
 from paramserver.server.storage.repartition import with_partitions
 from paramserver.server.storage.state_directory import folders_of
 from paramserver.training.directory.files import SERVERS, STATE
 from paramserver.training.directory.run_directory import RunDirectory
+from paramserver.training.in_process.client import InProcessClient
 from paramserver.training.results.result import Result
 from paramserver.training.runs.server_run import ServerRun
 from paramserver.training.runs.training_run import CONTINUE, TrainingRun

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from paramserver.client.dashboard.process import check_can_show
-from paramserver.client.local.cluster import check_counts, check_transport
-from paramserver.client.local.process import MAX_RESTARTS
+from paramserver.dashboard.process import check_can_show
+from paramserver.launch.local.cluster import check_counts, check_transport
+from paramserver.launch.local.process import MAX_RESTARTS
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.session_objects import PREFIX
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.server.storage.repartition import with_partitions
+from paramserver.system.signals import exit_on_sigterm
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.run_origin import Record, signed_record
 from paramserver.training.progress.callbacks import ProgressArgument, progress_function
@@ -18,7 +19,6 @@ from paramserver.training.results.result import Result
 from paramserver.training.runs.training_run import TrainingRun
 from paramserver.wire.errors import JobError, RequestError
 from paramserver.wire.security.keys import KEY_VARIABLE
-from paramserver.wire.system.signals import exit_on_sigterm
 
 _SAME_COMMAND = "To continue it, run the command that started it again"
 

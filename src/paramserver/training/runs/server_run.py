@@ -10,12 +10,13 @@ from contextlib import suppress
 from paramserver.client.connection.client import Client, Update, user_and_host
 from paramserver.client.connection.snapshot_copy import SnapshotCopier
 from paramserver.client.connection.status import Status
-from paramserver.client.local.in_process import InProcessClient
 from paramserver.client.progress.status import idle_workers
 from paramserver.client.progress.terminal import Progress, WithNotes
 from paramserver.models.loading.access import Access
+from paramserver.system.signals import Terminated
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.unrecorded import Unrecorded
+from paramserver.training.in_process.client import InProcessClient
 from paramserver.training.results.result import Result
 from paramserver.training.runs.training_run import CONTINUE, TrainingRun
 from paramserver.wire.errors import (
@@ -30,7 +31,6 @@ from paramserver.wire.errors import (
     Unreachable,
 )
 from paramserver.wire.job.schema import Job
-from paramserver.wire.system.signals import Terminated
 
 log = logging.getLogger(__name__)
 

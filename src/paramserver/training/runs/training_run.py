@@ -11,14 +11,13 @@ from typing import Any, Self
 
 from paramserver.client.connection.client import ENDED, Client, Point, Update
 from paramserver.client.connection.status import Status
-from paramserver.client.dashboard.process import dashboard_of
 from paramserver.client.evaluate import evaluate, open_test, returns_best
-from paramserver.client.local.cluster import START_S, LocalCluster
-from paramserver.client.local.in_process import InProcessClient
-from paramserver.client.local.process import MAX_RESTARTS
 from paramserver.client.privacy import check_accountant
 from paramserver.client.progress.status import mode, platform_text, step
 from paramserver.client.progress.terminal import Progress, WithNotes
+from paramserver.dashboard.process import dashboard_of
+from paramserver.launch.local.cluster import START_S, LocalCluster
+from paramserver.launch.local.process import MAX_RESTARTS
 from paramserver.models.batches import Batch
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
@@ -29,11 +28,14 @@ from paramserver.server.controller.continuation import continue_in
 from paramserver.server.resize import resize
 from paramserver.server.storage.repartition import with_partitions
 from paramserver.server.storage.run_state import stored_jobs, stored_partitions
+from paramserver.system.logs import warn_once
+from paramserver.system.signals import CtrlC
 from paramserver.tabular.linear_units import to_training_units
 from paramserver.tabular.training_data import TrainingData, encoding_of
 from paramserver.training.directory.files import is_full
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.unrecorded import Unrecorded
+from paramserver.training.in_process.client import InProcessClient
 from paramserver.training.progress.callbacks import asks_to_stop
 from paramserver.training.results import learning_checks
 from paramserver.training.results.result import Result, read_result
@@ -51,8 +53,6 @@ from paramserver.wire.errors import (
     failure,
 )
 from paramserver.wire.job.schema import Job
-from paramserver.wire.system.logs import warn_once
-from paramserver.wire.system.signals import CtrlC
 from paramserver.wire.tensors.layout import theta_sha256
 
 #: The advice in error messages on how to continue a run.

@@ -15,11 +15,11 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from paramserver.system.new_files import PRIVATE, atomically, write_text
+from paramserver.system.owners import is_own_file, key_exposure
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security.certificates import Certificate, Key, certificate_for
 from paramserver.wire.security.named_keys import NamedKey, read_named_key
-from paramserver.wire.system.new_files import PRIVATE, atomically, write_text
-from paramserver.wire.system.owners import is_own_file, key_exposure
 
 log = logging.getLogger(__name__)
 

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from paramserver.system.sockets import HAS_UNIX_SOCKETS, unix_socket
 from paramserver.wire.errors import RequestError, Unreachable
 from paramserver.wire.security.keys import use_key_beside
-from paramserver.wire.system.sockets import HAS_UNIX_SOCKETS, unix_socket
 
 DEFAULT_PORT = 50051
 DEFAULT_SERVER = f"127.0.0.1:{DEFAULT_PORT}"

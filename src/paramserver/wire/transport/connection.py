@@ -6,7 +6,7 @@ import socket
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 
-from paramserver.wire.system.sockets import sender
+from paramserver.system.sockets import sender
 
 
 class Connection(AbstractContextManager["Connection"]):

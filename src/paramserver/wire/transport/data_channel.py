@@ -16,9 +16,9 @@ from itertools import islice
 
 import numpy as np
 
+from paramserver.system.cores import usable_cores
+from paramserver.system.sockets import wait_for_room, wake_after
 from paramserver.wire.errors import ParamserverError, ProtocolError, Unreachable
-from paramserver.wire.system.cores import usable_cores
-from paramserver.wire.system.sockets import wait_for_room, wake_after
 from paramserver.wire.transport.connection import Connection
 from paramserver.wire.transport.framing import Data, InPlaceMessage, Message, SplitMessage
 from paramserver.wire.transport.pings import Pings

@@ -7,10 +7,10 @@ from typing import Any
 
 import grpc
 
+from paramserver.system.linux.progress import limit_unsent
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security.certificates import TLS_NAME, Certificate
 from paramserver.wire.security.keys import own_certificate
-from paramserver.wire.system.linux.progress import limit_unsent
 
 Options = Sequence[tuple[str, Any]]
 

@@ -6,10 +6,10 @@ import contextlib
 import socket
 import ssl
 
+from paramserver.system.sockets import unix_socket
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security.certificates import TLS_NAME, Certificate
 from paramserver.wire.security.keys import KEY_VARIABLE, named_key, own_certificate
-from paramserver.wire.system.sockets import unix_socket
 from paramserver.wire.transport.address import split_address
 
 #: Longest wait for each answer of the server.

@@ -17,9 +17,9 @@ from weakref import WeakValueDictionary
 
 import numpy as np
 
+from paramserver.system.cores import give_way
+from paramserver.system.linux import memory_files
 from paramserver.wire.errors import PeerGone, ProtocolError
-from paramserver.wire.system.cores import give_way
-from paramserver.wire.system.linux import memory_files
 from paramserver.wire.tensors.layout import Array
 
 PAGE_BYTES = 4096

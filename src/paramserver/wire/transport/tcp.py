@@ -9,9 +9,9 @@ import asyncio
 import os
 import socket
 
-from paramserver.wire.system.linux.namespaces import namespace
-from paramserver.wire.system.linux.progress import plain_ip, sockets
-from paramserver.wire.system.sockets import disable_pacing, keep_alive
+from paramserver.system.linux.namespaces import namespace
+from paramserver.system.linux.progress import plain_ip, sockets
+from paramserver.system.sockets import disable_pacing, keep_alive
 from paramserver.wire.transport.address import split_address
 from paramserver.wire.transport.connection import Connection
 

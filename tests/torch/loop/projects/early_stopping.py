@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from paramserver.torch import Variables, join
-from tests.frameworks.loop.projects.report import report
+from tests.torch.loop.projects.report import report
 
 torch.manual_seed(0)
 x = torch.randn(300, 5)

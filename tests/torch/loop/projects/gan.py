@@ -6,7 +6,7 @@ from torch.nn.functional import softplus
 from torch.utils.data import DataLoader
 
 from paramserver.torch import join
-from tests.frameworks.loop.projects.report import report
+from tests.torch.loop.projects.report import report
 
 torch.manual_seed(0)
 centre = torch.tensor([2.0, -1.0])

@@ -4,7 +4,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from tests.frameworks.loop.projects.report import report
+from tests.torch.loop.projects.report import report
 
 torch.manual_seed(0)
 

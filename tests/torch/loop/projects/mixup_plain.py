@@ -9,7 +9,7 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import DataLoader, Dataset, default_collate
 
-from tests.frameworks.loop.projects.report import report
+from tests.torch.loop.projects.report import report
 
 torch.manual_seed(0)
 

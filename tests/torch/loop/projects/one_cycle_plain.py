@@ -4,7 +4,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 
-from tests.frameworks.loop.projects.report import report
+from tests.torch.loop.projects.report import report
 
 torch.manual_seed(0)
 y = (torch.arange(600) % 10 == 0).long()

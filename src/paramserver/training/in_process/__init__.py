@@ -1,0 +1,1 @@
+"""Trains inside the calling process, and estimates whether worker processes would be faster."""
