@@ -13,12 +13,12 @@ from paramserver.server.app import serve
 from paramserver.server.controller.job_list import MOST_FINISHED
 from paramserver.server.storage.state_directory import KEPT_JOBS
 from paramserver.system.linux.malloc import keep_freed_memory
-from paramserver.system.logs import add_log_format, log_to_stderr, report_error
 from paramserver.system.signals import exit_now
 from paramserver.system.sockets import run
 from paramserver.system.streams import tolerate_any_encoding
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.job.methods import Loader, load_nothing
+from paramserver.wire.logs import add_log_format, log_to_stderr, report_error
 from paramserver.wire.security.keys import ensure_server_key, use_no_key
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.address import DEFAULT_SERVER

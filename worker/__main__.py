@@ -15,7 +15,6 @@ from paramserver.models.loading.access import Access, Trust
 from paramserver.models.loading.user_code import only_the_main_thread_starts
 from paramserver.system.cores import automatic_processes
 from paramserver.system.linux.malloc import keep_freed_memory
-from paramserver.system.logs import add_log_format, log_to_stderr, report_error
 from paramserver.system.processes import CAN_PASS_SOCKETS
 from paramserver.system.signals import exit_now
 from paramserver.system.sockets import run
@@ -23,6 +22,7 @@ from paramserver.system.streams import tolerate_any_encoding
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.job.file_names import is_url
+from paramserver.wire.logs import add_log_format, log_to_stderr, report_error
 from paramserver.wire.security.keys import FILE_VARIABLE, use_no_key
 from paramserver.wire.transport.address import DEFAULT_SERVER, addresses_of
 from paramserver.worker.identity import Identity, new_name

@@ -12,10 +12,10 @@ from collections.abc import Callable, Sequence
 
 import grpc
 
-from paramserver.system.logs import duration
 from paramserver.system.signals import on_end
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, NotAllowed, PeerGone, ProtocolError, Unreachable, from_rpc_error
+from paramserver.wire.logs import duration
 from paramserver.wire.transport.address import likely_cause
 from paramserver.wire.transport.handshake import check_key
 from paramserver.worker.blas_threads import single_threaded_blas

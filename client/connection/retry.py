@@ -14,8 +14,8 @@ from typing import Any, TypeVar
 import grpc
 
 from paramserver.system.linux.progress import Meter, sockets
-from paramserver.system.logs import duration
 from paramserver.wire.errors import Unreachable, from_rpc_error
+from paramserver.wire.logs import duration
 from paramserver.wire.transport.address import likely_cause, port_of
 from paramserver.wire.transport.grpc_channels import PINGS
 from paramserver.wire.transport.grpc_channels import open_channel as new_channel

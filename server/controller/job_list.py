@@ -14,10 +14,10 @@ from paramserver.server.controller.loop_controller import LoopController
 from paramserver.server.storage.job_records import End, JobRecord, JobRecords
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
-from paramserver.system.logs import event
 from paramserver.wire.errors import RequestError, StateError
 from paramserver.wire.job.names import check_job_name, default_name, is_same_user, unique_name
 from paramserver.wire.job.schema import Job
+from paramserver.wire.logs import event
 from paramserver.wire.security.named_keys import ROOT
 
 log = logging.getLogger(__name__)

@@ -17,11 +17,11 @@ from paramserver.server.engine import events as ev
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver, chunks
 from paramserver.system.linux.progress import limit_unsent
-from paramserver.system.logs import warn_once
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import PartitionServiceStub
 from paramserver.wire.errors import ParamserverError, Unreachable, from_rpc_error
 from paramserver.wire.job.schema import TrainSection
+from paramserver.wire.logs import warn_once
 from paramserver.wire.transport.address import port_of
 from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.features import PROTOCOL

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 
 from paramserver.server.partition.totals import Totals
-from paramserver.system.logs import event
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.logs import event
 
 log = logging.getLogger(__name__)
 

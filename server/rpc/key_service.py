@@ -10,10 +10,10 @@ from paramserver.server.controller.remote_partition import RemotePartition
 from paramserver.server.rpc.caller import AbortOnError, Context, caller
 from paramserver.server.rpc.permissions import identity_of
 from paramserver.server.storage.key_list import KeyList
-from paramserver.system.logs import event
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import NotSaved, RequestError
+from paramserver.wire.logs import event
 from paramserver.wire.security.keys import own_key
 from paramserver.wire.security.named_keys import new_holder, new_named_key
 

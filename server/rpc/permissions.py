@@ -8,8 +8,8 @@ import time
 from typing import NamedTuple
 
 from paramserver.server.rpc.caller import Context, caller
-from paramserver.system.logs import event
 from paramserver.wire.errors import NotAllowed
+from paramserver.wire.logs import event
 from paramserver.wire.security.certificates import TLS_NAME
 from paramserver.wire.security.named_keys import ROOT, Holder, Role, holder_of
 

@@ -64,7 +64,7 @@ def test_a_trained_model_scores_weighted_rows_as_scikit_learn_does() -> None:
 def test_rows_without_the_weight_column_count_equally_with_one_warning(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("paramserver.system.logs._logged", set())
+    monkeypatch.setattr("paramserver.wire.logs._logged", set())
     data = table()
     result = ps.train("logistic_regression", data, label="y", weight="w", ignore=["z"], epochs=5, workers=0)
     bare = data.drop(columns="w")

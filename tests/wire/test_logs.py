@@ -12,7 +12,7 @@ import pytest
 
 PROGRAM = """
 import logging, threading, warnings
-from paramserver.system.logs import event, log_to_stderr
+from paramserver.wire.logs import event, log_to_stderr
 
 class Undeletable:
     def __del__(self):

@@ -16,9 +16,9 @@ import grpc
 
 from paramserver.system.cores import give_way
 from paramserver.system.linux.progress import limit_unsent
-from paramserver.system.logs import warn_once
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError
+from paramserver.wire.logs import warn_once
 from paramserver.wire.statistics.message_size import check_size
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport import shared_memory as sharing

@@ -15,12 +15,12 @@ import numpy as np
 from paramserver.models.loading.error_text import describe_error, withheld
 from paramserver.models.loading.user_code import only_the_main_thread_starts
 from paramserver.system.linux.malloc import keep_freed_memory, release_free_memory
-from paramserver.system.logs import log_to_stderr
 from paramserver.system.signals import exit_now
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import errors
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.job.schema import Job
+from paramserver.wire.logs import log_to_stderr
 from paramserver.wire.tensors.layout import Array, pack
 from paramserver.worker import user_warnings
 from paramserver.worker.blas_threads import single_threaded_blas

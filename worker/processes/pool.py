@@ -18,11 +18,11 @@ from typing import Any
 
 from paramserver.models.loading.access import Access
 from paramserver.system.linux.malloc import WITHOUT_GAPS
-from paramserver.system.logs import log_format
 from paramserver.system.processes import start_module
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError
 from paramserver.wire.job.schema import Job
+from paramserver.wire.logs import log_format
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Keys, Table
 from paramserver.wire.tensors.layout import Array

@@ -16,8 +16,8 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     try:
         # The import takes a second. Ctrl-C during it must not print a traceback.
         from paramserver.cli import app as entry
-        from paramserver.system.logs import quiet_grpc
         from paramserver.system.streams import tolerate_any_encoding
+        from paramserver.wire.logs import quiet_grpc
     except KeyboardInterrupt:
         print("interrupted", file=sys.stderr)
         sys.exit(130)

@@ -13,8 +13,8 @@ from typing import NamedTuple
 from paramserver.client.connection.status import JobSummary, Status, WorkerStatus
 from paramserver.client.progress.status import model, step
 from paramserver.server.engine.times import Seconds
-from paramserver.system.logs import duration
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.logs import duration
 
 #: Speeds are averages over this many changes of the status, which come at most once a second.
 WINDOW = 5

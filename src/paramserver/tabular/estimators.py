@@ -13,7 +13,6 @@ from numpy.typing import NDArray
 from scipy.sparse import issparse
 
 from paramserver.models.loading.access import Access
-from paramserver.system.logs import warn_once
 from paramserver.tabular.models.mlp import Mlp
 from paramserver.tabular.readers.formats import open_data
 from paramserver.tabular.shards.conversion import have_missing_values
@@ -25,6 +24,7 @@ from paramserver.training.settings.held_out import hold_out
 from paramserver.training.train_call import train
 from paramserver.wire.errors import DataError, RequestError
 from paramserver.wire.job.schema import DataSection, Job
+from paramserver.wire.logs import warn_once
 
 try:
     from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin, is_classifier

@@ -44,7 +44,7 @@ def test_the_error_of_a_model_keeps_its_lines() -> None:
 
 def test_untrusted_text_cannot_forge_a_log_line() -> None:
     program = (
-        "import logging, sys; from paramserver.system.logs import log_to_stderr; log_to_stderr()\n"
+        "import logging, sys; from paramserver.wire.logs import log_to_stderr; log_to_stderr()\n"
         "logging.info('job %s', sys.argv[1])\n"
         "try: raise ValueError(sys.argv[1])\nexcept ValueError: logging.exception('failed')"
     )

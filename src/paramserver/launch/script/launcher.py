@@ -22,11 +22,11 @@ from paramserver.launch.script.output import STDOUT
 from paramserver.launch.script.presence import Presence, keep_open, status_of, stop_job
 from paramserver.launch.script.run_server import RunServer
 from paramserver.models.loading.user_code import check_may_start
-from paramserver.system.logs import duration
 from paramserver.system.new_files import make_private
 from paramserver.system.signals import Terminated
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, ParamserverError, RequestError
+from paramserver.wire.logs import duration
 from paramserver.wire.security.keys import RUN_VARIABLE, derive_key, ensure_signing_key, named_key, new_key
 from paramserver.worker.identity import new_name
 

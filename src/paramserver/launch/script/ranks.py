@@ -23,10 +23,10 @@ from paramserver.launch.ranks.rank import key_text
 from paramserver.launch.script.launcher import SERVER_VARIABLE, Launcher
 from paramserver.launch.script.presence import Presence, keep_open
 from paramserver.launch.script.run_server import ADDRESS, listen_at, run_directory
-from paramserver.system.logs import duration, warn_once
 from paramserver.system.new_files import write_text
 from paramserver.system.owners import is_own_file
 from paramserver.wire.errors import RequestError, Unreachable
+from paramserver.wire.logs import duration, warn_once
 from paramserver.wire.security.keys import (
     KEY_VARIABLE,
     RUN_VARIABLE,

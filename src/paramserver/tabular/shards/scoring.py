@@ -15,7 +15,6 @@ from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import ANY_FILE, Access
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import Model, classifies
-from paramserver.system.logs import warn_once
 from paramserver.tabular.encoding import Encoding, log_unknown
 from paramserver.tabular.readers.formats import known_columns, open_source
 from paramserver.tabular.shards.conversion import (
@@ -34,6 +33,7 @@ from paramserver.tabular.sparse import Features, with_features
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import Job
+from paramserver.wire.logs import warn_once
 from paramserver.wire.statistics.labels import (
     format_labels,
     kind_of_labels,

@@ -28,7 +28,6 @@ from paramserver.server.controller.continuation import continue_in
 from paramserver.server.resize import resize
 from paramserver.server.storage.repartition import with_partitions
 from paramserver.server.storage.run_state import stored_jobs, stored_partitions
-from paramserver.system.logs import warn_once
 from paramserver.system.signals import CtrlC
 from paramserver.tabular.linear_units import to_training_units
 from paramserver.tabular.training_data import TrainingData, encoding_of
@@ -53,6 +52,7 @@ from paramserver.wire.errors import (
     failure,
 )
 from paramserver.wire.job.schema import Job
+from paramserver.wire.logs import warn_once
 from paramserver.wire.tensors.layout import theta_sha256
 
 #: The advice in error messages on how to continue a run.
