@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import statistics
 import subprocess
+import sys
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
 from benchmarks.page import ROOT, environment, number, table, write_between
 from benchmarks.rounds import time_rounds
@@ -30,11 +29,8 @@ REPEATS = 3
 
 
 def peer(script: str, size: int, rounds: int) -> float | None:
-    """Time another program in the environment of `make peers`; None if it is not installed."""
-    python = Path(os.environ.get("PEERS_PYTHON", ROOT / ".venv-peers/bin/python"))
-    if not python.exists():
-        return None
-    command = [str(python), str(ROOT / "benchmarks/peers" / script), *map(str, (size, WORKERS, rounds))]
+    """Time another program; None if it is not installed."""
+    command = [sys.executable, str(ROOT / "benchmarks/peers" / script), *map(str, (size, WORKERS, rounds))]
     done = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
     if done.returncode:
         print(f"note: {script} has no result: {done.stderr.strip().splitlines()[-1:] or 'not installed'}")

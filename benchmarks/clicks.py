@@ -68,10 +68,9 @@ def paramserver(workers: int, folder: Path) -> list[Score]:
 
 
 def vowpal_wabbit(folder: Path) -> list[Score]:
-    """Train on tenths of the file, each time from the start, in the environment of `make peers`."""
-    python = Path(os.environ.get("PEERS_PYTHON", ROOT / ".venv-peers/bin/python"))
+    """Train on tenths of the file, each time from the start."""
     script = ROOT / "benchmarks/peers/vowpal_wabbit.py"
-    done = subprocess.run([python, script, folder], capture_output=True, encoding="utf-8", check=True)
+    done = subprocess.run([sys.executable, script, folder], capture_output=True, encoding="utf-8", check=True)
     return [Score(*each) for each in json.loads(done.stdout.strip().splitlines()[-1])]
 
 

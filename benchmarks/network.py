@@ -16,6 +16,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from functools import cache
+from importlib.util import find_spec
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -131,15 +132,11 @@ def gloo(setup: Setup) -> Measured | None:
 
 @cache
 def _gloo(setup: Setup) -> Measured | None:
-    places = [
-        os.environ.get("PEERS_PYTHON", ""),
-        *(f"{ROOT}/.venv-{name}/bin/python" for name in ("peers", "frameworks")),
-    ]
-    python = next((place for place in places if os.path.exists(place)), None)
-    if python is None:
+    if find_spec("torch") is None:
         return None
     world, steps = setup.machines * setup.workers, WARM_UP + setup.steps
-    command = [python, ROOT / "benchmarks/peers/gloo_rank.py", setup.size, setup.compute * setup.shards / world, steps]
+    script = ROOT / "benchmarks/peers/gloo_rank.py"
+    command = [sys.executable, script, setup.size, setup.compute * setup.shards / world, steps]
     with TemporaryFolder() as folder, Network(folder) as network:
         machines = [network.add(setup.mbit) for _ in range(setup.machines)]
         env = {"WORLD_SIZE": str(world), "MASTER_ADDR": machines[0].host, "MASTER_PORT": "29500"}

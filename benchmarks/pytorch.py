@@ -1,7 +1,7 @@
 """Compares `paramserver.torch.join` with `DistributedDataParallel` over gloo: `python -m benchmarks.pytorch --help`.
 
-Both train with two processes of one thread each, see `pytorch_loops.py`. It needs PyTorch (`make frameworks`) and,
-for two machines, namespaces (`benchmarks.machines`). Our traffic is encrypted, and that of gloo is not. Takes about
+Both train with two processes of one thread each, see `pytorch_loops.py`. It needs PyTorch and, for two machines,
+namespaces (`benchmarks.machines`). Our traffic is encrypted, and that of gloo is not. Takes about
 three minutes on an idle machine with two cores.
 """
 

@@ -40,7 +40,7 @@ if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) is signal.SIG_I
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Leave all but the first combination of an `exhaustive` test to `make long`."""
+    """Leave all but the first combination of an `exhaustive` test to `make test-all`."""
     seen = set()
     for item in items:
         if item.get_closest_marker("exhaustive") and not item.get_closest_marker("long"):

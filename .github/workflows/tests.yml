@@ -1,29 +1,51 @@
-# This workflow has never run. `make workflow` checks it with actionlint.
+# This workflow has never run. It has only been checked with actionlint.
 name: tests
 
 on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
-  all:
-    name: all checks on Linux
+  main:
+    name: main checks on Linux
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 40
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
       - run: .ci/run
+
+  nightly:
+    name: all tests on Linux
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    env:
+      PYTEST_ADDOPTS: --durations=25
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      # The runner has Chromium and Docker already.
+      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus
+      # The tests in tests/machines need user namespaces, which Ubuntu restricts.
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - run: make test-all
+      - run: make compose
 
   portable:
     name: portable tests on ${{ matrix.system }}

@@ -1,7 +1,7 @@
 """Times rounds of a gloo all-reduce (torch.distributed on CPUs): `python gloo_allreduce.py SIZE WORKERS ROUNDS`.
 
 In a round the float32 gradients of all workers are summed in place over TCP loopback, and every worker applies SGD to
-its copy of θ. Prints one JSON object. Runs in the environment of `make peers`; exit status 3 without torch.
+its copy of θ. Prints one JSON object. Exit status 3 without torch.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 In a round every worker pushes a float32 gradient, one actor applies their mean with SGD, and every worker gets the new
 θ. Actors read arrays from Ray's object store without copying. The driver submits rounds ahead of time, so that no actor
-waits for it. Prints one JSON object. Runs in the environment of `make peers`; exit status 3 without Ray.
+waits for it. Prints one JSON object. Exit status 3 without Ray.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Trains Vowpal Wabbit on tenths of `FOLDER/train.vw`: `python vowpal_wabbit.py FOLDER`.
 
 Prints a JSON list of pairs: the seconds of a training from its start, parsing included, and the log loss of `test.vw`.
-Runs in the environment of `make peers`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Executes the notebooks that are named as arguments, and stores them with their outputs. `make course` runs this."""
+"""Executes the notebooks that are named as arguments, and stores them with their outputs."""
 
 import io
 import sys

@@ -1,4 +1,4 @@
-"""The dashboard in Chromium: `make browser`."""
+"""The dashboard in Chromium."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.browser.stage import FAULTS, job, staged, start_dashboard, start_work
 from tests.processes.cluster import DEADLINE_S, Cluster
 from tests.processes.test_roles import add, using
 
-pytestmark = [pytest.mark.browser, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
 HEADLINES = {
     "slow-worker": "Slow workers?: .*node-3",

@@ -4,7 +4,7 @@ A cell is a feature of `conformance.table` in one setup: the transport is `grpc`
 3 servers. Every feature runs in all nine setups. The fault rotates with the feature and the setup: none, a killed
 server or a killed worker, each after a snapshot and a few more steps. So every feature meets each fault three times,
 and every setup meets each fault with a third of the features. The server that is killed rotates too. `make test` runs
-one cell of each feature, and `make long` the others.
+one cell of each feature, and `make test-all` all of them.
 
 `REFUSED` lists the cells that the product refuses. They pass only if they are refused with the listed message.
 

@@ -15,7 +15,7 @@ import pytest
 
 import paramserver as ps
 from tests.containers.commands import ROOT, SLOW_MODEL, Shell, wait_until
-from tests.test_architecture import ALLOWED
+from tests.package import copy_sources
 
 # The first test builds the image.
 pytestmark = [pytest.mark.compose, pytest.mark.timeout(1200)]
@@ -51,9 +51,9 @@ def give_to_owner(folder: Path) -> None:
 def clone(tmp_path: Path) -> Iterator[Shell]:
     """A shell in a copy of the repository, whose containers, image and port disturb no others."""
     folder, name = tmp_path / "clone", f"paramserver-test-{secrets.token_hex(4)}"
-    for part in ("src", "protos", "examples", *ALLOWED.keys() - {"v1"}):
-        shutil.copytree(ROOT / part, folder / part, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
-    for part in ("pyproject.toml", "README.md", "LICENSE", "Dockerfile", ".dockerignore"):
+    copy_sources(folder)
+    shutil.copytree(ROOT / "examples", folder / "examples", ignore=shutil.ignore_patterns("__pycache__"))
+    for part in ("Dockerfile", ".dockerignore"):
         shutil.copy(ROOT / part, folder)
     text = (ROOT / "docker-compose.yml").read_text(encoding="utf-8")
     text = text.replace("image: paramserver", f"image: {name}").replace("127.0.0.1:50051:", "127.0.0.1::")

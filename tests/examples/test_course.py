@@ -45,7 +45,7 @@ def test_every_notebook_has_a_test() -> None:
 def test_a_notebook_is_stored_with_small_outputs_that_name_no_path(name: str) -> None:
     cells = read(name).cells
     counts = [cell.execution_count for cell in cells if cell.cell_type == "code"]
-    assert counts == [*range(1, len(counts) + 1)], "run `make course`"
+    assert counts == [*range(1, len(counts) + 1)], "execute it with examples/course/execute.py"
     assert not re.search(r"/\w+/|\w:\\", check_outputs(name, cells))
     assert (COURSE / f"{name}.ipynb").stat().st_size < 150_000
 

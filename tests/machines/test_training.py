@@ -1,6 +1,6 @@
 """Training on machines with unequal numbers of processes: the bits of one process, and few bytes on each link.
 
-The first test has a few cases of each kind. The others have all, and run only with `make machines`.
+The first test has a few cases of each kind. The others have all, and run only with `make test-all`.
 """
 
 from __future__ import annotations
@@ -147,7 +147,7 @@ def test_machines_keep_the_bits_and_send_one_sum(running: Running) -> None:
         check_kill(running, FULL, "machine")
 
 
-@pytest.mark.machines
+@pytest.mark.long
 @pytest.mark.parametrize("codecs", [*CODECS, ("top_k.py:TopK", "full")], ids="-".join)
 def test_the_bits_are_those_of_one_process(running: Running, codecs: tuple[str, str]) -> None:
     if "TopK" in codecs[0] and running.setup.servers > 1:
@@ -155,7 +155,7 @@ def test_the_bits_are_those_of_one_process(running: Running, codecs: tuple[str, 
     check_bits(running, codecs)
 
 
-@pytest.mark.machines
+@pytest.mark.long
 @pytest.mark.parametrize("victim", ["process", "worker", "machine"])
 @pytest.mark.parametrize("codecs", [FULL, ("bf16", "bf16"), ("fp16", "fp16"), SMALLEST], ids="-".join)
 def test_a_kill_does_not_change_the_bits(running: Running, codecs: tuple[str, str], victim: str) -> None:

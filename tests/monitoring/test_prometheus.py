@@ -18,7 +18,7 @@ from tests.processes.test_recovery_processes import resource_limit
 from tests.processes.test_training_processes import data, job
 
 pytestmark = [
-    pytest.mark.monitoring,
+    pytest.mark.long,
     pytest.mark.skipif(
         not (shutil.which("prometheus") and shutil.which("promtool")), reason="needs prometheus and promtool on PATH"
     ),

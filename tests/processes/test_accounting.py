@@ -23,7 +23,7 @@ from tests.processes.cluster import Array, Cluster, until
 from tests.processes.test_partitions import Servers
 from tests.processes.test_recovery_processes import kill, start
 
-#: `make accounting` asks for more.
+#: For a longer search, set these variables to 20 each.
 KILLS = int(os.environ.get("ACCOUNTING_KILLS", "8"))
 SEEDS = range(int(os.environ.get("ACCOUNTING_SEEDS", "1")))
 

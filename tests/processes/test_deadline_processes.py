@@ -204,7 +204,7 @@ def other_descriptors(pid: int) -> int:
 
 @pytest.mark.long
 def test_killed_workers_leak_no_shared_memory(cluster: Cluster) -> None:
-    """`make leaks` does the same with 200 kills."""
+    """`python -m benchmarks.soak --kills 200` does the same with 200 kills."""
     data(cluster.folder)
     control = cluster.server()
     (stays,) = cluster.workers(control, "stays")

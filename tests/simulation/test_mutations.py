@@ -11,7 +11,6 @@ from tests.simulation.world import World
 SEEDS = 100
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
 def test_the_simulation_finds_each_mutation(mutation: Mutation) -> None:
     seed = _first_broken(mutation)

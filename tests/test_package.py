@@ -1,0 +1,70 @@
+"""`server/`, `worker/` and `client/` become subpackages, both in an editable install and in the archives."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import pytest
+from hatchling.builders.sdist import SdistBuilder
+from hatchling.builders.wheel import WheelBuilder
+
+from tests.package import SUBPACKAGES, copy_sources, differences
+
+
+@pytest.fixture
+def clone(tmp_path: Path) -> Path:
+    copy_sources(tmp_path / "clone")
+    return tmp_path / "clone"
+
+
+def build_wheel(project: Path, version: str = "standard") -> Path:
+    (wheel,) = WheelBuilder(str(project)).build(directory=str(project.parent / "dist"), versions=[version])
+    return Path(wheel)
+
+
+@pytest.mark.parametrize("is_installed", [False, True], ids=["new clone", "after an editable install"])
+def test_the_wheel_from_the_source_archive_has_every_file(clone: Path, tmp_path: Path, is_installed: bool) -> None:
+    if is_installed:
+        build_wheel(clone, "editable")
+    assert differences(build_wheel(clone)) == []
+    (archive,) = SdistBuilder(str(clone)).build(directory=str(tmp_path / "dist"))
+    subprocess.run(["tar", "--extract", "--file", archive], cwd=tmp_path, check=True)
+    (unpacked,) = tmp_path.glob("paramserver-*")
+    assert differences(build_wheel(unpacked)) == []
+
+
+def test_a_wheel_without_a_module_is_noticed(clone: Path) -> None:
+    (clone / "worker/turn.py").unlink()
+    assert differences(build_wheel(clone)) == ["paramserver/worker/turn.py"]
+
+
+def test_an_editable_install_imports_from_the_real_folders(clone: Path) -> None:
+    with zipfile.ZipFile(build_wheel(clone, "editable")) as wheel:
+        (folder,) = (wheel.read(name).decode() for name in wheel.namelist() if name.endswith(".pth"))
+    program = (
+        f"import sys; sys.path.insert(0, {folder!r}); import pathlib, paramserver.worker.turn as turn\n"
+        "from paramserver.models.loading.import_path import is_installed\n"
+        "for file in pathlib.Path(turn.__file__).resolve(), pathlib.Path('model.py'): print(file, is_installed(file))"
+    )
+    found = subprocess.check_output([sys.executable, "-P", "-c", program], cwd=clone, text=True)
+    assert found.splitlines() == [f"{clone}/worker/turn.py True", "model.py False"]
+
+
+def test_another_editable_install_repairs_a_link_and_keeps_the_sources(clone: Path) -> None:
+    build_wheel(clone, "editable")
+    (clone / "src/paramserver/server").unlink()
+    (clone / "src/paramserver/server").symlink_to(clone / "elsewhere")
+    build_wheel(clone, "editable")
+    assert [(clone / "src/paramserver" / name).resolve() for name in SUBPACKAGES] == [clone / n for n in SUBPACKAGES]
+    assert differences(build_wheel(clone)) == []
+
+
+def test_a_copy_in_the_place_of_a_link_is_refused_and_kept(clone: Path) -> None:
+    shutil.copytree(clone / "worker", clone / "src/paramserver/worker")
+    with pytest.raises(RuntimeError, match="must be a link to the top-level folder worker"):
+        build_wheel(clone, "editable")
+    assert (clone / "src/paramserver/worker/turn.py").exists()
