@@ -1,1 +1,1 @@
-"""The contract that server, worker and client share: messages, framing, layout, the job and the errors."""
+"""The contract that server, worker and client share: messages, framing, layout, the job, errors and logs."""
