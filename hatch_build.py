@@ -5,6 +5,7 @@ mypy and editors all follow them.
 """
 
 import os
+import shutil
 import sys
 from pathlib import Path
 from typing import Any
@@ -16,31 +17,33 @@ SUBPACKAGES = ("server", "worker", "client")
 
 class LinkSubpackages(BuildHookInterface):
     def initialize(self, version: str, _build_data: dict[str, Any]) -> None:
-        if version != "editable":
-            return
-        for name in SUBPACKAGES:
-            link, folder = Path(self.root, "src/paramserver", name), Path(self.root, name)
-            if link.exists() and link.samefile(folder):
-                continue
-            if os.path.lexists(link):
-                _remove(link)
-            _link(link, folder)
+        for name in SUBPACKAGES if version == "editable" else ():
+            link, folder = Path(self.root, "src/paramserver", name), Path(self.root, name).absolute()
+            _remove(link)
+            try:
+                _link(link, folder)
+            except OSError:
+                # Some file systems have no links. Python follows `__path__` instead, although mypy does not.
+                link.mkdir(exist_ok=True)
+                (link / "__init__.py").write_text(f"__path__ = [{str(folder)!r}]\n", encoding="utf-8")
 
 
 def _remove(link: Path) -> None:
-    """Remove a link that leads elsewhere, as after the clone was moved. A real folder may hold somebody's work."""
+    """Remove what an earlier install has made. A folder with other files may hold somebody's work, so it stays."""
     try:
-        link.unlink()
+        link.unlink(missing_ok=True)
     except OSError:
-        raise RuntimeError(
-            f"{link} must be a link to the top-level folder {link.name}, but is a folder itself, perhaps from a copy "
-            "of the clone: delete it, and install again"
-        ) from None
+        if {path.name for path in link.iterdir()} - {"__init__.py", "__pycache__"}:
+            raise RuntimeError(
+                f"{link} must be a link to the top-level folder {link.name}, but it is a folder with files of its own. "
+                "Perhaps the clone was copied without its links: delete that folder, and install again"
+            ) from None
+        shutil.rmtree(link)
 
 
 def _link(link: Path, folder: Path) -> None:
     if sys.platform == "win32":
-        # A symbolic link needs a privilege there, and a junction does not.
+        # On Windows, a symbolic link needs a privilege, and a junction does not.
         import _winapi
 
         _winapi.CreateJunction(str(folder), str(link))

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import zipfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hatchling.builders.sdist import SdistBuilder
@@ -42,7 +43,13 @@ def test_a_wheel_without_a_module_is_noticed(clone: Path) -> None:
     assert differences(build_wheel(clone)) == ["paramserver/worker/turn.py"]
 
 
-def test_an_editable_install_imports_from_the_real_folders(clone: Path) -> None:
+@pytest.mark.parametrize("has_links", [True, False], ids=["links", "a file system without links"])
+def test_an_editable_install_imports_from_the_real_folders(
+    clone: Path, monkeypatch: pytest.MonkeyPatch, has_links: bool
+) -> None:
+    if not has_links:
+        monkeypatch.setattr(Path, "symlink_to", Mock(side_effect=PermissionError))
+        build_wheel(clone, "editable")
     with zipfile.ZipFile(build_wheel(clone, "editable")) as wheel:
         (folder,) = (wheel.read(name).decode() for name in wheel.namelist() if name.endswith(".pth"))
     program = (
@@ -52,6 +59,7 @@ def test_an_editable_install_imports_from_the_real_folders(clone: Path) -> None:
     )
     found = subprocess.check_output([sys.executable, "-P", "-c", program], cwd=clone, text=True)
     assert found.splitlines() == [f"{clone}/worker/turn.py True", "model.py False"]
+    assert (clone / "src/paramserver/worker").is_symlink() == has_links
 
 
 def test_another_editable_install_repairs_a_link_and_keeps_the_sources(clone: Path) -> None:

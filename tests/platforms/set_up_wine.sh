@@ -33,7 +33,7 @@ with open("pyproject.toml", "rb") as file:
 END
 "$python" -m pip install --quiet --upgrade --no-compile --no-warn-conflicts --only-binary :all: \
     --platform win_amd64 --python-version 3.11 --target "$dir/cpython/Lib/site-packages" \
-    --requirement "$dir/requirements.txt" pip colorama tzdata scikit-learn
+    --requirement "$dir/requirements.txt" pip hatchling editables colorama tzdata scikit-learn
 
 # numpy needs Microsoft's C library, which comes with this Python, instead of Wine's. Wine's installers for .NET and
 # HTML, and its debugger, would wait for a click. Wine cannot tell OpenMP how the cores are arranged.

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from hatchling.builders.wheel import WheelBuilder
 
+from tests.package import copy_sources
 from tests.platforms.other_system import OtherSystem
 
 pytestmark = [pytest.mark.windows, pytest.mark.timeout(900)]
@@ -56,6 +57,21 @@ def test_the_first_example_of_the_readme_prints_what_it_does_on_linux(windows: O
 def test_the_demo_runs_to_its_end(tmp_path: Path) -> None:
     command = OtherSystem([WINE / "wine", SCRIPTS / "paramserver.exe"], {"PYTHONPATH": ""}, tmp_path)
     command.run("demo", "--workers", "2")
+
+
+@pytest.mark.usefixtures("_installed")
+def test_an_editable_install_runs_the_files_of_the_clone(tmp_path: Path) -> None:
+    """Wine 8 has no junctions, so this tests what the build hook does without links."""
+    copy_sources(tmp_path / "clone")
+    environment = {"PYTHONPATH": ""}
+    base = OtherSystem([WINE / "python"], environment, tmp_path)
+    base.run("-m", "venv", "--system-site-packages", "--without-pip", "venv")
+    python = OtherSystem([WINE / "wine", tmp_path / "venv/Scripts/python.exe"], environment, tmp_path)
+    python.run("-m", "pip", "install", "--isolated", "--no-index", "--no-build-isolation", "--editable", "clone")
+    with (tmp_path / "clone/worker/turn.py").open("a", encoding="utf-8") as file:
+        file.write("print('edited')\n")
+    assert python.run("-c", "import paramserver.worker.turn") == "edited\n"
+    python.run("checks.py", "killed_worker")
 
 
 @pytest.mark.parametrize("check", ["killed_worker", "killed_server"])

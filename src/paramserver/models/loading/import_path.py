@@ -24,8 +24,10 @@ T = TypeVar("T")
 #: The name of the path among the globals of a function, and among the attributes of a module's spec.
 ATTRIBUTE = "__paramserver_path__"
 
-#: The folder of paramserver. In an editable install, three of its subpackages are links.
-_PACKAGE = Path(sys.modules["paramserver"].__path__[0])
+_PACKAGE = Path(sys.modules["paramserver"].__path__[0]).resolve()
+
+#: In an editable install, three subpackages are top-level folders of the clone.
+_IN_CLONE = ("server", "worker", "client") if _PACKAGE.parent.name == "src" else ()
 
 #: Folders of installed code: the standard library, third-party packages and paramserver itself.
 _INSTALLED = frozenset(
@@ -33,7 +35,7 @@ _INSTALLED = frozenset(
     for path in (
         *(Path(sysconfig.get_path(name)) for name in ("stdlib", "platstdlib", "purelib", "platlib")),
         _PACKAGE,
-        *_PACKAGE.iterdir(),
+        *(_PACKAGE.parents[1] / name for name in _IN_CLONE),
     )
 )
 
