@@ -24,11 +24,11 @@ def test_a_server_and_two_workers_print_slope_and_intercept_in_sync_and_async(tm
         # The default port may be in use.
         control = cluster.server()
         for command in workers:
-            cluster.start("client.cli", *shlex.split(command), "--server", control.address)
+            cluster.start("cli", *shlex.split(command), "--server", control.address)
         until(lambda: len(control.status().workers) == 2, "both workers")
         for mode, options in (("sync", []), ("async", ["--mode", "async"])):
             arguments = shlex.split(train.replace("127.0.0.1:50051", control.address))
-            status, said = cluster.run("client.cli", *arguments, *options)
+            status, said = cluster.run("cli", *arguments, *options)
             assert status == 0, said
             assert printed in said.splitlines()
             assert ('"async"' in control.status().job_json) == (mode == "async")

@@ -105,7 +105,7 @@ class Cluster:
             listen = f"127.0.0.1:{self.port()}"
         address_file = self.folder / f"address-{len(self.processes)}"
         # Only this entry point can load the user's methods.
-        part = "client.local.server" if "--base" in arguments else "server"
+        part = "launch.local.server" if "--base" in arguments else "server"
         process = self.start(part, "--listen", listen, "--address-file", str(address_file), *arguments)
         until(lambda: address_file.exists() or process.poll() is not None, "the server's address")
         assert process.poll() is None, self.logs()

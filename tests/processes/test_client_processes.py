@@ -60,11 +60,11 @@ def test_a_client_that_reconnects_after_other_jobs_gets_its_result_without_train
     worker = cluster.worker(control, "w")
     control.joined("w")
     command = ("train", "job.toml", "--server", control.address)
-    assert cluster.run("client.cli", *command, "--run", "undisturbed")[0] == 0
+    assert cluster.run("cli", *command, "--run", "undisturbed")[0] == 0
     run = cluster.folder / "run"
 
     (cluster.folder / "slow").touch()
-    client = cluster.start("client.cli", *command, "--run", "run")
+    client = cluster.start("cli", *command, "--run", "run")
     until(lambda: has_begun(run), "the first steps")
     client.send_signal(signal.SIGHUP)
     assert client.wait(DEADLINE_S) == 128 + signal.SIGHUP
@@ -78,7 +78,7 @@ def test_a_client_that_reconnects_after_other_jobs_gets_its_result_without_train
     worker.wait(DEADLINE_S)
     before = control.status().job_id
 
-    status, said = cluster.run("client.cli", *command, "--run", "run")
+    status, said = cluster.run("cli", *command, "--run", "run")
     assert status == 0, said
     assert read_result(run)["theta_sha256"] == read_result(cluster.folder / "undisturbed")["theta_sha256"]
     assert read_result(run)["steps"] == len((run / "history.jsonl").read_text().splitlines()) == STEPS
@@ -90,7 +90,7 @@ def test_a_client_that_reconnects_after_other_jobs_gets_its_result_without_train
     (run / "result.json").unlink()
     (run / "theta.npz").unlink()
     control = cluster.server(control.address, *state)
-    assert cluster.run("client.cli", *command, "--run", "run")[0] == 0
+    assert cluster.run("cli", *command, "--run", "run")[0] == 0
     assert read_result(run)["theta_sha256"] == read_result(cluster.folder / "undisturbed")["theta_sha256"]
     assert control.status().job_id == before
 
@@ -103,14 +103,14 @@ def test_a_job_without_saved_state_starts_from_scratch_and_says_so(cluster: Clus
     command = ("train", "job.toml", "--server", control.address)
     run = cluster.folder / "run"
     (cluster.folder / "slow").touch()
-    client = cluster.start("client.cli", *command, "--run", "run")
+    client = cluster.start("cli", *command, "--run", "run")
     until(lambda: has_begun(run), "the first steps")
     client.terminate()
     assert client.wait(DEADLINE_S) == 128 + signal.SIGTERM
     (cluster.folder / "slow").unlink()
     control.finish()
     control.train(other_job())
-    status, said = cluster.run("client.cli", *command, "--run", "run")
+    status, said = cluster.run("cli", *command, "--run", "run")
     assert status == 0, said
     assert "does not have the job, and run has no snapshot, so the run starts from the beginning" in said
     assert read_result(run)["steps"] == len((run / "history.jsonl").read_text().splitlines()) == STEPS

@@ -53,7 +53,7 @@ def test_the_commands_of_the_pods_train_the_job(cluster: Cluster, monkeypatch: p
             for variable in container["env"]:
                 patch.setenv(variable["name"], variable.get("value", f"{key}\n"))
             if container["args"][0] == "paramserver":
-                return cluster.start("client.cli", *container["args"][1:])
+                return cluster.start("cli", *container["args"][1:])
             return cluster.start(container["command"][-1].removeprefix("paramserver."), *container["args"])
 
     assert service["spec"]["selector"] == first["spec"]["template"]["metadata"]["labels"]

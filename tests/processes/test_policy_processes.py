@@ -94,18 +94,18 @@ def test_the_policy_of_a_running_job_is_set_from_the_command_line(cluster: Clust
     ):
         before = control.status()
         keys = [part for key, value in expected.items() for part in (f"--{key.replace('_', '-')}", str(value))]
-        status, said = cluster.run("client.cli", "set", "--server", control.address, *keys, "--json")
+        status, said = cluster.run("cli", "set", "--server", control.address, *keys, "--json")
         assert (status, json.loads(said)) == (0, expected)
         running = Job.from_json(control.status().job_json).train.model_dump()
         assert running | expected == running
         slowest = min(before.clock)
         control.when(lambda status, slowest=slowest: min(status.clock) >= slowest + 5)  # type: ignore[misc]
-    status, said = cluster.run("client.cli", "set", "--server", control.address, "--backup-workers", "9")
+    status, said = cluster.run("cli", "set", "--server", control.address, "--backup-workers", "9")
     assert status == 2
     assert "train.backup_workers = 9 must be below data.shards = 4" in said
     assert_solved(control.theta(), atol=0.1)
     control.stub.Stop(pb.StopRequest(), timeout=10)
     assert set(control.status().rejected) <= {"stale", "superseded"}
     until(lambda: control.status().state == "stopped", "the end")
-    status, said = cluster.run("client.cli", "set", "--server", control.address, "--mode", "async")
+    status, said = cluster.run("cli", "set", "--server", control.address, "--mode", "async")
     assert (status, "no job is running" in said) == (2, True)

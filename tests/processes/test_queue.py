@@ -84,7 +84,7 @@ class Team:
     def run(self, user: str, *arguments: str, status: int = 0) -> str:
         """Run a command as a user, and return what it printed."""
         self._monkeypatch.setenv("LOGNAME", user)
-        found, said = self.cluster.run("client.cli", *arguments, "--server", self.address)
+        found, said = self.cluster.run("cli", *arguments, "--server", self.address)
         assert found == status, said
         return said
 
@@ -117,7 +117,7 @@ def test_simultaneous_jobs_finish_in_order_across_a_crash_and_each_owner_gets_th
     for name, rate in rates.items():
         with using(keys[name]):
             command = "train", str(team.job_file(rate)), "--server", team.address, "--name", name, "--detach"
-            submitting.append(team.cluster.start("client.cli", *command))
+            submitting.append(team.cluster.start("cli", *command))
     assert [process.wait(DEADLINE_S) for process in submitting] == [0, 0, 0], team.cluster.logs()
     with ps.Client(team.address, DEADLINE_S) as client:
         until(lambda: is_held(client), "the first job to train")
@@ -239,7 +239,7 @@ def test_ctrl_c_removes_a_waiting_job_from_the_queue_and_the_same_command_submit
     with ps.Client(team.address, DEADLINE_S) as client:
         client.submit(team.job(0.01), name="other")
         until(lambda: is_held(client), "the first job to train")
-        waiting = team.cluster.start("client.cli", *command, "--server", team.address)
+        waiting = team.cluster.start("cli", *command, "--server", team.address)
         until(lambda: "job mine waits for its turn: job other of " in team.cluster.logs(), "the client to wait")
         waiting.send_signal(signal.SIGINT)
         assert waiting.wait(DEADLINE_S) == 130

@@ -166,7 +166,7 @@ def test_a_different_number_of_running_servers_resumes_from_the_clients_snapshot
         before = max(0, saved_steps(folder, 2))
         servers = Servers(cluster, count)
         workers = servers.workers("w")
-        client = cluster.start("client.cli", *TRAIN, "--server", servers.coordinator.address, "--servers", str(count))
+        client = cluster.start("cli", *TRAIN, "--server", servers.coordinator.address, "--servers", str(count))
         until(lambda: saved_steps(folder, count) > before, "a copy")  # noqa: B023
         if count == 2:
             for process in (client, *workers, *(control.process for control in servers.controls)):

@@ -268,7 +268,7 @@ def test_keys_and_revocations_survive_a_kill_and_a_name_can_be_reused(cluster: C
     (control,) = start_servers(cluster, 1)
 
     def key(*arguments: str) -> tuple[int, str]:
-        return cluster.run("client.cli", "key", *arguments, "--server", control.address)
+        return cluster.run("cli", "key", *arguments, "--server", control.address)
 
     file = cluster.folder / "viewer/key"
     screen = ("add", "screen", "--role", "viewer", "--replace", "--file", str(file))
@@ -304,7 +304,7 @@ def test_named_keys_become_invalid_with_the_servers_old_key(cluster: Cluster, mo
     old = add(control, "alice", "member")
     keys.change_key()
     new = add(control, "bob", "member")
-    listed = cluster.run("client.cli", "key", "list", "--server", control.address)[1]
+    listed = cluster.run("cli", "key", "list", "--server", control.address)[1]
     assert re.search(r"alice +member +outdated .*\nbob +member +valid", listed)
     assert {status_with(key, control.address)[0] for key in (old, new)} == {grpc.StatusCode.OK}
     keys.old_key_file().unlink()

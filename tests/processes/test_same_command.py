@@ -104,7 +104,7 @@ def test_a_server_that_lost_its_disk_resumes_from_the_clients_snapshot_copy(
     control = cluster.server("127.0.0.1:0", "--state", "state")
     cluster.workers(control, "w0")
     command = "train", "job.toml", "--server", control.address, "--run", "run"
-    client = cluster.start("client.cli", *command)
+    client = cluster.start("cli", *command)
     until(lambda: saved_steps(folder / "run") > 2, "a copy")
     for process in (client, control.process)[not client_dies :]:
         process.kill()
@@ -113,7 +113,7 @@ def test_a_server_that_lost_its_disk_resumes_from_the_clients_snapshot_copy(
     (folder / "slow").unlink()
     cluster.server(control.address, "--state", "empty")
     if client_dies:
-        client = cluster.start("client.cli", *command)
+        client = cluster.start("cli", *command)
     assert client.wait(DEADLINE_S) == 0, cluster.logs()
     assert json.loads((folder / "run/result.json").read_text())["theta_sha256"] == undisturbed
     assert len((folder / "run/history.jsonl").read_text().splitlines()) == STEPS
