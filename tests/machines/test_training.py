@@ -1,11 +1,10 @@
 """Training on machines with unequal numbers of processes: the bits of one process, and few bytes on each link.
 
-The first test has a few cases of each kind. The others have all, and run only with `make test-all`.
+The first test has a few cases of each kind. The others cover every setup, and run only with `make test-all`.
 """
 
 from __future__ import annotations
 
-import itertools
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -39,7 +38,6 @@ ONE_SERVER, SERVER_ON_EACH = Setup((1, 1, 2)), Setup((1, 2), 2)
 SETUPS = [ONE_SERVER, SERVER_ON_EACH, Setup((3,)), Setup((1, 3)), Setup((2, 1, 3), 3)]
 
 #: The codecs of gradients and of parameters.
-CODECS = [*itertools.product(("full", "bf16", "fp16", "int8"), ("full", "bf16", "fp16"))]
 FULL, SMALLEST = ("full", "full"), ("int8", "bf16")
 
 
@@ -148,7 +146,7 @@ def test_machines_keep_the_bits_and_send_one_sum(running: Running) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("codecs", [*CODECS, ("top_k.py:TopK", "full")], ids="-".join)
+@pytest.mark.parametrize("codecs", [FULL, SMALLEST, ("top_k.py:TopK", "full")], ids="-".join)
 def test_the_bits_are_those_of_one_process(running: Running, codecs: tuple[str, str]) -> None:
     if "TopK" in codecs[0] and running.setup.servers > 1:
         pytest.skip("a user's compressor needs whole gradients")

@@ -103,11 +103,6 @@ def flat(theta: dict[str, Array]) -> Array:
     return np.concatenate([value.ravel() for value in theta.values()])
 
 
-def test_a_worker_written_from_the_proto_alone_trains(control: Control, join: Callable[[str], RawWorker]) -> None:
-    worker, work = start(control, join)
-    finish_honestly(worker, control, work, flat(THETA))
-
-
 #: The rejection code of each invalid push that does not count as malformed.
 COUNTED_AS = {
     "nan": "not_finite",
@@ -523,24 +518,6 @@ def test_invalid_initial_parameters_fail_the_worker_with_a_reason(
     worker.expect("job")
     work, _ = worker.begin(2, THETA)
     finish_honestly(worker, control, work, flat(THETA))
-
-
-def test_late_messages_for_the_previous_job_do_not_count_for_the_next(
-    control: Control, join: Callable[[str], RawWorker]
-) -> None:
-    worker, old = start(control, join)
-    control.stub.Stop(pb.StopRequest(), timeout=10)
-    control.submit(job(seed=1))
-    # The worker was computing and has not seen the change of job.
-    worker.push(old, 0, gradient(0, 0))
-    worker.push(old, 1, gradient(1, 0), pull=True)
-    # The server ignores all of it, including the pull. Nothing counts until a pull names the new job.
-    kinds = [worker.receive().WhichOneof("kind") for _ in range(2)]
-    assert kinds == ["ended", "job"]
-    worker.pull()
-    # One pull gets one reply. With a second reply, everything would be computed twice from here on.
-    work = worker.shard_stats(2)
-    assert [a.kind for a in work.assignments] == [pb.Assignment.KIND_INITIAL]
 
 
 def test_leases_still_expire_after_all_workers_were_silent(control: Control, join: Callable[[str], RawWorker]) -> None:

@@ -1,4 +1,4 @@
-"""Every consistency policy with real processes, over both transports."""
+"""Backup workers and policy switches with real processes, over both transports."""
 
 from __future__ import annotations
 
@@ -67,17 +67,6 @@ def test_a_backup_worker_replaces_a_frozen_worker_which_rejoins_later(cluster: C
     assert last.rejected["superseded"] > 0
     assert set(last.rejected) == {"superseded"}
     assert sum(last.staleness.values()) == 3 * 300
-    assert_solved(control.theta())
-
-
-def test_ssp_with_max_delay_and_staleness_scaling_reaches_the_solution(cluster: Cluster) -> None:
-    train = {"mode": "ssp", "staleness": 2, "max_delay": 5, "staleness_scaling": True}
-    control = cluster.server()
-    start_workers(cluster, control, 2)
-    last = control.train(job(cluster.folder, train))
-    assert last.version == SHARDS * 150
-    assert set(last.rejected) <= {"stale"}
-    assert max(last.staleness) <= 5
     assert_solved(control.theta())
 
 

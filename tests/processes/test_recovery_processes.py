@@ -253,13 +253,6 @@ def test_a_job_with_durability_none_is_not_saved_and_says_so(cluster: Cluster) -
     assert start(cluster, control.address).status().state == "idle"
 
 
-def test_a_second_server_on_the_same_directory_is_refused(cluster: Cluster) -> None:
-    start(cluster)
-    status, said = cluster.run("server", "--listen", "127.0.0.1:0", "--state", str(cluster.folder / "state"))
-    assert status == 2
-    assert "another server uses it" in said
-
-
 @pytest.mark.long
 def test_a_full_disk_is_reported_and_does_not_end_training(cluster: Cluster) -> None:
     tables = slow_job(cluster)

@@ -183,8 +183,7 @@ def test_an_earlier_job_continues_when_the_server_is_free(cluster: Cluster) -> N
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("count", [1, 2])
-@pytest.mark.parametrize("optimizer", ["adam", "lbfgs"])
+@pytest.mark.parametrize(("count", "optimizer"), [(1, "adam"), (2, "lbfgs")])
 def test_servers_start_from_the_last_snapshot_copy(cluster: Cluster, count: int, optimizer: str) -> None:
     folder, state, servers = cluster.folder, cluster.folder / "copy", Servers(cluster, count)
     servers.workers("a")

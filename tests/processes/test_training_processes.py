@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import signal
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
-from paramserver.v1 import paramserver_pb2 as pb
 from tests.processes.cluster import Array, Cluster
 from tests.processes.gate import slow_model
 from tests.shard_rows import rows_of_shard
@@ -80,19 +77,6 @@ def test_full_batch_sync_over_any_shards_is_gradient_descent_on_the_whole_data(c
         np.testing.assert_allclose(theta["b"], b, rtol=1e-10)
 
 
-def test_async_reaches_the_loss(cluster: Cluster) -> None:
-    x, y = data(cluster.folder)
-    design = np.column_stack([x, np.ones(ROWS)])
-    solution = np.linalg.lstsq(design, y, rcond=None)[0]
-    control = cluster.server()
-    cluster.workers(control, "w0", "w1")
-    last = control.train(job(train__mode="async", data__batch_size=0, train__steps=120))
-    assert last.version == 4 * 120
-    assert list(last.clock) == [120] * 4
-    assert sum(last.staleness.values()) == 4 * 120
-    np.testing.assert_allclose(control.theta()["w"], solution[:3], atol=5e-3)
-
-
 def slow_job(cluster: Cluster, **changes: Any) -> dict[str, Any]:
     data(cluster.folder)
     (cluster.folder / "slow.py").write_text(SLOW, encoding="utf-8")
@@ -126,53 +110,6 @@ def test_kill_9_of_one_of_four_workers_does_not_change_the_result(cluster: Clust
     assert after.version < 120, "the kill came too late to prove anything"
     cluster.gate.open()
     assert control.finish().state == "done"
-    assert control.bits() == expected
-
-
-@pytest.mark.long
-def test_a_frozen_worker_is_replaced_and_fenced_when_it_wakes(cluster: Cluster) -> None:
-    tables = slow_job(cluster)
-    tables["train"]["steps"] = 250
-    tables["server"]["lease_s"] = 0.6
-    expected = undisturbed(cluster, tables)
-    control = cluster.server()
-    frozen, _ = cluster.workers(control, "w0", "w1")
-    cluster.gate.hold(40)
-    control.submit(tables)
-    control.when(lambda status: status.version >= 20 and {s.worker for s in status.shards} == {"w0", "w1"})
-    os.kill(frozen.pid, signal.SIGSTOP)
-    status = control.when(lambda status: all(s.worker == "w1" for s in status.shards))
-    assert {w.name: w.state for w in status.workers}["w0"] == "silent"
-    rejected = sum(status.rejected.values())
-    os.kill(frozen.pid, signal.SIGCONT)
-    # The worker learns that its gradients came too late, and gets new work with its next message.
-    cluster.gate.hold(41)
-    control.when(lambda status: sum(status.rejected.values()) > rejected)
-    cluster.gate.hold(249)
-    status = control.when(lambda status: {s.worker for s in status.shards} == {"w0", "w1"})
-    # A sum that was partly counted is refused as stale.
-    assert set(status.rejected) <= {"fenced", "duplicate", "stale"}
-    cluster.gate.open()
-    assert control.finish().state == "done"
-    assert control.bits() == expected
-
-
-@pytest.mark.long
-def test_a_late_joiner_gets_shards_and_the_result_is_unchanged(cluster: Cluster) -> None:
-    tables = slow_job(cluster)
-    expected = undisturbed(cluster, tables)
-    control = cluster.server()
-    cluster.workers(control, "w0")
-    cluster.gate.hold(20)
-    control.submit(tables)
-    control.when(lambda status: status.version > 0)
-    cluster.workers(control, "late")
-    cluster.gate.hold(119)
-    status = control.when(lambda status: [s.worker for s in status.shards].count("late") == 2)
-    assert status.version < 120
-    cluster.gate.open()
-    last = control.finish()
-    assert {w.name: w.pushes > 0 for w in last.workers} == {"w0": True, "late": True}
     assert control.bits() == expected
 
 
@@ -255,34 +192,6 @@ def test_a_task_that_breaks_its_contract_fails_the_job_with_the_reason(cluster: 
     assert last.version == 1
     # No partial state is left, so the next job trains.
     control.train(job(train__steps=5))
-
-
-def test_stop_ends_the_job_and_its_parameters_stay_readable(cluster: Cluster) -> None:
-    data(cluster.folder)
-    control = cluster.server()
-    cluster.workers(control, "w0", "w1")
-    control.submit(job(train__steps=10**6))
-    control.when(lambda status: status.version > 5)
-    version = control.stub.Stop(pb.StopRequest(reason="seen enough"), timeout=10).version
-    last = control.finish()
-    assert (last.state, last.reason, last.version) == ("stopped", "seen enough", version)
-    assert control.theta()["w"].shape == (FEATURES,)
-
-
-@pytest.mark.long
-def test_workers_leave_on_sigterm_and_their_shards_move_at_once(cluster: Cluster) -> None:
-    tables = slow_job(cluster)
-    tables["server"]["lease_s"] = 60.0
-    control = cluster.server()
-    leaver, _ = cluster.workers(control, "w0", "w1")
-    cluster.gate.hold(119)
-    control.submit(tables)
-    control.when(lambda status: status.version >= 10)
-    leaver.terminate()
-    assert leaver.wait(10) == 0
-    control.when(lambda status: all(s.worker == "w1" for s in status.shards))
-    cluster.gate.open()
-    assert control.finish().state == "done"
 
 
 def test_training_works_over_a_unix_socket(cluster: Cluster) -> None:

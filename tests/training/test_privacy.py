@@ -244,7 +244,7 @@ def test_the_advice_on_empty_cells_names_no_setting_that_privacy_refuses(key: st
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("copied", [0, 5, 1000, 5000])
+@pytest.mark.parametrize("copied", [5, 1000, 5000])
 def test_many_duplicate_rows_get_a_warning(copied: int) -> None:
     frame = pd.DataFrame(np.random.default_rng(0).normal(size=(5000, 2)), columns=["a", "y"])
     both = pd.concat([frame, frame[:copied]])

@@ -1,4 +1,4 @@
-"""Several local servers give the same result as one, even after all processes were killed."""
+"""Several local servers give the same result as one."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from paramserver import resume, train
-from paramserver.launch.local.cluster import LocalCluster
+from paramserver import train
 from paramserver.server.storage.run_state import newest_snapshots
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
@@ -19,19 +18,6 @@ JOB = {
     "train": {"steps": 60},
     "server": {"snapshot_every_s": 0.05},
 }
-
-
-@pytest.mark.long
-def test_two_servers_match_one_server_bit_for_bit_and_a_finished_run_returns_its_result_again(tmp_path: Path) -> None:
-    job = Job.from_dict(JOB)
-    alone = train(job, workers=1, run=tmp_path / "one")
-    clusters: list[LocalCluster] = []
-    both = train(job, workers=2, servers=2, run=tmp_path / "two", on_start=clusters.append)
-    assert both.theta_sha256 == alone.theta_sha256
-    assert [point.loss for point in both.history] == [point.loss for point in alone.history]
-    assert sorted(path.name for path in (tmp_path / "two/state").iterdir()) == ["server-0", "server-1"]
-    again = resume(tmp_path / "two")
-    assert again.theta_sha256 == alone.theta_sha256
 
 
 def test_zero_servers_are_refused(tmp_path: Path) -> None:

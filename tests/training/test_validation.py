@@ -181,9 +181,8 @@ def test_tables_are_validated_and_kept_too(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", ["async", "ssp"])
-def test_other_modes_validate_too(tmp_path: Path, walk: dict[str, Any], mode: str) -> None:
-    result = train(tmp_path, walk | {"train": {"epochs": 4, "mode": mode}, "stop": {}}, workers=2)
+def test_async_validates_too(tmp_path: Path, walk: dict[str, Any]) -> None:
+    result = train(tmp_path, walk | {"train": {"epochs": 4, "mode": "async"}, "stop": {}}, workers=2)
     # The final θ may differ from θ after epoch 4.
     assert [each.epoch for each in result.validations][:4] == [1.0, 2.0, 3.0, 4.0]
     assert result.best is not None

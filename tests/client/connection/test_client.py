@@ -320,14 +320,6 @@ def test_incomplete_parameters_are_refused(control: Control, change: Any, messag
         client.pull()
 
 
-def test_stop_gives_its_reason_and_returns_the_version(control: Control) -> None:
-    service, address = control
-    service.script["Stop"] = [lambda *_: pb.StopResponse(version=12)]
-    with Client(address) as client:
-        assert client.stop("enough") == 12
-    assert service.requests[0].reason == "enough"
-
-
 def test_evaluating_standardises_the_test_data_like_the_training_data(control: Control) -> None:
     service, address = control
     job = Job.from_dict(

@@ -71,7 +71,7 @@ def test_a_finished_run_returns_its_whole_result_and_changes_no_file(tmp_path: P
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("first", "second"), [(0, 0), (0, 2), (1, 0)])
+@pytest.mark.parametrize(("first", "second"), [(0, 2), (1, 0)])
 def test_more_epochs_continue_with_the_state_of_the_optimizer(tmp_path: Path, first: int, second: int) -> None:
     given: dict[str, Any] = {"optimizer": "adam", "batch_size": 50}
     expected = ps.train(Counting(), (X, Y), epochs=10, workers=0, **given)

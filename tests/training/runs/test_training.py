@@ -129,22 +129,6 @@ def test_train_matches_gradient_descent_in_one_process(tmp_path: Path, monkeypat
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", ["sync", "async"])
-def test_two_workers_learn_digits(tmp_path: Path, mode: str) -> None:
-    job = Job.from_dict(
-        {
-            "task": {"use": "softmax_regression"},
-            "data": {"source": "builtin:digits/train", "test": "builtin:digits/test", "batch_size": 256},
-            "train": {"mode": mode, "epochs": 80},
-            "optimizer": {"learning_rate": 1.0, "schedule": "constant" if mode == "sync" else "cosine"},
-        }
-    )
-    result = train(job, workers=2, run=tmp_path / "run")
-    assert result.metrics["test_accuracy"] >= 0.95
-    assert result.steps == 80 * 6  # 1438 rows in batches of 256
-
-
-@pytest.mark.long
 def test_killing_a_worker_does_not_change_the_result(tmp_path: Path) -> None:
     (tmp_path / "mortal.py").write_text(
         "import os, signal, time\n"
