@@ -42,7 +42,6 @@ def outcome(result: ps.Result) -> tuple[object, ...]:
     return result.theta_sha256, result.reason, result.best._replace(seconds=0), scored
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("servers", [pytest.param(1, marks=pytest.mark.long), 2])
 def test_kills_change_neither_the_scores_nor_the_best_parameters(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, servers: int
