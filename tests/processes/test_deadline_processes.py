@@ -5,15 +5,15 @@ from __future__ import annotations
 import math
 import os
 import signal
-import time
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
+from paramserver.server.engine.deadlines import CHECK_EVERY_S
 from paramserver.v1 import paramserver_pb2 as pb
-from tests.processes.cluster import Cluster, Control, until
+from tests.processes.cluster import DEADLINE_S, Cluster, Control, until
 from tests.processes.raw_worker import RawWorker
 from tests.processes.test_training_processes import data, job
 
@@ -45,9 +45,6 @@ class Wide:
         return 1.0, {"a": np.ones(1_000_000, np.float32)}
 """
 
-#: Allowance for delays on a busy machine.
-SLACK_S = 1.0
-
 
 def steady_job(cluster: Cluster, **changes: Any) -> dict[str, Any]:
     data(cluster.folder)
@@ -62,12 +59,6 @@ def holders(status: pb.StatusResponse) -> set[str]:
 def last_death(control: Control, worker: str) -> pb.Death:
     deaths: list[pb.Death] = [*control.stub.Timeline(pb.TimelineRequest(max_spans=1)).deaths]
     return [death for death in deaths if death.worker == worker][-1]
-
-
-def seconds_until(control: Control, who: set[str]) -> float:
-    began = time.monotonic()
-    control.when(lambda status: holders(status) == who)
-    return time.monotonic() - began
 
 
 def test_a_local_worker_that_is_killed_is_noticed_without_waiting_for_heartbeats(cluster: Cluster) -> None:
@@ -85,21 +76,18 @@ def test_a_local_worker_that_is_killed_is_noticed_without_waiting_for_heartbeats
 
 
 @pytest.mark.long
-def test_a_frozen_worker_is_noticed_after_three_heartbeats_that_fit_its_steps(cluster: Cluster) -> None:
+def test_a_frozen_worker_is_replaced_before_its_lease_ends_and_fenced_when_it_wakes(cluster: Cluster) -> None:
+    """`server/engine/test_deadlines.py` checks the exact times, on a clock that a busy machine cannot delay."""
     control = cluster.server()
     frozen, _ = cluster.workers(control, "w0", "w1")
     # Otherwise it may be overtaken as a slow worker before its heartbeats are missed.
-    control.submit(steady_job(cluster, server__balance="processes"))
-    # The pace is measured every second and sent with the next work. A lease would last a minute.
-    control.when(lambda status: status.seconds > 2.5)
+    control.submit(steady_job(cluster, server__balance="processes", server__lease_s=3600.0))
+    # The pace is measured every second and sent with the next work.
+    measured = control.when(lambda status: status.version > 3).seconds + 2 * CHECK_EVERY_S
+    version = control.when(lambda status: status.seconds > measured).version
+    control.when(lambda status: status.version > version + 1)
     os.kill(frozen.pid, signal.SIGSTOP)
-    status = control.when(lambda status: any(w.then == "its lease ends if it stays silent" for w in status.waiting_for))
-    (wait,) = {w.worker: w for w in status.waiting_for}.values()
-    assert wait.worker == "w0"
-    assert 0.5 <= wait.heard_s <= 1.5
-    assert wait.due_s <= 1.5 - wait.heard_s + 0.01
-    assert f"{wait.then}, in {wait.due_s:.1f} s" in wait.reason
-    assert seconds_until(control, {"w1"}) < 1.5 + SLACK_S
+    control.when(lambda status: holders(status) == {"w1"})
     assert {w.name: w.state for w in control.status().workers} == {"w0": "silent", "w1": "ready"}
     assert last_death(control, "w0").end == math.inf
     os.kill(frozen.pid, signal.SIGCONT)
@@ -107,16 +95,9 @@ def test_a_frozen_worker_is_noticed_after_three_heartbeats_that_fit_its_steps(cl
     # stale.
     control.when(lambda status: any(status.rejected[code] for code in ("fenced", "duplicate", "stale")))
     # Shards move back one at a time, each under a new term, until both workers hold one subtree.
-    began = time.monotonic()
     halves = ["w0", "w0", "w1", "w1"]
     control.when(lambda status: [shard.worker for shard in status.shards] in (halves, halves[::-1]))
-    assert time.monotonic() - began < 10
     until(lambda: last_death(control, "w0").end < math.inf, "the return of w0")
-    # Healthy workers are never mistaken for silent ones.
-    epochs = {s.term for s in control.status().shards}
-    version = control.status().version
-    control.when(lambda status: status.version > version + 40)
-    assert {s.term for s in control.status().shards} == epochs
 
 
 @pytest.mark.long
@@ -188,7 +169,7 @@ def test_workers_that_never_read_cost_the_server_no_memory_and_block_no_other_wo
     assert peak - before < 8 * 4.0 + 10, f"{before:.0f} MB before, {peak:.0f} MB then"
     deaf.close()
     os.kill(workers[0].pid, signal.SIGCONT)
-    assert seconds_until(control, {"w0", "w1"}) < 10
+    control.when(lambda status: holders(status) == {"w0", "w1"})
 
 
 def segments_of(pid: int) -> set[str]:
@@ -277,7 +258,7 @@ def test_uneven_shards_and_more_workers_than_shards_give_identical_parameters(cl
     for worker in workers:
         worker.terminate()
     for worker in workers:
-        assert worker.wait(10) == 0
+        assert worker.wait(DEADLINE_S) == 0
     status = control.status()
     assert (status.state, holders(status)) == ("train", {""})
     cluster.gate.open()

@@ -232,7 +232,7 @@ def test_a_graceful_shutdown_loses_nothing(cluster: Cluster) -> None:
     control.submit(tables, "j")
     version = control.when(lambda s: s.version > 50).version
     control.process.terminate()
-    assert control.process.wait(10) == 0
+    assert control.process.wait(DEADLINE_S) == 0
     assert start(cluster, control.address).status().version >= version
 
 

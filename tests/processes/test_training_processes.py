@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tests.processes.cluster import Array, Cluster
+from tests.processes.cluster import DEADLINE_S, Array, Cluster
 from tests.processes.gate import slow_model
 from tests.shard_rows import rows_of_shard
 
@@ -90,7 +90,7 @@ def undisturbed(cluster: Cluster, tables: dict[str, Any]) -> bytes:
     (worker,) = cluster.workers(control, "alone")
     control.train(tables | {"task": {"use": "linear_regression"}})
     worker.terminate()
-    assert worker.wait(10) == 0
+    assert worker.wait(DEADLINE_S) == 0
     return control.bits()
 
 
