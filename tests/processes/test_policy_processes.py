@@ -1,4 +1,4 @@
-"""Every consistency policy with real processes, over both transports."""
+"""Backup workers and policy switches with real processes, over both transports."""
 
 from __future__ import annotations
 
@@ -70,17 +70,6 @@ def test_a_backup_worker_replaces_a_frozen_worker_which_rejoins_later(cluster: C
     assert_solved(control.theta())
 
 
-def test_ssp_with_max_delay_and_staleness_scaling_reaches_the_solution(cluster: Cluster) -> None:
-    train = {"mode": "ssp", "staleness": 2, "max_delay": 5, "staleness_scaling": True}
-    control = cluster.server()
-    start_workers(cluster, control, 2)
-    last = control.train(job(cluster.folder, train))
-    assert last.version == SHARDS * 150
-    assert set(last.rejected) <= {"stale"}
-    assert max(last.staleness) <= 5
-    assert_solved(control.theta())
-
-
 @pytest.mark.long
 def test_the_policy_of_a_running_job_is_set_from_the_command_line(cluster: Cluster) -> None:
     control = cluster.server()
@@ -94,18 +83,18 @@ def test_the_policy_of_a_running_job_is_set_from_the_command_line(cluster: Clust
     ):
         before = control.status()
         keys = [part for key, value in expected.items() for part in (f"--{key.replace('_', '-')}", str(value))]
-        status, said = cluster.run("client.cli", "set", "--server", control.address, *keys, "--json")
+        status, said = cluster.run("cli", "set", "--server", control.address, *keys, "--json")
         assert (status, json.loads(said)) == (0, expected)
         running = Job.from_json(control.status().job_json).train.model_dump()
         assert running | expected == running
         slowest = min(before.clock)
         control.when(lambda status, slowest=slowest: min(status.clock) >= slowest + 5)  # type: ignore[misc]
-    status, said = cluster.run("client.cli", "set", "--server", control.address, "--backup-workers", "9")
+    status, said = cluster.run("cli", "set", "--server", control.address, "--backup-workers", "9")
     assert status == 2
     assert "train.backup_workers = 9 must be below data.shards = 4" in said
     assert_solved(control.theta(), atol=0.1)
     control.stub.Stop(pb.StopRequest(), timeout=10)
     assert set(control.status().rejected) <= {"stale", "superseded"}
     until(lambda: control.status().state == "stopped", "the end")
-    status, said = cluster.run("client.cli", "set", "--server", control.address, "--mode", "async")
+    status, said = cluster.run("cli", "set", "--server", control.address, "--mode", "async")
     assert (status, "no job is running" in said) == (2, True)

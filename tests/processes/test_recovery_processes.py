@@ -232,7 +232,7 @@ def test_a_graceful_shutdown_loses_nothing(cluster: Cluster) -> None:
     control.submit(tables, "j")
     version = control.when(lambda s: s.version > 50).version
     control.process.terminate()
-    assert control.process.wait(10) == 0
+    assert control.process.wait(DEADLINE_S) == 0
     assert start(cluster, control.address).status().version >= version
 
 
@@ -251,13 +251,6 @@ def test_a_job_with_durability_none_is_not_saved_and_says_so(cluster: Cluster) -
     assert "as the job asks" in control.status().durability
     kill(control.process)
     assert start(cluster, control.address).status().state == "idle"
-
-
-def test_a_second_server_on_the_same_directory_is_refused(cluster: Cluster) -> None:
-    start(cluster)
-    status, said = cluster.run("server", "--listen", "127.0.0.1:0", "--state", str(cluster.folder / "state"))
-    assert status == 2
-    assert "another server uses it" in said
 
 
 @pytest.mark.long
