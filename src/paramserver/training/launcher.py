@@ -1,7 +1,7 @@
 """`paramserver run`: trains one job with the processes (ranks) that a launcher such as `srun` has started.
 
 Rank 0 runs the server and the client. All ranks report to it, and it tells them which workers and further servers to
-run, see `client.ranks`. They find rank 0 and its key through the run directory, or through their environment.
+run, see `launch.ranks`. They find rank 0 and its key through the run directory, or through their environment.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Runs a server and workers on a Ray cluster. This needs the extra `ray`.
 
-One Ray actor runs the server, and the others are ranks, see `client.ranks`: each reserves the cores and GPUs of one
+One Ray actor runs the server, and the others are ranks, see `launch.ranks`: each reserves the cores and GPUs of one
 computing process, and those of a node share a worker. If a node is lost, Ray restarts its actors on another one. The
 server's address can therefore change, so clients and ranks get it from the server's actor.
 """
