@@ -16,9 +16,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.page import ROOT, environment, number, table, write_between
-from benchmarks.rounds import constant_job
+from benchmarks.rounds import constant_job, run_locally
 from paramserver import Client, Job
-from paramserver.lab.planner.trials import run_locally
 from paramserver.launch.local.cluster import LocalCluster
 from paramserver.wire.errors import ParamserverError
 

@@ -13,9 +13,10 @@ import typer
 
 from benchmarks import constant
 from benchmarks.sockets import time_sockets
-from paramserver.lab.planner.trials import run_locally
-from paramserver.launch.local.cluster import check_counts, check_transport
-from paramserver.wire.errors import RequestError
+from paramserver.client.connection.client import Client, Point
+from paramserver.launch.local.cluster import LocalCluster, check_counts, check_transport
+from paramserver.system.temporary import TemporaryFolder
+from paramserver.wire.errors import JobFailed, RequestError
 from paramserver.wire.job.schema import Job, WireSection
 from paramserver.wire.tensors.layout import MAX_ELEMENTS
 
@@ -34,6 +35,27 @@ class Rounds:
     #: Per round, from and to all workers.
     bytes_pushed: float
     bytes_pulled: float
+
+
+def run_locally(job: Job, workers: int, transport: str = "auto") -> tuple[list[Point], int, int]:
+    """Run a job on local processes. Return its history, and the tensor bytes that the server received and sent.
+
+    Raises:
+        JobFailed: if the job fails.
+    """
+    with TemporaryFolder() as folder:
+        state = folder / "state" if job.server.durability != "none" else None
+        with (
+            LocalCluster(workers, folder, folder, state, transport=transport, servers=job.server.partitions) as cluster,
+            Client(cluster.address, timeout_s=60.0) as client,
+        ):
+            cluster.wait_for_workers(client)
+            client.submit(job)
+            updates = list(client.watch(cluster.check))
+    status = updates[-1].status
+    if status.state == "failed":
+        raise JobFailed(status.reason)
+    return [point for update in updates for point in update.points], status.bytes_received, status.bytes_sent
 
 
 def time_rounds(
