@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import json
+import signal
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import paramserver as ps
 from paramserver.cli.app import main
-from paramserver.lab.planner import planning, trials
-from paramserver.lab.planner.recipes import with_changes
-from paramserver.lab.planner.trials import Trial
-from paramserver.training.in_process.speed import SPEED_UP
+from paramserver.lab.planner import planning
+from paramserver.lab.trials import runner
+from paramserver.lab.trials.trial import Target, Trial
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import NotFinite
+from tests.jobs import make_job
 
 JOB = """
 [task]
@@ -23,7 +27,7 @@ use = "softmax_regression"
 source = "builtin:digits"
 
 [train]
-steps = 200
+steps = 50
 
 [optimizer]
 name = "sgd"
@@ -31,124 +35,117 @@ learning_rate = 0.1
 """
 
 
-@pytest.fixture
-def job_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(planning, "LEARN_S", 0.2)
-    monkeypatch.setattr(planning, "SPEED_S", 0.1)
-    path = tmp_path / "job.toml"
-    path.write_text(JOB)
-    return path
+def long_job() -> ps.Job:
+    return make_job(data={"shards": 2, "batch_size": 32}, train={"steps": 10**6}, optimizer={"learning_rate": 0.01})
 
 
 @pytest.fixture
-def slow_workers(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, str]]:
-    """Worker processes that need a second for each step."""
-    calls: list[tuple[int, str]] = []
+def made_up_trials(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Trials of a job with 1,000 steps on a busy machine, where four workers are fastest and `async` diverges."""
 
-    def with_workers(_job: ps.Job, workers: int, _seconds: float, transport: str = "auto") -> Trial:
-        calls.append((workers, transport))
-        return Trial([ps.Point(step, step, 1.0 * step, 1.0, step) for step in range(1, 9)], 1.5)
+    def in_real_time(method: str, job: ps.Job, *_: object, workers: int) -> Trial:
+        if job.train.mode == "async":
+            raise NotFinite("the loss is nan")
+        step_s = {0: 1.0, 2: 0.6, 4: 0.4, 8: 0.5}[workers]
+        # Twice the batch learns twice as much in a step.
+        pace = job.optimizer.learning_rate / 0.01
+        curve = [(step * step_s, -step * pace) for step in range(1, 101)]
+        return Trial(method, 0, 0, 0, 0, 0, 0, 0, 0, 0, "", curve, start_s=workers, total_steps=1000, running=0.4)
 
-    monkeypatch.setattr(trials, "with_workers", with_workers)
-    return calls
-
-
-@pytest.mark.long
-def test_the_command_says_how_to_train_and_checks_it(job_file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit, match="0"):
-        main(["plan", str(job_file), "--workers", "1", "--check", "--json"])
-    found = json.loads(capsys.readouterr().out)
-    assert found["best"] in {each["title"] for each in found["set_ups"]}
-    by_title = {each["title"]: each for each in found["set_ups"]}
-    assert by_title["1 worker"]["start_s"] > by_title["one process"]["start_s"]
-    assert len(found["measured_step_s"]) == 2
-    assert min(found["measured_step_s"].values()) > 0
+    monkeypatch.setattr(planning, "in_real_time", in_real_time)
 
 
-def test_a_trial_shorter_than_a_step_still_measures_steps(job_file: Path) -> None:
-    job = with_changes(ps.Job.from_toml(job_file), {"train.steps": 10**6})
-    assert len(trials.with_workers(job, 1, seconds=1e-6).points) >= trials.FEW_STEPS
-
-
-@pytest.mark.long
-def test_slow_workers_are_not_chosen(job_file: Path, slow_workers: list[tuple[int, str]]) -> None:
-    plan = ps.plan(ps.Job.from_toml(job_file), workers=2)
-    assert slow_workers == [(1, "auto"), (2, "auto"), (2, "auto")]
-    assert plan.best.workers == 0
-    by_title = {each.title: each for each in plan.set_ups}
-    assert by_title["2 workers"].step_s == pytest.approx(1)
-    assert by_title["2 workers"].seconds == pytest.approx(201.5)
-    # Each shard updates the parameters with a quarter of the learning rate, so they learn about as much in a step.
-    assert by_title["2 workers, async"].steps == pytest.approx(200, rel=0.5)
-    assert "more workers do not pay" in str(plan)
-
-
-@pytest.mark.long
-def test_workers_on_other_machines_use_no_shared_memory_and_need_shards(
-    job_file: Path, slow_workers: list[tuple[int, str]]
-) -> None:
-    network = ps.Network(bandwidth=1e6, latency_s=0.01)
-    plan = ps.plan(ps.Job.from_toml(job_file), workers=8, network=network)
-    assert {transport for _, transport in slow_workers} == {"stream"}
-    [eight] = [each for each in plan.set_ups if each.title == "8 workers"]
-    assert eight.shards == {"data.shards": 8}
-    assert eight.step_s > 1
-    assert "paramserver work --server FIRST:50051\n" in str(replace(plan, best=eight))
-
-
-@pytest.mark.parametrize(
-    ("changes", "best", "models", "command"),
-    [
-        ({}, "4 workers × 2 processes, 4 servers", 1.5, "srun -N4 paramserver run JOB.toml runs/first --server-per"),
-        ({"wire.push": "bf16", "wire.pull": "bf16"}, "4 workers × 2 processes, 4 servers", 0.75, "--server-per"),
-        # Every gradient is sent separately to a single server. With four machines, that would be 3 + 6 models.
-        ({"train.refuse_norm": 1e6}, "2 workers × 2 processes", 1 + 2, "work --server FIRST:50051 --processes 2"),
-    ],
-)
-def test_machines_use_their_cores_and_a_server_each_if_the_job_allows_it(
-    job_file: Path, monkeypatch: pytest.MonkeyPatch, changes: dict[str, object], best: str, models: float, command: str
-) -> None:
-    def trial(step_s: float) -> Trial:
-        points = [ps.Point(step, step, step_s * step, 1 / step, step) for step in range(1, 41)]
-        return Trial(points, 0.0, total_steps=1000, parameters=1 << 20, size=1 << 22)
-
-    # A step computes for 8 s in one process, and a link needs 0.25 s for the model.
-    monkeypatch.setattr(planning, "usable_cores", lambda: 2)
-    monkeypatch.setattr(trials, "in_this_process", lambda job, *_: trial(job.data.batch_size / 8))
-    monkeypatch.setattr(
-        trials, "with_workers", lambda _job, workers, *_, **__: trial(8 if workers == 1 else 4 / SPEED_UP)
+@pytest.mark.usefixtures("made_up_trials")
+def test_workers_are_doubled_until_they_no_longer_help_and_other_settings_are_tried_with_the_fastest() -> None:
+    plan = ps.plan(long_job(), workers=64)
+    assert {each.title: each.seconds for each in plan.set_ups} == pytest.approx(
+        {
+            "one process": 1000,
+            "2 workers": 2 + 600,
+            "4 workers": 4 + 400,
+            "8 workers": 8 + 500,
+            "one process, twice the batch": 538,
+            "4 workers, twice the batch": 4 + 215,
+            "4 workers, async": float("inf"),
+        },
+        rel=0.01,
     )
-    monkeypatch.setattr(trials, "simulated", lambda *_: [])
-    job = with_changes(ps.Job.from_toml(job_file), {"data.batch_size": 64, "data.batch_of": "step", **changes})
-    plan = ps.plan(job, workers=4, network=ps.Network(bandwidth=1 << 24))
-    assert plan.best.title == best
-    processes = 2 * plan.best.workers
-    assert plan.best.step_s == pytest.approx(8 / processes / SPEED_UP + 0.25 * models)
-    assert command in str(plan)
-    assert with_changes(job, plan.best.shards).data.shards == processes
+    # Four shards of 16 rows have the batch of two shards of 32 rows.
+    assert plan.best.changes == {"data.shards": 4, "data.batch_size": 32, "optimizer.learning_rate": 0.02}
+    text = str(plan)
+    assert "Use 4 workers, twice the batch:\n\n    paramserver train JOB.toml --workers 4\n" in text
+    assert "    [optimizer]\n    learning_rate = 0.02" in text
+    assert "Warning: one process had to wait for a core 60 % of the time" in text
+    assert json.loads(json.dumps(plan.summary(), allow_nan=False))["set_ups"][-1]["note"] == "diverges"
 
 
-def test_a_busy_machine_is_reported(
-    job_file: Path,
-    slow_workers: list[tuple[int, str]],  # noqa: ARG001
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(trials, "_running", lambda _: 0.4)
-    assert "Warning: one process had to wait for a core 60 % of the time" in str(ps.plan(ps.Job.from_toml(job_file), 1))
+def test_a_trial_ends_at_its_target_or_its_time_limit_but_has_a_few_steps() -> None:
+    for target, limit_s in ((None, 1e-9), (Target(1e9), 1e9)):
+        trial = runner.in_real_time("one process", long_job(), target, limit_s, workers=0)
+        assert runner.FEW_STEPS <= len(trial.curve) == trial.updates < trial.total_steps == 10**6
+        assert trial.seconds == trial.curve[-1][0]
+
+
+def test_ctrl_c_is_not_mistaken_for_the_end_of_a_trial(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner._Recorder, "add", lambda *_: signal.raise_signal(signal.SIGINT))
+    with pytest.raises(KeyboardInterrupt):
+        ps.plan(long_job())
+
+
+@pytest.mark.long
+def test_the_command_measures_real_workers(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "job.toml").write_text(JOB)
+    with pytest.raises(SystemExit, match="0"):
+        main(["plan", str(tmp_path / "job.toml"), "--workers", "2", "--json"])
+    found = json.loads(capsys.readouterr().out)
+    by_title = {each["title"]: each for each in found["set_ups"]}
+    assert by_title[found["best"]]["note"] == "chosen"
+    assert by_title["2 workers"]["start_s"] > 0
+    assert by_title["2 workers"]["steps"] == 50
+    # Each shard updates the parameters with a quarter of the learning rate, so they learn about as much in a step.
+    assert by_title["2 workers, async"]["steps"] == pytest.approx(50, rel=0.5)
+
+
+@pytest.mark.long
+def test_the_workers_of_a_server_are_measured_but_no_running_job_is_disturbed(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("LEARN_S", "MOST_S", "SPEED_S"):
+        monkeypatch.setattr(planning, name, 0.2)
+    with ps.LocalCluster(2) as cluster, ps.Client(cluster.address) as client:
+        cluster.wait_for_workers(client)
+        plan = ps.plan(long_job(), server=cluster.address)
+        by_title = {each.title: each for each in plan.set_ups}
+        larger = {"one process, twice the batch", "2 workers, twice the batch"}
+        assert by_title.keys() == {"one process", "2 workers", "2 workers, async", *larger}
+        text = str(replace(plan, best=by_title["2 workers"]))
+        assert f"Use 2 workers:\n\n    paramserver train JOB.toml --server {cluster.address}" in text
+        assert client.status().state == "stopped"
+
+        def submit_theirs(title: str) -> None:
+            if title == "2 workers":
+                client.submit(long_job(), name="theirs")
+
+        # Another user's job starts between two trials.
+        with pytest.raises(ps.Busy, match=r"runs job theirs of .*: repeat this when the job has ended"):
+            ps.plan(long_job(), server=cluster.address, progress=submit_theirs)
+        status = client.status()
+        assert not status.waiting_jobs
+        assert (status.name, status.state in ("statistics", "initialise", "train")) == ("theirs", True)
+
+
+def test_a_server_without_workers_is_refused(control: tuple[Any, str]) -> None:
+    service, address = control
+    service.script["Status"] = [lambda *_: pb.StatusResponse(state=pb.JOB_STATE_IDLE)]
+    with pytest.raises(ps.NotReady, match=r"has no workers: start some with `paramserver work --server 127.0.0.1:\d+`"):
+        ps.plan(long_job(), server=address)
 
 
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["--network", "fast"], "--network is 'fast'; a number with one of the units mbit, gbit is expected"),
-        (["--network", "1Gbit", "--latency", "5"], "--latency is '5'; a number with one of the units us, ms, s"),
-        (["--network", "1Gbit", "--check"], "--check trains on this machine"),
-        (["--workers", "0"], "workers is 0, allowed are 1 and more"),
+        ({"workers": 0}, "workers is 0, allowed are 1 and more"),
+        ({"workers": 2, "server": "127.0.0.1:1"}, "workers is 2, but a plan for a server uses the server's workers"),
     ],
 )
-def test_wrong_options_are_refused(
-    job_file: Path, arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    with pytest.raises(SystemExit, match="2"):
-        main(["plan", str(job_file), *arguments])
-    assert message in capsys.readouterr().err
+def test_wrong_numbers_of_workers_are_refused(arguments: dict[str, Any], message: str) -> None:
+    with pytest.raises(ps.RequestError, match=message):
+        ps.plan(long_job(), **arguments)

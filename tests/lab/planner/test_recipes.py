@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from paramserver import Job
-from paramserver.lab.planner.recipes import as_toml, async_changes, for_workers, with_batch, with_changes
+from paramserver.lab.planner.recipes import as_toml, async_changes, for_workers, twice_the_batch, with_changes
 
 
 def job(**sections: dict[str, Any]) -> Job:
@@ -24,14 +24,13 @@ def test_async_divides_the_learning_rate_by_the_updates_of_a_step() -> None:
 
 @pytest.mark.parametrize(("optimizer", "rate"), [("sgd", 0.2), ("adam", 0.141)])
 def test_a_larger_batch_has_a_larger_learning_rate(optimizer: str, rate: float) -> None:
-    changes = with_batch(job(optimizer={"name": optimizer}), 2)
+    changes = twice_the_batch(job(optimizer={"name": optimizer}))
     assert changes == {"data.batch_size": 128, "optimizer.learning_rate": rate}
 
 
 def test_full_batches_and_local_steps_are_left_unchanged() -> None:
-    assert with_batch(job(data={"batch_size": 0}), 2) == {}
-    assert with_batch(job(train={"local_steps": 4}), 2) == {}
-    assert with_batch(job(data={"batch_size": 4, "batch_of": "step"}), 0.5) == {}
+    assert twice_the_batch(job(data={"batch_size": 0})) == {}
+    assert twice_the_batch(job(train={"local_steps": 4})) == {}
 
 
 @pytest.mark.parametrize("batch_of", ["shard", "step"])

@@ -1,102 +1,60 @@
-"""The planner chooses the simplest of the fast set-ups, and gives a reason for rejecting each of the others."""
+"""The planner compares trainings by the loss that they reach, and chooses the simplest of the fast set-ups."""
 
 from __future__ import annotations
 
-import math
+from collections.abc import Iterable
 
 import pytest
 
-from paramserver.lab.planner.comparison import (
-    SetUp,
-    Target,
-    choose,
-    relative_steps,
-    set_up,
-    shown,
-    target_of,
-    why_not,
-)
-from paramserver.training.in_process.speed import Speed
+from paramserver.lab.planner.set_ups import SetUp, choose, note, relative_steps, step_seconds, target_of
+from paramserver.lab.trials.trial import Curve, Target
 
 
-def compared(alone_s: float, steps: float, cores: int = 4) -> list[SetUp]:
-    speed = Speed(alone_s, shards=4, cores=cores)
-    return [set_up(speed, workers, steps, {}, {}) for workers in (0, 1, 2, 4)]
+def set_up(workers: int, seconds: float, recipe: str = "") -> SetUp:
+    return SetUp("", workers, recipe, {}, steps=1, step_s=seconds, start_s=0)
+
+
+def curve(losses: Iterable[float]) -> Curve:
+    return [*enumerate(losses, 1)]
 
 
 @pytest.mark.parametrize(
-    ("alone_s", "steps", "workers"),
+    ("others", "notes"),
     [
-        (0.001, 10_000, 0),
-        (0.1, 10_000, 4),
-        # Starting the processes takes longer than the training.
-        (0.1, 10, 0),
+        ([set_up(2, 120)], ["chosen", ""]),
+        ([set_up(2, 95)], ["chosen", "hardly faster"]),
+        ([set_up(2, 60), set_up(4, 58)], ["", "chosen", "hardly faster"]),
+        ([set_up(4, 80, "async")], ["chosen", "saves too little to change settings"]),
+        ([set_up(0, 60, "twice the batch"), set_up(4, 58, "twice the batch")], ["", "chosen", "hardly faster"]),
+        ([SetUp("", 4, "async", {})], ["chosen", "diverges"]),
     ],
 )
-def test_workers_pay_off_if_steps_are_long_and_many(alone_s: float, steps: int, workers: int) -> None:
-    assert choose(compared(alone_s, steps)).workers == workers
+def test_more_workers_must_save_time_and_other_settings_much_time(others: list[SetUp], notes: list[str]) -> None:
+    set_ups = [set_up(0, 100), *others]
+    assert [note(each, choose(set_ups)) for each in set_ups] == notes
 
 
-def test_more_workers_must_save_time() -> None:
-    found = compared(0.1, 10_000, cores=2)
-    assert choose(found).workers == 2
+def test_slow_first_steps_do_not_count() -> None:
+    assert step_seconds([(9.0 + step, 0.0) for step in range(3)]) == 1
+    assert step_seconds([(9.0, 0.0)]) == 9
 
 
-def test_other_settings_must_save_much_time() -> None:
-    found = compared(0.1, 10_000)
-    speed = Speed(0.1, shards=4, cores=4)
-    for steps, is_chosen in ((9_000, False), (5_000, True)):
-        other = set_up(speed, 4, steps, {"train.mode": "async"}, {})
-        assert (choose([*found, other]) is other) == is_chosen
-
-
-def test_workers_that_hardly_save_time_are_not_used_with_other_settings_either() -> None:
-    speed = Speed(0.001, shards=4, cores=4, exchange_s={1: 0.0, 4: 0.0007}, start_s={0: 0.0})
-    found = [set_up(speed, workers, 10_000, {}, {}) for workers in (0, 4)]
-    assert found[1].seconds < found[0].seconds
-    larger = [set_up(speed, workers, 1_000, {"data.batch_size": 512}, {}) for workers in (0, 4)]
-    assert choose(found).workers == 0
-    assert choose([*found, *larger]) is larger[0]
-
-
-def test_the_reason_names_the_largest_cost() -> None:
-    alone, _, two, _ = compared(0.001, 10_000)
-    assert why_not(two, alone) == "messages take 84 % of a step"
-    alone, one, *_ = compared(0.1, 10)
-    assert why_not(one, alone) == "starting takes 1.5 s"
-    *_, two, four = compared(0.1, 10_000, cores=2)
-    assert why_not(four, two) == "more workers than cores"
-    never = set_up(Speed(0.1, 4, 4), 4, math.inf, {"train.mode": "async"}, {})
-    assert why_not(never, alone) == "diverges"
-
-
-def test_the_table_lists_the_chosen_set_up_first_and_always_includes_the_one_without_workers() -> None:
-    found = compared(0.1, 10_000)
-    assert [each.workers for each in shown(found, choose(found))] == [4, 2, 0]
-    assert [each.workers for each in shown(found, choose(found), count=1)] == [4, 0]
-
-
-def test_a_target_loss_is_reached_when_the_mean_loss_is_as_low() -> None:
-    losses = [5.0, 1.0, 5.0, 3.0, 2.0, 1.0]
+def test_a_target_is_reached_when_the_mean_score_is_as_good() -> None:
+    losses = curve([5.0, 1.0, 5.0, 3.0, 2.0, 1.0])
     assert Target(1.0).reached(losses) == 2
-    assert Target(2.5, steps=2).reached(losses) == 5
+    assert Target(2.5, points=2).reached(losses) == 5
+    assert Target(4.0, points=2).reached(losses, sign=-1) == 4
     assert Target(0.5).reached(losses) is None
-    assert Target(0.5, steps=9).reached(losses) is None
-
-
-def test_the_same_training_reaches_the_target_before_its_end() -> None:
-    losses = [1 / (1 + step) for step in range(100)]
-    assert target_of(losses).reached(losses) == 80
-    assert target_of([3.0]).reached([3.0]) == 1
+    assert Target(9.0, points=9).reached(losses) is None
 
 
 def test_trainings_are_compared_by_the_loss_that_both_reach() -> None:
-    known = [1 / (1 + step) for step in range(100)]
+    known = curve(1 / (1 + step) for step in range(100))
     target = target_of(known)
-    half_as_fast = [1 / (1 + step / 2) for step in range(400)]
+    assert target.reached(known) == 80
     assert relative_steps(target, known, known) == 1
+    half_as_fast = curve(1 / (1 + step / 2) for step in range(400))
     for length in (400, 100, 40):
         assert relative_steps(target, known, half_as_fast[:length]) == pytest.approx(2, rel=0.2)
-    diverged = [1.0 + step for step in range(100)]
-    assert relative_steps(target, known, diverged) == 10
-    assert relative_steps(target, known, []) == math.inf
+    assert relative_steps(target, known, curve(1.0 + step for step in range(100))) == 10
+    assert relative_steps(target, known, known[:3]) == 1, "a short trial has not diverged"

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from itertools import count
+from itertools import count, islice
 from pathlib import Path
 from statistics import median
 from typing import Any, Unpack
 
 from paramserver.lab.comparing.comparison import Comparison
-from paramserver.lab.comparing.run import Case, run_all
 from paramserver.lab.simulation import Duration, Moment, SimulatedWorker
+from paramserver.lab.trials.pool import on_all_cores
+from paramserver.lab.trials.trial import Target, Trial
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.training.progress.callbacks import notebook_progress
 from paramserver.training.settings.keywords import Settings
@@ -20,8 +21,8 @@ from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import MAX_STEPS, Job
 from paramserver.wire.job.watched import Watched
 
-#: Number of trial runs for each learning rate. Their seeds differ from those of the comparison.
-TRIALS = 3
+#: Number of runs for each learning rate that is tried. Their seeds differ from those of the comparison.
+TUNING_RUNS = 3
 
 
 def compare(
@@ -74,7 +75,7 @@ def compare(
         RequestError: if the model, the data or a setting is invalid.
     """
     check_may_start("compare()")
-    chosen = list(range(seeds)) if isinstance(seeds, int) else list(seeds)
+    chosen = list(range(seeds)) if isinstance(seeds, int) else [*map(int, seeds)]
     if not methods or not chosen:
         raise RequestError(
             f"{len(methods)} methods and {len(chosen)} seeds are given; at least one of each is expected"
@@ -95,27 +96,26 @@ def compare(
             # With the default number of epochs, fast methods would end before the time is up.
             arguments.setdefault("steps", MAX_STEPS)
     tuned = [name for name, arguments in complete.items() if learning_rates and "learning_rate" not in arguments]
-    trials: list[Case] = [
-        (name, {"learning_rate": rate, "seed": max(chosen) + 1 + trial})
+    tuning = [
+        (name, {**complete[name], "learning_rate": rate, "seed": max(chosen) + 1 + number})
         for name in tuned
         for rate in learning_rates
-        for trial in range(TRIALS)
+        for number in range(TUNING_RUNS)
     ]
-    after_run = _counter(len(trials) + len(methods) * len(chosen), progress)
-    own: dict[str, dict[str, Any]] = {name: {} for name in methods}
-    if trials:
-        tried = list(zip(trials, run_all(complete, trials, target, after_run), strict=True))
-        for name in tuned:
+    goal = None if target is None else Target(target)
+    after_run = _counter(len(tuning) + len(methods) * len(chosen), progress)
+    tried = iter(on_all_cores(tuning, goal, after_run) if tuning else ())
+    for name in tuned:
+        costs = {rate: _cost([*islice(tried, TUNING_RUNS)], is_higher_better) for rate in learning_rates}
+        complete[name]["learning_rate"] = min(costs, key=costs.__getitem__)
+    cases = [(name, {**complete[name], "seed": seed}) for name in methods for seed in chosen]
+    return Comparison(on_all_cores(cases, goal, after_run), target, watch)
 
-            def cost(rate: float, name: str = name) -> tuple[float, float]:
-                """Return a sort key: the median time to the target, with the median final score to break ties."""
-                runs = [run for (method, its), run in tried if method == name and its["learning_rate"] == rate]
-                score = median(run.score for run in runs)
-                return median(run.seconds for run in runs), -score if is_higher_better else score
 
-            own[name] = {"learning_rate": min(learning_rates, key=cost)}
-    cases = [(name, {**own[name], "seed": seed}) for name in methods for seed in chosen]
-    return Comparison(run_all(complete, cases, target, after_run), target, watch)
+def _cost(runs: Sequence[Trial], is_higher_better: bool) -> tuple[float, float]:
+    """Return a sort key: the median time to the target, with the median final score to break ties."""
+    score = median(run.score for run in runs)
+    return median(run.seconds for run in runs), -score if is_higher_better else score
 
 
 def _counter(total: int, progress: bool | None) -> Callable[[], None]:

@@ -13,7 +13,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from paramserver.lab.comparing.run import Run
+from paramserver.lab.trials.table import as_cell, as_table
+from paramserver.lab.trials.trial import Trial
 from paramserver.training.results.loss_plot import COLOURS, DASHES
 from paramserver.wire.errors import RequestError
 
@@ -28,7 +29,7 @@ class Spread(NamedTuple):
     def __str__(self) -> str:
         if self.low == math.inf:
             return "never"
-        return f"{_number(self.median)} ({_number(self.low)} to {_number(self.high)})"
+        return f"{as_cell(self.median)} ({as_cell(self.low)} to {as_cell(self.high)})"
 
 
 @dataclass(frozen=True, repr=False)
@@ -38,12 +39,12 @@ class Comparison:
     `to_csv` and `plot` write the runs to files.
 
     Attributes:
-        runs: the runs, by method and seed.
+        runs: a `Trial` for each run, by method and seed.
         target: the score that ended a run; None: every run trained to its end.
         watch: the name of the score.
     """
 
-    runs: Sequence[Run]
+    runs: Sequence[Trial]
     target: float | None
     watch: str
 
@@ -52,21 +53,22 @@ class Comparison:
         """The names of the methods, in order."""
         return list(dict.fromkeys(run.method for run in self.runs))
 
-    def of(self, method: str) -> list[Run]:
+    def of(self, method: str) -> list[Trial]:
         """Return the runs of a method."""
         return [run for run in self.runs if run.method == method]
 
     def spread(self, method: str, value: str = "seconds") -> Spread:
-        """Return the median, the lowest and the highest value of an attribute of `Run` over the runs of a method."""
+        """Return the median and the extremes of an attribute of `Trial` over the runs of a method."""
         values = [getattr(run, value) for run in self.of(method)]
         return Spread(median(values), min(values), max(values))
 
     def to_csv(self, path: str | Path) -> None:
-        """Write one line for each run, with all attributes of `Run` except the curve."""
+        """Write one line for each run, with the attributes of `Trial` that precede the curve."""
+        columns = Trial._fields.index("curve")
         with Path(path).open("w", newline="", encoding="utf-8") as file:
             writer = csv.writer(file, lineterminator="\n")
-            writer.writerow(Run._fields[:-1])
-            writer.writerows(run[:-1] for run in self.runs)
+            writer.writerow(Trial._fields[:columns])
+            writer.writerows(run[:columns] for run in self.runs)
 
     def plot(self, path: str | Path | None = None) -> Any:
         """Draw the scores of all runs over time, and the times to the target; return the matplotlib figure.
@@ -139,12 +141,7 @@ class Comparison:
         return lines
 
     def __str__(self) -> str:
-        head, *body = self._table()
-        widths = [max(map(len, column)) for column in zip(head, *body, strict=True)]
-        return "\n".join(
-            f"| {' | '.join(cell.ljust(width) for cell, width in zip(line, widths, strict=True))} |"
-            for line in (head, ["-" * width for width in widths], *body)
-        )
+        return as_table(self._table())
 
     __repr__ = __str__
 
@@ -156,10 +153,3 @@ class Comparison:
             self.plot().savefig(picture, format="svg")
         svg = picture.getvalue()
         return f"<table><tr>{'</tr><tr>'.join(lines)}</tr></table>{svg[max(0, svg.find('<svg')) :]}"
-
-
-def _number(value: float) -> str:
-    """Format a number to at least three significant digits. Infinity means that the target was never reached."""
-    if not math.isfinite(value):
-        return "never"
-    return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"

@@ -5,59 +5,33 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
-from functools import partial
+from dataclasses import dataclass
 from textwrap import indent
-from typing import Any, NamedTuple
+from typing import Any
 
-from paramserver.client.connection.client import Point
+from paramserver.client.connection.client import ENDED, Client
 from paramserver.client.defaults import complete
-from paramserver.lab.planner import trials
-from paramserver.lab.planner.comparison import (
-    SetUp,
-    Target,
-    choose,
-    relative_steps,
-    set_up,
-    shown,
-    target_of,
-    why_not,
-)
-from paramserver.lab.planner.recipes import (
-    Changes,
-    as_toml,
-    async_changes,
-    can_be_divided,
-    for_workers,
-    most_shards,
-    with_batch,
-    with_changes,
-)
-from paramserver.lab.planner.trials import Trial
-from paramserver.lab.simulation import SimulatedWorker
+from paramserver.lab.planner.recipes import RECIPES, as_toml, for_workers, with_changes
+from paramserver.lab.planner.set_ups import SetUp, choose, note, relative_steps, step_seconds, target_of
+from paramserver.lab.trials.runner import in_real_time
+from paramserver.lab.trials.table import as_cell, as_table
+from paramserver.lab.trials.trial import Target, Trial
 from paramserver.launch.local.cluster import check_counts
 from paramserver.models.loading.access import Access
-from paramserver.models.loading.model_names import method_loader
 from paramserver.models.loading.user_code import check_may_start
-from paramserver.server.engine.policies import make_policy
 from paramserver.system.cores import usable_cores
-from paramserver.training.in_process.client import likely_steps
-from paramserver.training.in_process.speed import Network, Speed, Traffic, fixed_part
 from paramserver.training.settings.private_calls import refuse_repeats
-from paramserver.wire.errors import NotFinite, RequestError
-from paramserver.wire.job.methods import resolve
+from paramserver.wire.errors import Busy, NotFinite, NotReady, RequestError
 from paramserver.wire.job.schema import Job
 
 #: Seconds for the trial that sets the target loss, and the time limit for other trials to reach that loss.
 LEARN_S, MOST_S = 3.0, 6.0
 #: Seconds of the trials that only measure the speed.
-SPEED_S = 1.0
+SPEED_S = 2.0
+#: A server ends a trial after this time, even if the process that started the trial has died.
+LONGEST_S = 60.0
 #: If a process gets a core for less than this share of the time, other programs are disturbing the measurement.
 LEAST_RUNNING = 0.85
-
-#: Bytes of a value in each built-in codec. Other codecs are assumed to save nothing.
-VALUE_BYTES = {"bf16": 2, "fp16": 2, "int8": 1, "int4": 0.5}
 
 log = logging.getLogger(__name__)
 
@@ -68,100 +42,46 @@ class Plan:
 
     Attributes:
         best: the set-up to use.
-        set_ups: all set-ups that were compared, the fastest first.
+        set_ups: all set-ups that were tried, the fastest first.
         target: the goal by which the set-ups are compared, in words.
-        measured_s: the measured seconds per step of the best set-ups, by title. Only with `check`.
-        on_network: whether each worker has a machine of its own.
-        warning: why the forecast may be wrong; empty if there is no reason.
+        warning: why the times may be wrong; empty if there is no reason.
         server: address of the server whose workers were measured; empty for workers on this machine.
     """
 
     best: SetUp
     set_ups: Sequence[SetUp]
     target: str
-    measured_s: dict[str, float]
-    on_network: bool = False
     warning: str = ""
     server: str = ""
 
     def summary(self) -> dict[str, Any]:
-        """Return the plan for JSON."""
-        return {
-            "target": self.target,
-            "best": self.best.title,
-            "set_ups": [
-                {"title": each.title, "seconds": _finite(each.seconds)}
-                | {key: _finite(value) for key, value in asdict(each).items()}
-                | {"why_not": "" if each is self.best else why_not(each, self.best)}
-                for each in self.set_ups
-            ],
-            "measured_step_s": self.measured_s,
-            "warning": self.warning,
-        }
+        """Return the plan for JSON, which has None instead of infinity."""
+        rows = [{**each._asdict(), "seconds": each.seconds, "note": note(each, self.best)} for each in self.set_ups]
+        set_ups = [{key: None if value == math.inf else value for key, value in row.items()} for row in rows]
+        return {"target": self.target, "best": self.best.title, "set_ups": set_ups, "warning": self.warning}
 
     def __str__(self) -> str:
         return self.as_text()
 
     def as_text(self, job_file: str = "JOB.toml") -> str:
-        """Return a table of the best set-ups, and how to train with the chosen one."""
-        rows = shown(self.set_ups, self.best)
-        width = max(len(each.title) for each in rows)
-        checked = f"  {'measured':>9}" if self.measured_s else ""
-        lines = [f"Time to {self.target}:", "", f"{'':{width}}  {'seconds':>8}  {'steps':>9}  {'a step':>9}{checked}"]
-        for each in rows:
-            is_endless = math.isinf(each.steps)
-            seconds, steps = ("–", "–") if is_endless else (f"{each.seconds:,.1f}", f"{each.steps:,.0f}")
-            line = f"{each.title:{width}}  {seconds:>8}  {steps:>9}  {_duration(each.step_s):>9}"
-            if checked:
-                line += f"  {_duration(self.measured_s[each.title]) if each.title in self.measured_s else '':>9}"
-            lines.append(line if each is self.best else f"{line}  {why_not(each, self.best)}")
-        lines += ["", *([f"Warning: {self.warning}.", ""] if self.warning else []), self._advice(job_file)]
-        if changes := as_toml({**self.best.changes, **self.best.shards}):
-            lines += ["Change these lines of the job file:", "", indent(changes, "    ")]
-        return "\n".join(lines).rstrip()
-
-    def _advice(self, job_file: str) -> str:
-        best = self.best
-        of_server = "the server's " if best.workers and self.server else ""
-        others = "the server's workers" if self.server else "more workers"
-        pays = "" if best.workers else f"; {others} do not pay"
-        if of_server:
-            commands = [f"paramserver train {job_file} --server {self.server}"]
-        elif best.servers > 1:
-            commands = [f"srun -N{best.workers} paramserver run {job_file} runs/first --server-per-machine"]
-        elif best.workers > 1 and self.on_network:
-            processes = f" --processes {best.processes}" * (best.processes > 1)
-            commands = [
-                "first machine$ paramserver serve --listen 0.0.0.0:50051",
-                f"every machine$ paramserver work --server FIRST:50051{processes}",
-                f"first machine$ paramserver train {job_file} --server 127.0.0.1:50051",
-            ]
-        else:
-            commands = [f"paramserver train {job_file} --workers {best.workers * best.processes}"]
-        return "\n".join([f"Use {of_server}{best.title}{pays}:", "", *(f"    {each}" for each in commands), ""])
-
-
-class Workers(NamedTuple):
-    """The workers that are compared with one process."""
-
-    #: The worker counts to compare, in ascending order.
-    counts: Sequence[int]
-    #: The counts that are measured. The others are forecast.
-    measured: Sequence[int]
-    cores: int
-    #: Trains a job with a number of workers for some seconds.
-    train: Callable[[Job, int, float], Trial]
-    #: Number of computing processes of each measured worker.
-    processes: int = 1
+        """Return a table of the set-ups, and how to train with the chosen one."""
+        best, lines = self.best, [["set-up", "seconds", "start, s", "steps", "a step, ms", "note"]]
+        for each in self.set_ups:
+            parts = (each.start_s, round(each.steps, 0), 1000 * each.step_s)
+            cells = [as_cell(value) if math.isfinite(value) else "" for value in parts]
+            lines.append([each.title, as_cell(each.seconds), *cells, note(each, best)])
+        paragraphs = [f"Time to {self.target}:", as_table(lines)]
+        if self.warning:
+            paragraphs.append(f"Warning: {self.warning}.")
+        option = f"--server {self.server}" if self.server and best.workers else f"--workers {best.workers}"
+        paragraphs += [f"Use {best.title}:", f"    paramserver train {job_file} {option}"]
+        if best.changes:
+            paragraphs += ["Change these lines of the job file:", indent(as_toml(best.changes), "    ")]
+        return "\n\n".join(paragraphs)
 
 
 def plan(
-    job: Job,
-    workers: int | None = None,
-    network: Network | None = None,
-    check: bool = False,
-    progress: Callable[[str], object] = log.info,
-    server: str | None = None,
+    job: Job, workers: int | None = None, *, server: str | None = None, progress: Callable[[str], object] = log.info
 ) -> Plan:
     """Find out which mode and how many workers train a job fastest. This takes about half a minute.
 
@@ -176,19 +96,14 @@ def plan(
 
     Args:
         job: the job.
-        workers: the largest number of workers to compare; by default one for each core.
-        network: the network between machines like this one, each with one worker. The plan then also compares numbers
-            of processes for each worker, and one server with a server on every machine. By default, all workers run
-            on this machine.
-        check: whether to train with the two best set-ups for a few more seconds, to check the forecast.
-        progress: called with a line of text that says what is measured next.
+        workers: the largest number of workers to try on this machine; by default one for each core.
         server: address of a running server. The job trains there for a moment, and the plan compares all workers of the
             server with one process on this machine. Like any job, this replaces the last job of the server: without a
             state directory, the server then no longer has the parameters of that job.
+        progress: called with the title of the set-up that is tried next.
 
     Raises:
-        RequestError: if an argument is out of range, `server` is combined with `workers` or `network`, or the job has
-            fewer shards than the server has workers.
+        RequestError: if `workers` is out of range, or is combined with `server`.
         Busy: if the server runs another job.
         NotReady: if the server has no workers.
         Unreachable: if the server does not answer.
@@ -196,85 +111,90 @@ def plan(
     """
     check_may_start("plan()")
     refuse_repeats(job.privacy, "plan")
-    if server is not None and (workers is not None or network is not None):
-        raise RequestError("server= measures the workers and the network of a server: leave out workers= and network=")
+    if server is not None and workers is not None:
+        raise RequestError(f"workers is {workers}, but a plan for a server uses the server's workers: leave it out")
     job = complete(job, Access.unrestricted(job.folder)).in_folder(job.folder)
-    compared = _on_this_machine(workers, network) if server is None else _of_server(server, job)
-    most = compared.counts[-1]
-    progress("one process")
-    alone = trials.in_this_process(job, LEARN_S)
-    target, described = _target(job, alone)
-    speed = _measure(job, alone, compared, network, progress)
-    counts = [0, *compared.counts]
-
-    def forecast(counts: Sequence[int], at: Speed, changes: Changes, losses: Sequence[float]) -> list[SetUp]:
-        """Return the set-ups for each worker count. `losses` come from a trial with these changes."""
-        steps, own = _steps(job, alone) * relative_steps(target, alone.losses, losses), with_changes(job, changes)
-        return [
-            set_up(each, count, steps, changes, for_workers(own, count * each.processes))
-            for count in counts
-            for each in _variants(own, at, count)
-        ]
-
-    def is_enough(points: Sequence[Point]) -> bool:
-        return target.reached([point.loss for point in points]) is not None
-
-    set_ups = forecast(counts, speed, {}, alone.losses)
-    if larger := with_batch(job, 2):
-        progress("twice the batch")
-        with suppress(NotFinite):
-            trial = trials.in_this_process(with_changes(job, larger), MOST_S, is_enough)
-            set_ups += forecast(counts, speed.with_gradients(trial.step_s), larger, trial.losses)
-    if most > 1 and (free := async_changes(job)):
-        progress(f"{most} workers that do not wait for each other")
-        at, losses = _without_waiting(job, free, speed, compared, is_enough)
-        set_ups += forecast([most], at, free, losses)
-    set_ups.sort(key=lambda each: each.seconds)
-    best = choose(set_ups)
-    measured_s = {}
-    for each in shown(set_ups, best)[:2] if check and network is None else ():
-        progress(f"{each.title}, once more")
-        measured_s[each.title] = _train(with_changes(job, {**each.changes, **each.shards}), each, compared).step_s
-    return Plan(best, set_ups, described, measured_s, network is not None, _warning(alone), server or "")
+    counts = _counts_up_to(usable_cores() if workers is None else workers) if server is None else [_workers_of(server)]
+    trials = _Trials(job, server, progress)
+    fastest = trials.add(counts[0])
+    for count in counts[1:]:
+        # If more workers do not make a step shorter, even more will not either.
+        if (more := trials.add(count)).step_s >= fastest.step_s:
+            break
+        fastest = more
+    for count, recipe in ((0, "twice the batch"), (fastest.workers, "twice the batch"), (fastest.workers, "async")):
+        if RECIPES[recipe](with_changes(job, for_workers(job, count))):
+            trials.add(count, recipe)
+    set_ups, alone = sorted(trials.set_ups, key=lambda each: each.seconds), trials.alone
+    target = f"reach the loss that one process has after {alone.total_steps:,} steps"
+    if len(alone.curve) < alone.total_steps:
+        target += f" (estimated from {len(alone.curve):,} steps)"
+    return Plan(choose(set_ups), set_ups, target, _warning(alone), server or "")
 
 
-def _on_this_machine(workers: int | None, network: Network | None) -> Workers:
-    """Return up to `workers` processes on this machine. With `network`, they stand in for separate machines."""
-    cores = usable_cores()
-    most = cores if workers is None else workers
-    check_counts(most)
-    here = most if network is None else min(most, cores)
-    # Between machines, there is no shared memory.
-    train = partial(trials.with_workers, transport="auto" if network is None else "stream")
-    return Workers(_counts_up_to(most), sorted({1, min(2, here), here}), cores, train)
+class _Trials:
+    """The set-ups that have been tried. The first one is the unchanged job in one process, which sets the target."""
+
+    def __init__(self, job: Job, server: str | None, progress: Callable[[str], object]) -> None:
+        self._job, self._server, self._progress = job, server, progress
+        alone = self.alone = self._run("one process", job, 0, None, LEARN_S)
+        self._target = target_of(alone.curve)
+        self.set_ups = [SetUp(alone.method, 0, "", {}, alone.total_steps, step_seconds(alone.curve), alone.start_s)]
+
+    def add(self, workers: int, recipe: str = "") -> SetUp:
+        """Try a number of workers with a recipe, and return the set-up."""
+        changes = for_workers(self._job, workers)
+        if recipe:
+            changes = {**changes, **RECIPES[recipe](with_changes(self._job, changes))}
+        who = f"{workers} worker{'s' * (workers > 1)}" if workers else "one process"
+        set_up = SetUp(f"{who}, {recipe}" if recipe else who, workers, recipe, changes)
+        try:
+            set_up = self._measured(set_up)
+        except NotFinite:
+            if not recipe:
+                raise
+        self.set_ups.append(set_up)
+        return set_up
+
+    def _measured(self, set_up: SetUp) -> SetUp:
+        # The steps depend only on the recipe, and the start only on the workers. Measuring again would only add noise.
+        steps = next((each.steps for each in self.set_ups if each.recipe == set_up.recipe), None)
+        if steps == math.inf:
+            return set_up
+        target, limit_s = (self._target, MOST_S) if steps is None else (None, SPEED_S)
+        trial = self._run(set_up.title, with_changes(self._job, set_up.changes), set_up.workers, target, limit_s)
+        if steps is None:
+            steps = self.alone.total_steps * relative_steps(self._target, self.alone.curve, trial.curve)
+        start_s = next((each.start_s for each in self.set_ups if each.workers == set_up.workers), trial.start_s)
+        return set_up._replace(steps=steps, step_s=step_seconds(trial.curve), start_s=start_s)
+
+    def _run(self, title: str, job: Job, workers: int, target: Target | None, limit_s: float) -> Trial:
+        self._progress(title)
+        job = with_changes(job, {"data.test": "", "server.durability": "none"})
+        if self._server is None or not workers:
+            return in_real_time(title, job, target, limit_s, workers=workers)
+        # Another job may have started since the last trial.
+        _workers_of(self._server)
+        job = with_changes(job, {"stop.max_seconds": LONGEST_S})
+        return in_real_time(title, job, target, limit_s, server=self._server)
 
 
 def _counts_up_to(most: int) -> list[int]:
-    return sorted({*range(1, min(most, 4) + 1), *(1 << power for power in range(most.bit_length())), most})
+    """Return the numbers of workers to try on this machine: 2, 4, 8 and so on, and `most`."""
+    check_counts(most)
+    return sorted({*(1 << power for power in range(1, most.bit_length())), most})
 
 
-def _variants(job: Job, speed: Speed, workers: int) -> list[Speed]:
-    """Return the ways to run this many workers: on a network, also with several processes and a server each."""
-    if not workers:
-        return [replace(speed, processes=1)]
-    if speed.network is None:
-        return [speed]
-    # More processes make gradients staler, and the trial without waiting had one for each worker.
-    most = max(1, int(min(speed.cores, most_shards(job) / workers))) if speed.traffic.waits else 1
-    return [
-        replace(speed, processes=processes, server_per_machine=is_divided)
-        for processes in _counts_up_to(most)
-        for is_divided in ((False, True) if workers > 1 and can_be_divided(job) else (False,))
-    ]
-
-
-def _of_server(server: str, job: Job) -> Workers:
-    """Return all workers of a running server, see `trials.workers_of`."""
-    each = trials.workers_of(server, job.data.shards)
-    workers = len(each)
-    processes = max(1, min(sum(each), job.data.shards) // workers)
-    # If they share cores, the measured step shows it.
-    return Workers([workers], [workers], workers * processes, partial(trials.on_server, server=server), processes)
+def _workers_of(server: str) -> int:
+    """Check that a server can start a job now, and return the number of its workers."""
+    with Client(server) as client:
+        status = client.status()
+    if status.job_id and status.state not in ENDED:
+        owner = f" of {status.submitted_by}" if status.submitted_by else ""
+        raise Busy(f"the server at {server} runs job {status.name}{owner}: repeat this when the job has ended")
+    if not status.workers:
+        raise NotReady(f"the server at {server} has no workers: start some with `paramserver work --server {server}`")
+    return len(status.workers)
 
 
 def _warning(alone: Trial) -> str:
@@ -282,85 +202,3 @@ def _warning(alone: Trial) -> str:
         return ""
     others = 100 * (1 - alone.running)
     return f"one process had to wait for a core {others:.0f} % of the time: repeat this when no other program is busy"
-
-
-def _target(job: Job, alone: Trial) -> tuple[Target, str]:
-    """Return the loss by which set-ups are compared, and a description."""
-    wanted = job.stop.target_loss
-    if wanted is not None and alone.is_over and alone.losses[-1] <= wanted:
-        return Target(wanted), f"reach loss {wanted:g}, the target of the job"
-    target, whole = target_of(alone.losses), _steps(job, alone)
-    how = "" if alone.is_over else f" (estimated from {len(alone.losses):,} steps)"
-    return target, f"reach the loss that one process has after {whole:,} steps{how}"
-
-
-def _steps(job: Job, alone: Trial) -> int:
-    """Return the steps of the whole training."""
-    return len(alone.losses) if alone.is_over else likely_steps(job, alone.total_steps, alone.parameters)
-
-
-def _measure(
-    job: Job, alone: Trial, compared: Workers, network: Network | None, progress: Callable[[str], object]
-) -> Speed:
-    """Measure the speed with workers, and with half the batch."""
-    batches_s, cores = {1.0: alone.step_s}, compared.cores
-    if smaller := with_batch(job, 0.5):
-        progress("half the batch")
-        batches_s[0.5] = trials.in_this_process(with_changes(job, smaller), SPEED_S / 2).step_s
-    speed = Speed(alone.step_s, job.data.shards, cores, fixed_s=fixed_part(batches_s), processes=compared.processes)
-    speed = replace(speed, traffic=_traffic(job, alone), network=network)
-    steps_s, start_s = {}, {0: alone.start_s}
-    for workers in compared.measured:
-        progress(f"{workers} worker{'s' * (workers > 1)}")
-        trial = compared.train(with_changes(job, for_workers(job, workers)), workers, _seconds(speed))
-        steps_s[workers], start_s[workers] = trial.step_s, trial.start_s
-    return replace(speed, start_s=start_s).with_measured(steps_s)
-
-
-def _traffic(job: Job, alone: Trial) -> Traffic:
-    """Return what the workers of a job send and receive."""
-    methods = resolve(job, method_loader(Access.unrestricted(job.folder)))
-    policy = make_policy(job.train, methods, job.data.shards)
-    pull_bytes, push_bytes = (
-        round(alone.parameters * VALUE_BYTES[codec]) if codec in VALUE_BYTES else alone.size
-        for codec in (job.wire.pull, job.wire.push)
-    )
-    return Traffic(alone.parameters, pull_bytes, push_bytes, policy.sums, policy.rounds)
-
-
-def _seconds(speed: Speed) -> float:
-    """Return the length of a trial that only measures the speed of workers."""
-    return max(SPEED_S, 5 * speed.alone_s)
-
-
-def _without_waiting(
-    job: Job, changes: Changes, speed: Speed, compared: Workers, is_enough: Callable[[Sequence[Point]], bool]
-) -> tuple[Speed, Sequence[float]]:
-    """Return the speed of workers that do not wait for each other, and the losses of a simulated training."""
-    own, workers = with_changes(job, changes), compared.counts[-1]
-    own = with_changes(own, for_workers(own, workers))
-    try:
-        if speed.network is None:
-            speed = speed.with_measured({workers: compared.train(own, workers, _seconds(speed)).step_s})
-        speed = replace(speed, traffic=replace(speed.traffic, sums=False, waits=False))
-        # In a step, each process computes the gradients of its shards one after the other.
-        gradient_s = speed.step_s(workers) * workers * speed.processes / own.data.shards
-        simulated = [SimulatedWorker(gradient_s, processes=speed.processes)] * workers
-        return speed, trials.simulated(own, simulated, MOST_S, is_enough)
-    except NotFinite:
-        return speed, []
-
-
-def _train(job: Job, each: SetUp, compared: Workers) -> Trial:
-    """Train with a set-up for some seconds."""
-    seconds = max(2 * SPEED_S, 5 * each.step_s)
-    return compared.train(job, each.workers, seconds) if each.workers else trials.in_this_process(job, seconds)
-
-
-def _finite(value: Any) -> Any:
-    """Return None for infinity, which JSON does not have."""
-    return None if value == math.inf else value
-
-
-def _duration(seconds: float) -> str:
-    return f"{seconds:.2f} s" if seconds >= 1 else f"{1000 * seconds:.3g} ms"

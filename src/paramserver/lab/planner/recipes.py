@@ -9,7 +9,6 @@ import math
 from collections.abc import Mapping
 from typing import Any, TypeAlias
 
-from paramserver.wire.errors import JobError
 from paramserver.wire.job.schema import Job
 
 #: Values by `section.key` of the job file.
@@ -36,14 +35,16 @@ def async_changes(job: Job) -> Changes:
     return {"train.mode": "async", **(_with_rate(job, 1 / job.data.shards) if train.reduce == "mean" else {})}
 
 
-def with_batch(job: Job, factor: float) -> Changes:
-    """Return changes that multiply the batch size; {} if each step uses all rows, or many batches."""
-    size, optimizer = round(job.data.batch_size * factor), job.optimizer
-    least = job.data.shards if job.data.batch_of == "step" else 1
-    if size < least or optimizer.uses_line_search or job.train.uses_local_steps:
+def twice_the_batch(job: Job) -> Changes:
+    """Return changes that double the batch size; {} if each step uses all rows, or many batches."""
+    if not job.data.batch_size or job.optimizer.uses_line_search or job.train.uses_local_steps:
         return {}
     # The steps of the other optimizers do not grow with the gradient.
-    return {"data.batch_size": size, **_with_rate(job, factor if optimizer.name == "sgd" else factor**0.5)}
+    return {"data.batch_size": 2 * job.data.batch_size, **_with_rate(job, 2 if job.optimizer.name == "sgd" else 2**0.5)}
+
+
+#: The changes to how a job learns, by their name in a plan.
+RECIPES = {"twice the batch": twice_the_batch, "async": async_changes}
 
 
 def for_workers(job: Job, workers: int) -> Changes:
@@ -58,25 +59,6 @@ def for_workers(job: Job, workers: int) -> Changes:
         # A step needs at least one row from every shard.
         changes["data.batch_size"] = max(workers, data.batch_size)
     return {name: value for name, value in changes.items() if value != getattr(data, name.partition(".")[2])}
-
-
-def most_shards(job: Job) -> float:
-    """Return how many shards the job can have without a larger total batch."""
-    data = job.data
-    if data.sites or data.shard_weights:
-        return data.shards
-    rows = data.batch_size * (data.shards if data.batch_of == "shard" else 1)
-    return max(data.shards, rows or math.inf)
-
-
-def can_be_divided(job: Job) -> bool:
-    """Return whether several servers can share the parameters of the job."""
-    try:
-        with_changes(job, {"server.partitions": 2})
-    except JobError:
-        return False
-    # With a line search, the coordinator holds all parameters.
-    return not job.optimizer.uses_line_search
 
 
 def as_toml(changes: Changes) -> str:

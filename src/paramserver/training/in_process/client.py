@@ -31,7 +31,7 @@ from paramserver.server.storage.snapshot import Snapshot, theta_by_name
 from paramserver.system.signals import SignalGuard
 from paramserver.system.sockets import new_event_loop
 from paramserver.training.in_process.direct_steps import DirectSteps
-from paramserver.training.in_process.speed import Speed
+from paramserver.training.in_process.speed import seconds_saved
 from paramserver.training.in_process.state import InProcessState
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady
@@ -256,8 +256,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         step_s, left = (now - since) / (steps - first_step), max(0, last - steps)
         # Worker processes would have to read the data again.
         begun_s = self._begun[1] - self._created
-        speed = Speed(step_s, run.job.data.shards, cores=workers)
-        return left * (step_s - speed.step_s(workers)) - speed.starts_s(workers) - begun_s
+        return seconds_saved(left, step_s, run.job.data.shards, workers) - begun_s
 
     def watch(self, **_: object) -> Iterator[Update]:
         """Train, and yield an update every `UPDATE_EVERY_S` seconds."""

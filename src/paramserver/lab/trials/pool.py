@@ -1,0 +1,88 @@
+"""Runs trials in virtual time on all cores.
+
+The pools of the standard library do not fit: their processes run the user's script again unless it has a main guard,
+and cannot receive classes that were defined in a notebook.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from itertools import cycle, islice
+from pathlib import Path
+from typing import Any, TypeAlias
+
+from paramserver.lab.trials.runner import in_virtual_time
+from paramserver.lab.trials.trial import Target, Trial
+from paramserver.launch.local.process import ONE_THREAD
+from paramserver.models.loading import session_objects
+from paramserver.system.cores import usable_cores
+from paramserver.system.processes import OWN_SESSION
+from paramserver.system.temporary import TemporaryFolder
+from paramserver.wire import errors
+
+#: The name of a method, and the arguments of `simulate` for one trial.
+Case: TypeAlias = tuple[str, Mapping[str, Any]]
+
+
+def on_all_cores(cases: Sequence[Case], target: Target | None, after_trial: Callable[[], object]) -> list[Trial]:
+    """Run all cases, and return their trials in order. Each of n processes runs every nth case.
+
+    Raises:
+        ParamserverError: if a trial cannot start, for example because a setting is invalid.
+    """
+    count, trials = min(usable_cores(), len(cases)), []
+    with TemporaryFolder() as folder, ExitStack() as stack:
+        file = session_objects.write(folder, "trials", (cases, target))
+        processes = []
+        for first in range(count):
+            process = subprocess.Popen(
+                [sys.executable, "-P", "-m", __name__, str(file), str(first), str(count)],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                encoding="utf-8",
+                env={**os.environ, **ONE_THREAD},
+                # Ctrl-C must reach only the parent.
+                **OWN_SESSION,
+            )
+            processes.append(stack.enter_context(process))
+            stack.callback(process.kill)
+        for process in islice(cycle(processes), len(cases)):
+            trials.append(_next_trial(process))
+            after_trial()
+    return trials
+
+
+def _next_trial(process: subprocess.Popen[str]) -> Trial:
+    assert process.stdout is not None
+    if not (answer := process.stdout.readline()):
+        raise errors.JobFailed(f"a process that simulates has died, with exit status {process.wait()}")
+    kind, content = json.loads(answer)
+    if kind != Trial.__name__:
+        raise getattr(errors, kind)(content)
+    return Trial(*content)
+
+
+def main(file: str, first: str, count: str) -> None:
+    """Run a share of the cases, and print each trial. If the parent has died, printing ends this process."""
+    answers = os.fdopen(os.dup(1), "w", encoding="utf-8")
+    # Output of the user's model must not mix with the answers.
+    os.dup2(2, 1)
+    # Many trials would repeat the same warnings. If a trial fails, its record says why.
+    logging.disable(logging.WARNING)
+    cases, target = session_objects.read(Path(file))
+    for method, arguments in cases[int(first) :: int(count)]:
+        try:
+            answer: tuple[str, object] = Trial.__name__, in_virtual_time(method, arguments, target)
+        except errors.ParamserverError as error:
+            answer = type(error).__name__, f"{method}: {error}"
+        print(json.dumps(answer), file=answers, flush=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
