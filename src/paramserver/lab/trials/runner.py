@@ -1,0 +1,150 @@
+"""Runs a trial: with `simulate` in virtual time, or with `train` in real time."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Mapping
+from typing import Any
+
+from paramserver.client.connection.client import Update
+from paramserver.lab.simulation import Moment, simulate
+from paramserver.lab.trials.trial import Target, Trial
+from paramserver.training.in_process.client import likely_steps
+from paramserver.training.progress.callbacks import asks_to_stop
+from paramserver.training.train_call import train
+from paramserver.wire.errors import JobFailed, RequestError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.job.watched import Watched
+
+#: Epochs between two scores in virtual time, if the user does not set `validate_every`.
+SCORE_EVERY = 0.1
+#: A trial in real time has at least this number of steps, however long they take.
+FEW_STEPS = 3
+
+
+def in_virtual_time(method: str, arguments: Mapping[str, Any], target: Target | None) -> Trial:
+    """Simulate until the validation score reaches the target, or to the end. A failed training is a result too.
+
+    Raises:
+        ParamserverError: if the training cannot start, for example because an argument of `simulate` is invalid.
+    """
+    recorder = _ValidationRecorder(arguments, target)
+    # The simulated workers need not score the parameters too.
+    others = {"until": recorder, "validate_every": 1e9, "progress": False}
+    try:
+        result = simulate(**{**arguments, **others})
+        recorder.score()
+    except JobFailed as error:
+        # Most often, the loss is no longer finite.
+        recorder.curve.append((recorder.seconds, recorder.sign * math.inf))
+        trial = recorder.trial(method, arguments["seed"], arguments.get("learning_rate", math.nan), str(error))
+        return trial._replace(seconds=math.inf)
+    return recorder.trial(method, arguments["seed"], result.job.optimizer.learning_rate, result.reason)
+
+
+def in_real_time(method: str, job: Job, target: Target | None, limit_s: float, **where: Any) -> Trial:
+    """Train for `limit_s` seconds, or until the training loss reaches the target. `where` is passed to `train`.
+
+    Raises:
+        ParamserverError: if the job fails.
+    """
+    recorder, began = _LossRecorder(target, limit_s), time.monotonic()
+    result = train(job, progress=recorder, **where)
+    if result.cause == "interrupt":
+        raise KeyboardInterrupt
+    if not recorder.curve:
+        raise JobFailed(f"the trial with {method} ended before its first step: {result.reason}")
+    likely = likely_steps(job, recorder.total_steps, sum(values.size for values in result.theta.values()))
+    return recorder.trial(method, job.train.seed, job.optimizer.learning_rate, result.reason)._replace(
+        start_s=time.monotonic() - began - recorder.seconds,
+        total_steps=result.steps if result.status == "done" else max(result.steps, likely),
+        running=recorder.running,
+    )
+
+
+class _Recorder:
+    """Collects the scores and the totals of a training, and notices when it reaches the target."""
+
+    def __init__(self, watch: str, target: Target | None) -> None:
+        self.name, is_higher_better = Watched.parse(watch)
+        #: -1 if higher scores are better.
+        self.sign = -1 if is_higher_better else 1
+        self.curve: list[tuple[float, float]] = []
+        self.seconds, self.has_reached = 0.0, False
+        #: Updates, epochs, gradients and pushed bytes.
+        self.totals = 0, 0.0, 0, 0
+        self._target = target
+
+    def add(self, *scores: tuple[float, float]) -> None:
+        """Extend the curve by pairs of the time and the score."""
+        self.curve += scores
+        if scores and self._target is not None and not self.has_reached:
+            recent = self.curve[1 - len(scores) - self._target.points :]
+            self.has_reached = self._target.reached(recent, self.sign) is not None
+
+    def trial(self, method: str, seed: int, learning_rate: float, reason: str) -> Trial:
+        """Return the record of the training, which has ended for this reason."""
+        seconds = self.seconds if self._target is None or self.has_reached else math.inf
+        last, best = self.curve[-1][1], self.sign * min(self.sign * score for _, score in self.curve)
+        if self.has_reached and math.isfinite(last):
+            reason = f"the target is reached: {self.name} {last:.4g}"
+        return Trial(method, seed, learning_rate, seconds, *self.totals, last, best, reason, self.curve)
+
+
+class _ValidationRecorder(_Recorder):
+    """Scores the parameters every `validate_every` epochs, counted in examples, no matter which worker is slow.
+
+    It is passed to `simulate` as `until`.
+    """
+
+    def __init__(self, arguments: Mapping[str, Any], target: Target | None) -> None:
+        super().__init__(arguments.get("watch", "loss"), target)
+        self._every = arguments.get("validate_every", SCORE_EVERY)
+        self._until = arguments.get("until")
+        self._intervals = 0
+        self._unscored: Moment | None = None
+
+    def __call__(self, moment: Moment) -> bool:
+        """Score the moment if an interval has ended; return whether to end the training."""
+        self._unscored, self.seconds = moment, moment.seconds
+        self.totals = moment.version, moment.epoch, moment.gradients, moment.pushed_bytes
+        # Allow for rounding errors: 0.3 / 0.1 is a little less than 3.
+        before, self._intervals = self._intervals, math.floor(moment.epoch / self._every + 1e-9)
+        if self._intervals > before:
+            self.score()
+        return self.has_reached or (self._until is not None and asks_to_stop(self._until(moment)))
+
+    def score(self) -> None:
+        """Score the last moment, unless that has been done."""
+        if self._unscored is None:
+            return
+        scores, self._unscored = self._unscored.scores(), None
+        if self.name not in scores:
+            raise RequestError(f"watch is {self.name!r}, but the scores are {', '.join(scores)}: watch one of them")
+        self.add((self.seconds, scores[self.name]))
+
+
+class _LossRecorder(_Recorder):
+    """Records the training loss of each step. It is passed to `train` as `progress`."""
+
+    def __init__(self, target: Target | None, limit_s: float) -> None:
+        super().__init__("loss", target)
+        self.total_steps, self.running = 0, 1.0
+        self._limit_s = limit_s
+        #: CPU time and wall-clock time after the first step.
+        self._clocks: tuple[float, float] | None = None
+
+    def __call__(self, update: Update) -> bool:
+        """Record an update; return whether to end the training."""
+        if not update.points:
+            return False
+        self.add(*((point.seconds, point.loss) for point in update.points))
+        last, status = update.points[-1], update.status
+        self.seconds, self.total_steps = last.seconds, update.total_steps
+        self.totals = last.version, last.epoch, sum(each.pushes for each in status.workers), status.bytes_received
+        cpu_s, now = time.process_time(), time.monotonic()
+        first_cpu_s, first = self._clocks = self._clocks or (cpu_s, now)
+        if now > first:
+            self.running = min(1.0, (cpu_s - first_cpu_s) / (now - first))
+        return len(self.curve) >= FEW_STEPS and (self.has_reached or self.seconds >= self._limit_s)
