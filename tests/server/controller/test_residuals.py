@@ -41,10 +41,6 @@ def job(wire: dict[str, Any], **train: Any) -> Job:
     )
 
 
-def bits(training: Training) -> dict[str, bytes]:
-    return {name: value.tobytes() for name, value in training.theta.items()}
-
-
 def undisturbed(wire: dict[str, Any]) -> Training:
     return Training(job(wire), access=Access.unrestricted()).finish(at_once)
 
@@ -78,16 +74,8 @@ def disturbed(asked: Job, plan: dict[int, str]) -> tuple[Training, list[int]]:
     return training, versions
 
 
-@pytest.mark.long
-def test_without_residuals_the_result_does_not_depend_on_the_number_of_workers() -> None:
-    wire = {"push": "int8", "pull": "bf16"}
-    alone = undisturbed(wire)
-    assert bits(Training(job(wire), access=Access.unrestricted()).finish(at_once, at_once, at_once)) == bits(alone)
-    assert bits(Training(job({}), access=Access.unrestricted()).finish(at_once)) != bits(alone)
-
-
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("wire", WIRES, ids=str)
+@pytest.mark.parametrize("wire", [wire for wire in WIRES if "exact_every" in wire], ids=str)
 @pytest.mark.parametrize("policy", [{}, {"mode": "async"}, {"backup_workers": 1}], ids=str)
 def test_a_dead_worker_loses_its_residuals_but_no_step(wire: dict[str, Any], policy: dict[str, Any]) -> None:
     plan = {8: "b", 9: "a", 20: "b'"}

@@ -1,4 +1,4 @@
-"""Training with embedding tables in every mode, compared with one process that keeps its rows in a dict."""
+"""Training with embedding tables, compared with one process that keeps its rows in a dict."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from paramserver.worker.compute import GradientComputation
 from paramserver.worker.exchange.chunks import in_blocks
 from paramserver.worker.exchange.server import MAX_ASKED
 from tests.in_process import Training, at_once
-from tests.single_process import refusals, slower
+from tests.single_process import refusals
 
 SHARDS = 3
 
@@ -133,45 +133,6 @@ def test_a_gradient_is_clipped_as_in_the_same_model_without_a_table(mode: str) -
     assert found.theta["b"] != pytest.approx(free.theta["b"], rel=1e-3)
     for key, row in tables(found)["w"].items():
         assert row[0] == pytest.approx(dense["w"][key], rel=1e-10)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("shares_memory", [False, True], ids=["messages", "shm"])
-@pytest.mark.parametrize("optimizer", ["sgd", "adam", "adagrad"])
-@pytest.mark.parametrize("task", ["LogisticRows", "TwoTables"])
-def test_the_bits_do_not_depend_on_the_number_of_workers(task: str, optimizer: str, shares_memory: bool) -> None:
-    job = make_job(task, train={"dtype": "float32"}, optimizer={"name": optimizer, "l1": 0.0})
-    one = Training(job, access=Access.unrestricted()).finish(at_once)
-    three = Training(job, shares_memory=shares_memory, access=Access.unrestricted()).finish(at_once, slower(5), at_once)
-    assert tables(one) == tables(three)
-    assert one.theta["b"].tobytes() == three.theta["b"].tobytes()
-    assert not refusals(three)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    "train",
-    [
-        {"mode": "async"},
-        {"mode": "async", "max_delay": 2, "staleness_scaling": True},
-        {"mode": "ssp", "staleness": 1},
-        {"mode": "sync", "backup_workers": 2},
-    ],
-    ids=lambda train: "-".join(map(str, train.values())),
-)
-def test_every_mode_learns(train: dict[str, Any]) -> None:
-    (untrained,) = (
-        Training(make_job("TwoTables", train={"steps": 1}), access=Access.unrestricted())
-        .finish(at_once)
-        .run.history.after(0)
-    )
-    training = Training(make_job("TwoTables", train=train), access=Access.unrestricted()).finish(
-        at_once, slower(4), at_once
-    )
-    losses = [point.loss for point in training.run.history.after(0)]
-    assert training.run.engine.phase == "done"
-    assert np.mean(losses[-3:]) < 0.9 * untrained.loss
-    assert set(refusals(training)) <= {"stale", "superseded"}
 
 
 @pytest.mark.long

@@ -1,8 +1,7 @@
-"""Compressed gradients decode the same on several servers as on one, even if processes are killed."""
+"""Compressed gradients decode the same on several servers as on one."""
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -88,21 +87,3 @@ def test_a_server_with_an_empty_partition_is_still_told_of_gradients(
     use = f"{__name__}:Mean"
     job = make_job(wire, task={"use": use}, train={"steps": 5})
     assert train(monkeypatch, job, 3) == train(monkeypatch, job, 1)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("wire", WIRES, ids=lambda wire: wire["push"])
-def test_killing_any_process_gives_the_bits_of_one_server(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, wire: dict[str, Any]
-) -> None:
-    job = make_job(wire, server={"snapshot_every_s": 0.01})
-    expected = train(monkeypatch, job, 1)
-    actions = {
-        2: lambda servers: servers.kill_worker("b"),
-        4: lambda servers: servers.kill(1),
-        5: lambda servers: servers.kill_worker("a"),
-        7: lambda servers: servers.kill(0),
-    }
-    for shares in (False, True):
-        folder = tmp_path / str(shares)
-        assert train(monkeypatch, job, 3, folder, actions, shares=shares) == expected

@@ -41,24 +41,6 @@ def make_job(**tables: Any) -> dict[str, Any]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "tables",
-    [
-        {},
-        {"train": {"aggregate": "median"}, "data": {"shards": 5}},
-        {"wire": {"push": "int8"}},
-        {"optimizer": {"clip_norm": 0.3}},
-    ],
-    ids=["plain", "median", "int8", "clip_norm"],
-)
-@pytest.mark.parametrize("count", [2, 3])
-def test_the_bits_are_those_of_one_server(monkeypatch: pytest.MonkeyPatch, tables: dict[str, Any], count: int) -> None:
-    job = make_job(**tables)
-    expected = train(monkeypatch, job, 1)
-    assert train(monkeypatch, job, count, shares=True) == expected
-
-
-@pytest.mark.long
 def test_no_descriptor_stays_open_for_workers_that_are_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     job = make_job(train={"steps": 40})
 

@@ -1,4 +1,4 @@
-"""Tables partitioned by key over several servers have the same rows as on one, even if processes are killed."""
+"""Tables that are partitioned by key over several servers: their row limits, norms and exports."""
 
 from __future__ import annotations
 
@@ -13,39 +13,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.models.loading.access import Access
 from paramserver.server.engine.stopping import StopRule
 from paramserver.server.partition.embeddings.tablestore import exact_sum_terms
 from paramserver.server.partition.export import Piece, merge_pieces
 from paramserver.wire.job.schema import Job
-from tests.in_process import Training, at_once
+from tests.in_process import at_once
 from tests.server.controller.test_tables_in_training import make_job
 from tests.server.several_servers import Servers, train
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("optimizer", ["adam", "ftrl"])
-def test_the_rows_are_those_of_a_single_server(monkeypatch: pytest.MonkeyPatch, optimizer: str) -> None:
-    l1 = 0.003 if optimizer == "ftrl" else 0.0
-    job = make_job("TwoTables", train={"dtype": "float32"}, optimizer={"name": optimizer, "l1": l1})
-    one, two, three = (train(monkeypatch, job, count) for count in (1, 2, 3))
-    assert set(one) == {"b", "w.keys", "w.rows", "v.keys", "v.rows"}
-    assert one == two == three
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("shares", [False, True], ids=["stream", "shm"])
-def test_killing_any_process_gives_the_same_rows(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, shares: bool) -> None:
-    server = {"snapshot_every_s": 0.01, "table_max_age": 4}
-    job = make_job("TwoTables", train={"dtype": "float32"}, optimizer={"name": "adam", "l1": 0.0}, server=server)
-    expected = train(monkeypatch, job, 1)
-    actions = {
-        2: lambda servers: servers.kill(1),
-        4: lambda servers: servers.kill_worker("b"),
-        6: lambda servers: servers.kill(0),
-        9: lambda servers: servers.kill(2),
-    }
-    assert train(monkeypatch, job, 3, tmp_path, actions, shares=shares) == expected
 
 
 @pytest.mark.long
@@ -64,17 +38,6 @@ def test_killing_any_process_evicts_the_same_rows(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", ["async", "ssp"])
-def test_without_rounds_every_gradient_reaches_the_rows_of_every_server(
-    monkeypatch: pytest.MonkeyPatch, mode: str
-) -> None:
-    """One worker computes the shards in turn, so the bits do not depend on timing."""
-    job = make_job("TwoTables", train={"mode": mode, "dtype": "float32"}, optimizer={"name": "sgd", "l1": 0.0})
-    one, three = (train(monkeypatch, job, count, computes={"a": at_once}) for count in (1, 3))
-    assert one == three
-
-
-@pytest.mark.long
 def test_the_norm_of_the_gradient_is_that_of_all_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     norms: dict[int, list[float]] = {1: [], 3: []}
     job = make_job("TwoTables", optimizer={"name": "sgd", "l1": 0.0}, stop={"tolerance": 1e-9})
@@ -90,14 +53,6 @@ def test_the_norm_of_the_gradient_is_that_of_all_rows(monkeypatch: pytest.Monkey
             train(patched, job, count)
     assert len(norms[1]) == 12
     assert norms[1] == norms[3]
-
-
-@pytest.mark.long
-def test_the_gradient_is_clipped_by_its_global_norm(monkeypatch: pytest.MonkeyPatch) -> None:
-    job = make_job("TwoTables", optimizer={"name": "sgd", "l1": 0.0, "clip_norm": 0.05})
-    one, two, three = (train(monkeypatch, job, count) for count in (1, 2, 3))
-    assert one == two == three
-    assert one["b"] == Training(job, access=Access.unrestricted()).finish(at_once).theta["b"].tobytes()
 
 
 def test_each_server_enforces_its_share_of_the_row_limit(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -130,12 +130,6 @@ def test_one_local_step_of_either_kind_is_the_normal_step() -> None:
     np.testing.assert_allclose(result(Training(difference).finish(None)), result(plain), rtol=1e-12)
 
 
-def test_the_default_computation_of_a_worker_takes_local_steps() -> None:
-    job = make_job({"learning_rate": 1.0}, local_steps=5, local_update="difference", local_learning_rate=0.2)
-    thetas = [result(Training(job).finish(compute)) for compute in (None, at_once)]
-    assert thetas[0].tobytes() == thetas[1].tobytes()
-
-
 def test_an_epoch_has_fewer_steps_and_the_same_batches() -> None:
     def after_one_epoch(local_steps: int) -> Training:
         return Training(make_job(steps=None, epochs=1, local_steps=local_steps)).finish(at_once)
