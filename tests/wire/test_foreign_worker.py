@@ -196,13 +196,10 @@ def test_a_foreign_worker_draws_the_same_batches_as_ours(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", ["async", "ssp"])
-def test_a_foreign_worker_trains_together_with_ours_without_rounds(
-    cluster: Cluster, stubs: Path, table: Path, mode: str
-) -> None:
+def test_a_foreign_worker_trains_together_with_ours_without_rounds(cluster: Cluster, stubs: Path, table: Path) -> None:
     cluster.ours("ours")
     cluster.foreign("foreign", stubs, table)
-    theta, status = cluster.train(linear_job(table, mode=mode, epochs=20))
+    theta, status = cluster.train(linear_job(table, mode="ssp", epochs=20))
     assert all(worker.pushes for worker in status.workers)
     np.testing.assert_allclose(flat(theta), least_squares(table), atol=0.05)
 

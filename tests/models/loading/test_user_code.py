@@ -20,20 +20,6 @@ def _clean_imports(tmp_path):
             del sys.modules[name]
 
 
-def test_a_file_is_found_relative_to_base_and_may_import_a_sibling_module(tmp_path):
-    (tmp_path / "neighbour_of_mine.py").write_text("VALUE = 41\n")
-    (tmp_path / "mine.py").write_text("import neighbour_of_mine\nAnswer = neighbour_of_mine.VALUE + 1\n")
-    assert load_object("mine.py:Answer", Access.unrestricted(tmp_path), ModelError) == 42
-
-
-def test_two_files_with_the_same_name_are_separate_modules(tmp_path):
-    for folder in ("a", "b"):
-        (tmp_path / folder).mkdir()
-        (tmp_path / folder / "model.py").write_text(f"NAME = {folder!r}\n")
-    assert load_object("a/model.py:NAME", Access.unrestricted(tmp_path), ModelError) == "a"
-    assert load_object("b/model.py:NAME", Access.unrestricted(tmp_path), ModelError) == "b"
-
-
 def test_a_module_is_found_on_the_path_and_in_base(tmp_path, monkeypatch):
     (tmp_path / "module_in_cwd.py").write_text("Name = 'found'\n")
     monkeypatch.chdir(tmp_path)

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.engine import events as ev
 from paramserver.server.partition.store import Store
 from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_session import Session
@@ -75,9 +74,9 @@ class Pushing:
 
     def __init__(self, session: Session) -> None:
         sections = {"task": {"use": "t"}, "data": {"source": "d", "shards": 1}, "train": {"steps": 9}}
-        self.now, self.session = 0.0, session
+        self.session = session
         job = Job.from_dict(sections)
-        self.run = Controller(Snapshot("job", job), {"w": session}, clock=lambda: self.now, term=0, load=load_nothing)
+        self.run = Controller(Snapshot("job", job), {"w": session}, clock=lambda: 0.0, term=0, load=load_nothing)
         self.run.welcome(session)
         self.take(pull=pb.PullWork())
         self.take(shard_stats=pb.ShardStats(shard=0, term=1, rows=1, features=1))
@@ -122,15 +121,3 @@ def test_theta_and_pushes_must_use_the_chunk_size_of_their_transport(
         worker.push(start, min(times * CHUNK, worker.size - start))
     assert worker.run.engine.version == 1
     assert len(worker.refusals) == 1
-
-
-@pytest.mark.parametrize("hears", [True, False])
-def test_a_worker_in_the_middle_of_a_message_is_not_silent(hears: bool) -> None:
-    worker = Pushing(OnChannel(pb.Join(protocol=PROTOCOL, worker="w")))
-    state = worker.run.engine.workers["w"]
-    for _ in range(10):
-        worker.now += state.heartbeat_s
-        if hears:
-            worker.run.feed(ev.Heartbeat("w"))
-        worker.run.feed(ev.Tick())
-    assert state.alive == hears

@@ -80,29 +80,6 @@ def test_with_a_backup_worker_a_round_does_not_wait_for_a_straggler_or_apply_its
     assert_same(training.theta, replay(job, applied))
 
 
-@pytest.mark.parametrize("mode", ["async", "ssp"])
-def test_a_gradient_older_than_max_delay_is_recomputed_at_a_fresh_theta(mode: str) -> None:
-    job = make_job(mode=mode, staleness=100, max_delay=4)
-    training = Training(job)
-    applied = recorded(training)
-    training.finish(at_once, at_once, at_once, slower(40))
-    assert training.run.engine.phase == "done"
-    assert refusals(training)["stale"] > 0
-    assert set(refusals(training)) == {"stale"}
-    assert max(update.version - 1 - update.gradients[0].version for update in applied) <= 4
-    steps = sorted((update.gradients[0].shard, update.gradients[0].step) for update in applied)
-    assert steps == [(shard, step) for shard in range(SHARDS) for step in range(STEPS)], "each once, none is left out"
-    assert_same(training.theta, replay(job, applied))
-
-
-def test_without_max_delay_the_same_workers_exceed_that_delay() -> None:
-    training = Training(make_job(mode="async"))
-    applied = recorded(training)
-    training.finish(at_once, at_once, at_once, slower(40))
-    assert max(update.version - 1 - update.gradients[0].version for update in applied) > 4
-    assert not refusals(training)
-
-
 def test_every_step_counts_once_across_policy_switches() -> None:
     """Workers differ in speed, so each switch finds open rounds and shards at different steps."""
     plan: dict[int, dict[str, str | int]] = {

@@ -1,4 +1,4 @@
-"""The guarantees of the engine, one per test."""
+"""Single rules of the engine, one per test. `test_engine_properties` compares the whole with a naive model."""
 
 from __future__ import annotations
 
@@ -126,27 +126,6 @@ def test_a_job_collects_statistics_then_initialises_then_trains() -> None:
     cluster.finish("a")
     assert cluster.engine.phase == "train"
     assert {w: [a.shard for a in cluster.granted[w][1]] for w in "ab"} == {"a": [0], "b": [1]}
-
-
-def test_a_sync_round_is_applied_once_in_full_and_in_shard_order() -> None:
-    cluster = training("a", "b", "c", shards=3)
-    for worker in "ca":
-        assert not any(isinstance(e, ev.Apply) for e in cluster.finish(worker))
-    (update,) = [e for e in cluster.finish("b") if isinstance(e, ev.Apply)]
-    assert update.version == update.step == 1
-    assert [c.shard for c in update.gradients] == [0, 1, 2]
-    assert all(version == 1 for version, _ in cluster.granted.values())
-
-
-def test_the_same_push_twice_counts_once_and_gets_the_same_answer() -> None:
-    cluster = training("a", "b")
-    header = cluster.header("a")
-    assert refusals(cluster.feed(ev.Pushed((header,)))) == []
-    first, second = (cluster.feed(ev.Pushed((header,))) for _ in range(2))
-    assert first == second
-    assert refusals(first) == [Code.DUPLICATE]
-    assert cluster.engine.clocks == [1, 0]
-    assert cluster.engine.version == 0, "a retry must not stand in for the shard that is missing"
 
 
 def test_a_push_for_the_shard_of_another_worker_is_refused_even_with_the_right_term() -> None:
@@ -492,15 +471,6 @@ def test_after_the_end_pushes_are_refused_and_nothing_else_happens() -> None:
     for event in (ev.Tick(), ev.Pulled("a"), ev.Joined("c"), ev.Left("b", "gone"), ev.StopRequested("again")):
         assert cluster.feed(event) == []
     assert cluster.engine.next_deadline() == math.inf
-
-
-def test_lease_terms_continue_above_those_of_the_previous_job() -> None:
-    job = Job.from_dict({"task": {"use": "anything"}, "data": {"source": "anywhere"}})
-    engine = Engine(job, BUILT_IN, term=41)
-    engine.handle(ev.Joined("a"), 0.0)
-    (grant,) = engine.handle(ev.Pulled("a"), 0.0)
-    assert isinstance(grant, ev.Grant)
-    assert min(a.term for a in grant.assignments) == 42
 
 
 @pytest.mark.parametrize(

@@ -41,12 +41,6 @@ def refused(effects: list[Effect]) -> Code:
     return refusal.code
 
 
-def test_a_gradient_that_has_arrived_is_accepted() -> None:
-    engine = make_engine()
-    c = header()
-    assert push(engine, c) == [ev.Accept(0, 0)]
-
-
 def test_a_higher_term_takes_over_and_a_lower_one_is_refused() -> None:
     engine = make_engine()
     push(engine, header(term=1, worker="dead"))

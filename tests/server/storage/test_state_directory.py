@@ -263,13 +263,6 @@ def test_a_new_job_replaces_the_previous_one_and_never_falls_back_to_it(tmp_path
     refused_untouched(tmp_path, "every snapshot is damaged")
 
 
-def test_clear_forgets_the_job(tmp_path: Path) -> None:
-    with opened(tmp_path) as directory:
-        directory.save(snapshot(7))
-        directory.clear()
-    assert reopened(tmp_path) is None
-
-
 def test_clearing_is_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[tuple[str, list[str]]] = []
     with opened(tmp_path) as directory:

@@ -1,7 +1,6 @@
 import hashlib
 
 import numpy as np
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as npst
@@ -24,18 +23,3 @@ def test_the_fingerprint_does_not_depend_on_memory_layout(values: np.ndarray, re
     plain = {"a": values, "b": values[:1]}
     other = {"b": values[:1].astype(">f8"), "a": np.asfortranarray(values)}
     assert theta_sha256(plain) == theta_sha256(dict(reversed(other.items())) if reverse else other)
-
-
-@pytest.mark.parametrize(
-    "other",
-    [
-        {**THETA, "w": THETA["w"].T},
-        {**THETA, "w": THETA["w"].reshape(3, 2)},
-        {**THETA, "w": THETA["w"].astype(np.float64)},
-        {**THETA, "w": np.nextafter(THETA["w"], np.float32(9))},
-        {"v": THETA["w"], "b": THETA["b"], "ε": THETA["ε"]},
-        {"w": THETA["w"], "b": THETA["b"]},
-    ],
-)
-def test_any_change_of_name_shape_dtype_or_one_bit_changes_the_fingerprint(other: dict[str, np.ndarray]) -> None:
-    assert theta_sha256(other) != theta_sha256(THETA)

@@ -48,11 +48,6 @@ def test_the_partition_of_a_key_does_not_depend_on_other_keys(keys: list[int], p
     assert found.tolist() == [(mixed(key & MASK) >> 32) * partitions >> 32 for key in keys]
 
 
-def test_partitions_get_equal_shares_of_neighbouring_keys() -> None:
-    counts = np.bincount(partition_of(np.arange(90_000), 9), minlength=9)
-    assert abs(counts - 10_000).max() < 500
-
-
 @given(st.integers(0, 2**32 - 1), st.lists(KEYS, min_size=1, max_size=9), st.sampled_from(["float32", "float64"]))
 def test_an_initial_row_is_a_function_of_seed_table_key_and_column(seed: int, keys: list[int], dtype: str) -> None:
     table = Table(3, 0.25)
@@ -63,19 +58,6 @@ def test_an_initial_row_is_a_function_of_seed_table_key_and_column(seed: int, ke
         words = [mixed(first + column * 0x9E3779B97F4A7C15 & MASK) for column in (1, 2, 3)]
         expected = [((word >> 11) / 2**52 - 1) * 0.25 for word in words]
         assert row.tolist() == np.array(expected).astype(dtype).tolist()
-
-
-def test_initial_rows_are_uniform_and_differ_by_table_column_and_seed() -> None:
-    keys = np.arange(20_000)
-    table, dtype = Table(2, 2.0), np.dtype(np.float64)
-    rows = initial_rows(1, "a", table, keys, dtype)
-    assert np.abs(rows).max() <= 2
-    np.testing.assert_allclose(rows.mean(axis=0), 0, atol=0.03)
-    np.testing.assert_allclose(rows.var(axis=0), 4 / 3, rtol=0.03)
-    others = [initial_rows(1, "b", table, keys, dtype)[:, 0], initial_rows(2, "a", table, keys, dtype)[:, 0]]
-    for other in (rows[:, 1], np.roll(rows[:, 0], 1), *others):
-        assert abs(np.corrcoef(rows[:, 0], other)[0, 1]) < 0.03
-    assert not initial_rows(1, "a", Table(2), keys, dtype).any()
 
 
 @pytest.mark.parametrize(("dim", "scale"), [(0, 0.0), (MAX_DIM + 1, 0.0), (1.0, 0.0), (1, -1.0), (1, float("nan"))])

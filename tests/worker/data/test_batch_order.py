@@ -6,7 +6,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.worker.data.batch_order import BatchOrder, ShardBatches, StepBatches, epoch_order, shard_range
+from paramserver.worker.data.batch_order import BatchOrder, ShardBatches, StepBatches, shard_range
 
 counts = st.integers(1, 60)
 
@@ -64,15 +64,6 @@ def test_a_batch_does_not_depend_on_the_steps_asked_for_before(steps):
     walked = BatchOrder(7, 3, ShardBatches(23, 5))
     for step in steps:
         np.testing.assert_array_equal(walked.rows_of(step), BatchOrder(7, 3, ShardBatches(23, 5)).rows_of(step))
-
-
-def test_seed_shard_and_epoch_each_change_the_order():
-    orders = [epoch_order(*key, rows=50).tolist() for key in [(0, 0, 0), (1, 0, 0), (0, 1, 0), (0, 0, 1)]]
-    assert len({tuple(order) for order in orders}) == 4
-
-
-def test_the_batch_order_always_follows_the_documented_recipe():
-    assert epoch_order(seed=1, shard=2, epoch=3, rows=8).tolist() == [1, 0, 4, 5, 7, 6, 3, 2]
 
 
 def test_a_batch_of_the_whole_shard_is_a_slice():

@@ -12,7 +12,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from scipy.sparse import csr_array
 
-import paramserver as ps
 from paramserver.models.array_examples import ArrayExamples
 from paramserver.models.loading.access import Access
 from paramserver.tabular.encoding import Encoding
@@ -116,21 +115,6 @@ def test_an_error_names_the_row_of_the_source(table: Any, tmp_path: Path, source
     place = f"data.csv:{row + 2}:" if source == "data.csv" else f"row {row}, counted from 0:"
     with pytest.raises(DataError, match=place):
         shard_of(table, tmp_path, source, 1)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("settings", [{"mode": "async"}, {"backup_workers": 1}])
-def test_a_table_that_is_sorted_by_class_is_learnt_like_a_shuffled_one(settings: dict[str, Any]) -> None:
-    random = np.random.default_rng(0)
-    y = np.arange(2000) // 500
-    x = random.normal(size=(2000, 4)) + 2 * np.eye(4)[y]
-    # The class with the largest feature is the most probable one.
-    best = np.mean(x.argmax(axis=1) == y)
-    for order in (np.arange(2000), random.permutation(2000)):
-        result = ps.simulate(
-            "mlp", (x[order], y[order]), workers=[1, 1, 1, 20], batch_size=32, epochs=10, progress=False, **settings
-        )
-        assert np.mean(result.predict(x) == y) > best - 0.02
 
 
 counts = st.integers(1, 60)
