@@ -68,7 +68,7 @@ HELP = {
     "mbit": "Mbit/s of each link, in each direction",
     "size": "number of float32 parameters",
     "compute": "seconds for the gradient of one shard",
-    "codec": "full, bf16 or fp16, in both directions",
+    "codec": "full or bf16, in both directions",
     "slow_mbit": "add a machine with one worker on a link of this rate; implies --unpinned",
     "steps": "number of timed steps",
     "unpinned": "let the server deal out the shards; otherwise each machine has an equal range",

@@ -93,7 +93,7 @@ def main(
     ] = "auto",
     wire: Annotated[
         str,
-        typer.Option(help="Codec. full: none. bf16, fp16: in both directions. int8: for gradients only."),
+        typer.Option(help="Codec. full: none. bf16: in both directions. int8: for gradients only."),
     ] = "full",
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
 ) -> None:

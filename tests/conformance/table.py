@@ -167,7 +167,6 @@ FEATURES = [
     rounds("refuse-norm", train={"refuse_norm": 1e6}),
     # Codecs.
     rounds("bf16", wire={"push": "bf16", "pull": "bf16"}),
-    rounds("fp16", wire={"push": "fp16", "pull": "fp16"}),
     rounds("wide-bf16", **WIDE, wire={"push": "bf16", "pull": "bf16"}),
     rounds("long-chunks", **LONG, optimizer={"momentum": 0.9}),
     rounds("long-chunks-int8", **LONG, wire={"push": "int8", "pull": "bf16"}),

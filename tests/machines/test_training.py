@@ -39,7 +39,7 @@ ONE_SERVER, SERVER_ON_EACH = Setup((1, 1, 2)), Setup((1, 2), 2)
 SETUPS = [ONE_SERVER, SERVER_ON_EACH, Setup((3,)), Setup((1, 3)), Setup((2, 1, 3), 3)]
 
 #: The codecs of gradients and of parameters.
-CODECS = [*itertools.product(("full", "bf16", "fp16", "int8"), ("full", "bf16", "fp16"))]
+CODECS = [*itertools.product(("full", "bf16", "int8"), ("full", "bf16"))]
 FULL, SMALLEST = ("full", "full"), ("int8", "bf16")
 
 
@@ -157,6 +157,6 @@ def test_the_bits_are_those_of_one_process(running: Running, codecs: tuple[str, 
 
 @pytest.mark.machines
 @pytest.mark.parametrize("victim", ["process", "worker", "machine"])
-@pytest.mark.parametrize("codecs", [FULL, ("bf16", "bf16"), ("fp16", "fp16"), SMALLEST], ids="-".join)
+@pytest.mark.parametrize("codecs", [FULL, ("bf16", "bf16"), SMALLEST], ids="-".join)
 def test_a_kill_does_not_change_the_bits(running: Running, codecs: tuple[str, str], victim: str) -> None:
     check_kill(running, codecs, victim)

@@ -31,7 +31,7 @@ def test_a_codec_halves_the_bytes_in_its_direction_and_changes_the_result(cluste
     control = cluster.server()
     cluster.worker(control, "stream", "--transport", "stream")
     control.joined("stream")
-    for wire in ({"push": "fp16"}, {"pull": "bf16"}):
+    for wire in ({"push": "bf16"}, {"pull": "bf16"}):
         asked = job(cluster.folder, wire)
         last = control.train(asked)
         bits = control.bits()
@@ -45,7 +45,7 @@ def test_a_codec_halves_the_bytes_in_its_direction_and_changes_the_result(cluste
     assert control.bits() != bits
 
 
-def test_a_gradient_beyond_fp16_fails_the_job_and_says_where(cluster: Cluster) -> None:
+def test_a_gradient_beyond_bf16_fails_the_job_and_says_where(cluster: Cluster) -> None:
     (cluster.folder / "large.py").write_text(
         "import numpy as np\n"
         "class Large:\n"
@@ -53,16 +53,16 @@ def test_a_gradient_beyond_fp16_fails_the_job_and_says_where(cluster: Cluster) -
         "        return {'a': np.zeros(2, np.float32), 'w': np.zeros((3, 4), np.float32)}\n"
         "    def loss_and_grad(self, params, batch):\n"
         "        gradient = {name: np.ones_like(value) for name, value in params.items()}\n"
-        "        gradient['w'][2, 1] = 7000\n"
+        "        gradient['w'][2, 1] = 3.4e37\n"
         "        return 1.0, gradient\n",
         encoding="utf-8",
     )
     control = cluster.server()
     cluster.workers(control, "w")
-    control.submit(job(cluster.folder, {"push": "fp16"}, "large.py:Large"))
+    control.submit(job(cluster.folder, {"push": "bf16"}, "large.py:Large"))
     last = control.finish()
     assert last.state == "failed"
-    assert "70000 at element 9 of 'w', which exceeds the range of wire.push = 'fp16'" in last.reason
+    assert "3.4e+38 at element 9 of 'w', which exceeds the range of wire.push = 'bf16'" in last.reason
 
 
 ONCE = """
@@ -79,7 +79,7 @@ class Once:
             Path(__file__).with_name("once").unlink()
         except FileNotFoundError:
             return 1.0, {"w": gradient}
-        gradient[-7] = 1e6
+        gradient[-7] = 3.4e37
         return 1.0, {"w": gradient}
 """
 
@@ -93,29 +93,29 @@ def test_an_aborted_partial_push_changes_nothing(cluster: Cluster) -> None:
     for name in ("one", "other"):
         cluster.worker(control, name, "--transport", "stream")
     control.joined("one", "other")
-    control.submit(job(cluster.folder, {"push": "fp16"}, "once.py:Once", steps=5))
+    control.submit(job(cluster.folder, {"push": "bf16"}, "once.py:Once", steps=5))
     last = control.finish()
     assert (last.state, last.version) == ("done", 5)
-    assert "1e+07 at element 1199993 of 'w', which exceeds the range of wire.push = 'fp16'" in cluster.logs()
+    assert "3.4e+38 at element 1199993 of 'w', which exceeds the range of wire.push = 'bf16'" in cluster.logs()
     assert np.unique(control.theta()["w"]).size == 1
     np.testing.assert_allclose(control.theta()["w"][0], -1.0, rtol=1e-5)
 
 
-def test_parameters_beyond_fp16_fail_the_job_and_say_where(cluster: Cluster) -> None:
+def test_parameters_beyond_bf16_fail_the_job_and_say_where(cluster: Cluster) -> None:
     (cluster.folder / "grow.py").write_text(
         "import numpy as np\n"
         "class Grow:\n"
         "    def init(self, rng, batch):\n"
-        "        return {'w': np.full(5, 65000, np.float32)}\n"
+        "        return {'w': np.full(5, 3.395e38, np.float32)}\n"
         "    def loss_and_grad(self, params, batch):\n"
-        "        return 1.0, {'w': np.array([0, 0, 0, -1000, 0], np.float32)}\n",
+        "        return 1.0, {'w': np.array([0, 0, 0, -2e36, 0], np.float32)}\n",
         encoding="utf-8",
     )
     control = cluster.server()
     for arguments in ((), ("--transport", "stream")):
         worker = cluster.worker(control, "w", *arguments)
         control.joined("w")
-        control.submit(job(cluster.folder, {"pull": "fp16"}, "grow.py:Grow"))
+        control.submit(job(cluster.folder, {"pull": "bf16"}, "grow.py:Grow"))
         last = control.finish()
         assert last.state == "failed"
         assert "parameter 'w' exceeds the range of wire.pull at element 3" in last.reason

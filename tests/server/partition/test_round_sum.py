@@ -53,7 +53,7 @@ def summed(pending: PendingGradients, nodes: Sequence[Node]) -> Array:
 @pytest.mark.exhaustive
 @settings(deadline=None, max_examples=25)
 @given(owners=st.lists(st.integers(0, 3), min_size=1, max_size=20), in_ranges=st.booleans())
-@pytest.mark.parametrize("push", ["full", "bf16", "fp16", "int8"])
+@pytest.mark.parametrize("push", ["full", "bf16", "int8"])
 def test_the_bits_do_not_depend_on_whether_worker_or_server_adds(push: str, owners: list[int], in_ranges: bool) -> None:
     shards, codec = len(owners), codec_named(push)
     owners = sorted(owners) if in_ranges else owners
@@ -87,10 +87,10 @@ def test_a_round_without_some_shards_skips_them(present: list[bool]) -> None:
 
 
 def test_a_sum_beyond_the_range_of_the_codec_is_an_error() -> None:
-    pending = pending_of(2, "fp16")
+    pending = pending_of(2, "bf16")
     for shard in range(2):
-        hold(pending, (shard, 1), np.full(SIZE, 40_000, np.float32))
-    with pytest.raises(ModelError, match=r"shards 0 to 1, step 5: .* exceeds the range of wire.push = 'fp16'"):
+        hold(pending, (shard, 1), np.full(SIZE, 1.7e38, np.float32))
+    with pytest.raises(ModelError, match=r"shards 0 to 1, step 5: .* exceeds the range of wire.push = 'bf16'"):
         summed(pending, [(0, 1), (1, 1)])
 
 

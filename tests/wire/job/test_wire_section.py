@@ -27,8 +27,9 @@ def test_the_settings_of_every_codec_survive_serialization() -> None:
     ("wire", "tables", "said"),
     [
         ({"push": "bf16"}, {"train": {"dtype": "float64"}}, "wire.push = 'bf16' needs train.dtype = 'float32', found"),
-        ({"pull": "fp16"}, {"train": {"dtype": "float64"}}, "wire.pull = 'fp16' needs train.dtype = 'float32', found"),
+        ({"pull": "bf16"}, {"train": {"dtype": "float64"}}, "wire.pull = 'bf16' needs train.dtype = 'float32', found"),
         ({"push": "int8"}, {"train": {"dtype": "float64"}}, "wire.push = 'int8' needs train.dtype = 'float32', found"),
+        ({"push": "fp16"}, {}, "'wire.push' is 'fp16', which is not built in: use 'bf16'"),
         ({"pull": "int2"}, {}, "'wire.pull' is 'int2'"),
         ({"pull": "int4"}, {"optimizer": {"name": "ftrl", "l1": 0.1}}, "could not set parameters to exactly 0"),
         ({"push": "int8", "exact_every": 5}, {}, "only for your own compressor"),
@@ -48,7 +49,7 @@ def test_the_last_step_of_a_window_is_exact() -> None:
 
 @pytest.mark.parametrize(
     ("push", "pull", "elements"),
-    [("full", "full", 256), ("bf16", "full", 256), ("full", "fp16", 256), ("int8", "bf16", 256), ("bf16", "fp16", 512)],
+    [("full", "full", 256), ("bf16", "full", 256), ("full", "bf16", 256), ("int8", "bf16", 256), ("bf16", "bf16", 512)],
 )
 def test_a_chunk_holds_twice_the_values_if_push_and_pull_use_16_bits(push: str, pull: str, elements: int) -> None:
     assert chunk_elements(job({"push": push, "pull": pull}), 1024) == elements

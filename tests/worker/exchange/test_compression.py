@@ -61,7 +61,7 @@ def received(asked: Job, chunks: list[Chunk], step: int, layout: Layout = LAYOUT
 
 ALL = [
     {"push": "bf16"},
-    {"push": "fp16", "pull": "bf16"},
+    {"push": "bf16", "pull": "bf16"},
     {"push": "int8"},
     {"push": TOP_K, "exact_every": 4},
     {"push": SIGN, "exact_every": 3},
@@ -196,11 +196,11 @@ def test_a_non_finite_value_is_refused_with_its_tensor(wire: dict[str, Any], val
 
 def test_a_value_outside_the_range_of_a_codec_is_refused_with_its_position() -> None:
     gradient = gradients(1)[0]
-    gradient[75_003] = 70000
+    gradient[75_003] = 3.4e38
     with pytest.raises(
-        ModelError, match=r"shard 2, step 9: the gradient's sum .* is 70000 at element 3 of 'b', which exceeds"
+        ModelError, match=r"shard 2, step 9: the gradient's sum .* is 3.4e\+38 at element 3 of 'b', which exceeds"
     ):
-        encoder_of(job(push="fp16"), LAYOUT, [CHUNK]).encode(gradient, (2, 1), 9)
+        encoder_of(job(push="bf16"), LAYOUT, [CHUNK]).encode(gradient, (2, 1), 9)
 
 
 def test_an_overflowing_residual_is_refused() -> None:

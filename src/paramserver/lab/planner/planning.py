@@ -57,7 +57,7 @@ SPEED_S = 1.0
 LEAST_RUNNING = 0.85
 
 #: Bytes of a value in each built-in codec. Other codecs are assumed to save nothing.
-VALUE_BYTES = {"bf16": 2, "fp16": 2, "int8": 1, "int4": 0.5}
+VALUE_BYTES = {"bf16": 2, "int8": 1, "int4": 0.5}
 
 log = logging.getLogger(__name__)
 

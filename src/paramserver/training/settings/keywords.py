@@ -175,8 +175,8 @@ class Settings(TypedDict, total=False):
     table_max_age: int
 
     wire: Mapping[str, Any]
-    push: Literal["full", "bf16", "fp16", "int8", "int4"] | str | Compressor | type[Compressor]
-    pull: Literal["full", "bf16", "fp16", "int8", "int4"]
+    push: Literal["full", "bf16", "int8", "int4"] | str | Compressor | type[Compressor]
+    pull: Literal["full", "bf16", "int8", "int4"]
     exact_every: int
 
     privacy: Mapping[str, Any] | None

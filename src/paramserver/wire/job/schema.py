@@ -290,9 +290,9 @@ class WireSection(Section):
     """Compression of float32 tensors in messages. The server always computes in float32."""
 
     #: Gradients, from workers to the server; or the name of a `methods.Compressor`.
-    push: Annotated[Literal["full", "bf16", "fp16", "int8", "int4"], *OR_CUSTOM] = "full"
+    push: Annotated[Literal["full", "bf16", "int8", "int4"], *OR_CUSTOM] = "full"
     #: Parameters, from the server to the workers. `int8` and `int4` round each update, and send only the change.
-    pull: Literal["full", "bf16", "fp16", "int8", "int4"] = "full"
+    pull: Literal["full", "bf16", "int8", "int4"] = "full"
     #: With a user's compressor, the residual is sent in full every `exact_every` steps.
     exact_every: int = Field(default=64, ge=1, le=10**6)
 
@@ -454,7 +454,7 @@ class Job(Section):
             (train.reduce != "mean", f"train.reduce = {train.reduce!r}", "'mean'"),
             (train.compares_whole_gradients, f"train.aggregate = {train.aggregate!r}", "'median'"),
             (train.clip_shard_norm, limit, "clip_norm, or aggregate='median'"),
-            (push not in ("full", "bf16", "fp16"), f"wire.push = {push!r}", "'bf16'"),
+            (push not in ("full", "bf16"), f"wire.push = {push!r}", "'bf16'"),
             (self.wire.pulls_changes, f"wire.pull = {self.wire.pull!r}", "'bf16'"),
         ):
             if is_set and any(group.average for group in self.optimizer.groups):

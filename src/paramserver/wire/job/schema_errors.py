@@ -86,6 +86,8 @@ def explain_fault(detail: ErrorDetails, job: type[BaseModel]) -> str:
                 f"{key!r} is {value!r}, which is not built in: copy examples/methods/{example.partition(':')[0]} to "
                 f"your folder and set {key} = {example!r}{rate}"
             )
+        case "literal_error" if key in ("wire.push", "wire.pull") and value in ("fp16", "float16"):
+            return f"{key!r} is {value!r}, which is not built in: use 'bf16', which also has two bytes for each value"
         case "literal_error":
             hint = did_you_mean(value[: _shown.maxstring], _literals(detail)) if isinstance(value, str) else ""
             return f"{key!r} is {_shown.repr(value)}{hint or '.'} Allowed: {detail.get('ctx', {}).get('expected', '')}"

@@ -1,4 +1,4 @@
-"""bf16 and fp16, compared with an independent rounding for every kind of value, with and without numba."""
+"""bf16, compared with an independent rounding for every kind of value, with and without numba."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 from paramserver.wire.tensors.codecs.bfloat16 import BLOCK, BFloat16
 from paramserver.wire.tensors.codecs.codec import Codec
-from paramserver.wire.tensors.codecs.float16 import Float16
 from paramserver.wire.tensors.kernels import AVAILABLE
 
 FLAVOURS = [False, pytest.param(True, marks=pytest.mark.skipif(not AVAILABLE, reason="numba is not installed"))]
@@ -81,7 +80,7 @@ def test_every_bf16_bit_pattern_survives_a_round_trip(fast: bool) -> None:
     np.testing.assert_array_equal(coded(codec, values), every | quiet.astype(np.uint16))
 
 
-CODECS = [BFloat16(False), BFloat16(), Float16()]
+CODECS = [BFloat16(False), BFloat16()]
 
 
 @pytest.mark.parametrize("codec", CODECS)
@@ -92,17 +91,3 @@ def test_a_payload_may_be_unaligned(codec: Codec) -> None:
     payload = memoryview(b"x" + coded(codec, values).tobytes())[1:]
     codec.decode(payload, out)
     np.testing.assert_array_equal(out, expected)
-
-
-@given(st.lists(st.floats(-65519, 65519, width=32), min_size=1, max_size=40))
-def test_the_fp16_error_is_at_most_half_a_unit_in_the_last_place(numbers: list[float]) -> None:
-    values = np.array(numbers, np.float32)
-    found = widened(Float16(), coded(Float16(), values))
-    bound = np.maximum(np.abs(values) * 2.0**-11, 2.0**-25)
-    assert (np.abs(found.astype(np.float64) - values) <= bound).all()
-
-
-def test_fp16_keeps_nan_and_infinity_and_overflows_to_infinity() -> None:
-    values = np.array([np.nan, np.inf, -np.inf, 65504, 65519, 65520, -1e9, 2.0**-25, 3 * 2.0**-26, -0.0], np.float32)
-    expected = [np.nan, np.inf, -np.inf, 65504, 65504, np.inf, -np.inf, 0, 2.0**-24, -0.0]
-    np.testing.assert_array_equal(widened(Float16(), coded(Float16(), values)), np.array(expected, np.float32))

@@ -13,7 +13,6 @@ from paramserver.wire.tensors.codecs.bfloat16 import BFloat16
 from paramserver.wire.tensors.codecs.changes import Changes
 from paramserver.wire.tensors.codecs.codec import Codec, Origin
 from paramserver.wire.tensors.codecs.custom import CustomCompressor
-from paramserver.wire.tensors.codecs.float16 import Float16
 from paramserver.wire.tensors.codecs.int4 import Int4
 from paramserver.wire.tensors.codecs.int8 import Int8
 from paramserver.wire.tensors.layout import GRID, Array, Layout
@@ -30,7 +29,7 @@ __all__ = [
     "vector_codec",
 ]
 
-_CODECS: dict[str, Callable[[], Codec]] = {"bf16": BFloat16, "fp16": Float16, "int8": Int8, "int4": Int4}
+_CODECS: dict[str, Callable[[], Codec]] = {"bf16": BFloat16, "int8": Int8, "int4": Int4}
 
 
 def codec_named(name: str) -> Codec | None:
@@ -77,4 +76,4 @@ def round_in_place(codec: Codec, values: Array, origin: Origin) -> bool:
 def chunk_elements(job: Job, chunk_bytes: int) -> int:
     """Return the number of values in a chunk: twice as many if pushes and pulls both have two bytes per value."""
     elements = chunk_bytes // np.dtype(job.train.dtype).itemsize
-    return 2 * elements if {job.wire.push, job.wire.pull} <= {"bf16", "fp16"} else elements
+    return 2 * elements if job.wire.push == job.wire.pull == "bf16" else elements
