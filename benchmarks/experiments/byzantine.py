@@ -6,7 +6,7 @@ python -m benchmarks.experiments.byzantine [--seeds 0 1 2 3 4] [--write]
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from pathlib import Path
 
 import numpy as np
 from matplotlib.figure import Figure
@@ -21,13 +21,16 @@ WORKERS, HOSTILE, ROUNDS = 10, 3, 300
 
 Array = NDArray[np.float32]
 
-AGGREGATORS: dict[str, dict[str, Any]] = {
-    "mean": {},
-    "mean, clipped": {"clip_shard_norm": 1.0},
-    "median": {"aggregate": "median"},
-    "trimmed mean": {"aggregate": "trimmed_mean", "trim": HOSTILE},
-    "krum": {"aggregate": "krum", "byzantine": HOSTILE},
-    "multi-krum": {"aggregate": "multi_krum", "byzantine": HOSTILE},
+METHODS = Path(__file__).parents[2] / "examples/methods"
+
+#: Of ten gradients, the trimmed mean and Krum expect three to be hostile.
+AGGREGATORS = {
+    "mean": "mean",
+    "mean, clipped": f"{METHODS}/clipped_mean.py:ClippedMean",
+    "median": "median",
+    "trimmed mean": f"{METHODS}/trimmed_mean.py:TrimmedMean",
+    "krum": f"{METHODS}/krum.py:Krum",
+    "multi-krum": f"{METHODS}/krum.py:MultiKrum",
 }
 
 
@@ -70,7 +73,7 @@ def measure(seeds: Sequence[int], tiny: bool) -> list[Row]:
         attack, skew = CASES[name]
         hostile = [ps.SimulatedWorker(alter=ATTACKS[attack])] * HOSTILE
         workers = [*hostile, *[ps.SimulatedWorker()] * (WORKERS - HOSTILE)]
-        methods[method] = {"workers": workers, "label_skew": skew, **AGGREGATORS[how]}
+        methods[method] = {"workers": workers, "label_skew": skew, "aggregate": AGGREGATORS[how]}
     runs = compare_on_digits(
         methods,
         "softmax_regression",

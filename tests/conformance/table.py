@@ -159,11 +159,7 @@ FEATURES = [
     rounds("wide", **WIDE, optimizer={"momentum": 0.9, "clip_norm": 9.0}),
     # Robust aggregation.
     rounds("median", train={"aggregate": "median"}),
-    rounds("trimmed-mean", train={"aggregate": "trimmed_mean", "trim": 1}),
-    rounds("krum", train={"aggregate": "krum"}),
-    rounds("multi-krum", train={"aggregate": "multi_krum", "clip_shard_norm": 0.5}),
     in_order("backup_workers-median", train={"backup_workers": 1, "aggregate": "median"}),
-    rounds("clip-gradient", train={"clip_shard_norm": 0.1}),
     rounds("refuse-norm", train={"refuse_norm": 1e6}),
     # Codecs.
     rounds("bf16", wire={"push": "bf16", "pull": "bf16"}),
@@ -279,9 +275,6 @@ FEATURES = [
 
 #: Features that several servers refuse, with the message.
 REFUSED: dict[str, str] = {
-    "krum": r"train\.aggregate = 'krum' needs whole gradients",
-    "multi-krum": r"train\.aggregate = 'multi_krum' needs whole gradients",
-    "clip-gradient": r"train\.clip_shard_norm = 0\.1 needs whole gradients",
     "refuse-norm": r"train\.refuse_norm = 1e\+06 needs whole gradients",
     "topk": r"wire\.push = '.*TopK' needs whole gradients",
     "async-topk": r"wire\.push = '.*TopK' needs whole gradients",

@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+import math
 import os
 import shutil
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import combinations
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from scipy.stats import trim_mean
 from sklearn.datasets import load_digits
 
 import paramserver as ps
 from paramserver.launch.local.process import LocalProcess
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.user_code import load_object
+from paramserver.wire.job import methods
+from paramserver.wire.job.schema_errors import EXAMPLES
 from tests.processes.cluster import until
 from tests.processes.gate import Gate, slow_model
 
@@ -28,6 +33,7 @@ Y = X @ np.arange(5.0)
 LINE: dict[str, Any] = {"shards": 4, "optimizer": "sgd", "learning_rate": 0.1, "batch_size": 40, "steps": 60}
 
 MEDIAN = {"aggregate": "geometric_median.py:GeometricMedian"}
+KRUM, MULTI_KRUM, TRIMMED = "krum.py:Krum", "krum.py:MultiKrum", "trimmed_mean.py:TrimmedMean"
 AWARE = {"optimizer": "staleness_aware.py:StalenessAware"}
 RANDOM = {"push": "random_k.py:RandomK"}
 BARRIER = {"mode": "sampled_barrier.py:SampledBarrier", "learning_rate": 0.05}
@@ -51,11 +57,44 @@ def test_a_custom_aggregation_is_bit_identical_everywhere() -> None:
     assert error_of(simulated) < 1e-3
 
 
-def test_the_geometric_median_withstands_a_hostile_shard() -> None:
+@pytest.mark.parametrize("name", [MEDIAN["aggregate"], KRUM, MULTI_KRUM, TRIMMED])
+def test_an_aggregation_withstands_a_hostile_shard(name: str) -> None:
     hostile = ps.SimulatedWorker(alter=lambda gradient, shard, _step: gradient + 10 if shard == 3 else gradient)
-    settings = LINE | {"base": METHODS, "workers": [hostile]}
-    assert error_of(ps.simulate("linear_regression", (X, Y), **settings | MEDIAN)) < 0.1
+    settings = LINE | {"base": METHODS, "workers": [hostile], "shards": 5}
+    assert error_of(ps.simulate("linear_regression", (X, Y), **settings, aggregate=name)) < 0.1
     assert error_of(ps.simulate("linear_regression", (X, Y), **settings)) > 1
+
+
+def aggregated(name: str, gradients: Any, samples: Any = None) -> Any:
+    return load_object(name, Access.unrestricted(METHODS), ps.ModelError)().aggregate(gradients.copy(), samples, None)
+
+
+@pytest.mark.parametrize(("count", "hostile"), [(5, 1), (6, 1), (7, 2), (10, 3)])
+def test_krum_chooses_the_gradients_closest_to_their_nearest_neighbours(count: int, hostile: int) -> None:
+    for gradients in np.random.default_rng(count).normal(size=(10, count, 4)):
+        scores = [
+            min(map(sum, combinations([math.dist(one, other) ** 2 for other in others], count - hostile - 2)))
+            for one, *others in (np.roll(gradients, -row, axis=0) for row in range(count))
+        ]
+        ranked = gradients[np.argsort(scores)]
+        np.testing.assert_array_equal(aggregated(KRUM, gradients), ranked[0])
+        np.testing.assert_allclose(aggregated(MULTI_KRUM, gradients), ranked[:-hostile].mean(axis=0))
+
+
+def test_the_trimmed_mean_equals_that_of_scipy() -> None:
+    gradients = np.random.default_rng(0).normal(size=(7, 4))
+    np.testing.assert_allclose(aggregated(TRIMMED, gradients), trim_mean(gradients, 0.3))
+
+
+def test_the_clipped_mean_scales_down_only_long_gradients() -> None:
+    mean = aggregated("clipped_mean.py:ClippedMean", np.array([[30.0, 40.0], [0.2, 0.0]]), np.array([1, 3]))
+    np.testing.assert_allclose(mean, [(0.6 + 3 * 0.2) / 4, 0.8 / 4])
+
+
+def test_every_example_that_an_error_recommends_exists() -> None:
+    for (key, _), name in EXAMPLES.items():
+        example = load_object(name, Access.unrestricted(METHODS), ps.ModelError)
+        assert all(hasattr(example, method) for method in methods.METHODS[key])
 
 
 @pytest.mark.long

@@ -13,7 +13,6 @@ import pytest
 import paramserver as ps
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.user_code import load_object
-from paramserver.server.partition.aggregation import median, weighted_mean
 from paramserver.server.partition.optimizers.elementwise import adam
 from paramserver.server.partition.optimizers.optimizer import StepInfo
 from paramserver.testing import check
@@ -27,6 +26,9 @@ EXAMPLES, DOCUMENT = ROOT / "examples/methods", ROOT / "docs/extending.md"
     "name",
     [
         "geometric_median.py:GeometricMedian",
+        "clipped_mean.py:ClippedMean",
+        "krum.py:MultiKrum",
+        "trimmed_mean.py:TrimmedMean",
         "random_k.py:RandomK",
         "sampled_barrier.py:SampledBarrier",
         "staleness_aware.py:StalenessAware",
@@ -51,12 +53,12 @@ def test_the_classes_in_the_documentation_pass() -> None:
 
 class Median:
     def aggregate(self, gradients: Any, _samples: Any, _rng: Any) -> Any:
-        return median(gradients)
+        return np.median(gradients, axis=0)
 
 
 class Mean:
     def aggregate(self, gradients: Any, samples: Any, _rng: Any) -> Any:
-        return weighted_mean(gradients, samples)
+        return np.average(gradients, axis=0, weights=samples)
 
 
 class Adam:

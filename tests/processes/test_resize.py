@@ -219,10 +219,10 @@ def test_a_job_that_needs_whole_gradients_stays_on_one_server(tmp_path: Path) ->
         write_project(tmp_path, SYNC.replace(":Model", ":Dense").replace(", table_max_age = 8", "")),
         tmp_path / "run",
     )
-    ps.train(job, steps=5, clip_shard_norm=1.0, workers=0, run=run)
+    ps.train(job, steps=5, refuse_norm=1e3, workers=0, run=run)
     saved = files_in(run)
-    with pytest.raises(JobError, match=r"clip_shard_norm = 1 needs whole gradients.*or one server"):
-        ps.train(job, steps=9, clip_shard_norm=1.0, servers=2, run=run)
+    with pytest.raises(JobError, match=r"refuse_norm = 1000 needs whole gradients.*or one server"):
+        ps.train(job, steps=9, refuse_norm=1e3, servers=2, run=run)
     with pytest.raises(JobError, match="needs whole gradients"):
         ps.resume(run, workers=1, servers=2)
     assert files_in(run) == saved

@@ -227,6 +227,7 @@ def test_settings_are_the_keys_of_a_job_file(tmp_path: Path) -> None:
         ((Line, (X, Y)), {"slop": 1}, "no argument 'slop', did you mean 'slope'"),
         ((Line, (X, Y)), {"options": {"slope": 1}, "slope": 2}, "slope is given twice"),
         ((Line, (X, Y)), {"lr": 1}, "no argument 'lr': use learning_rate"),
+        ((Line, (X, Y)), {"aggregate": "krum", "byzantine": 1}, "'byzantine': copy examples/methods/krum.py"),
         ((Line, (X, Y)), {"n_jobs": 4}, "no argument 'n_jobs': use workers"),
         (("logistic_regression", (X, Y)), {"C": 1.0}, r"no argument 'C': use alpha=0\.5 / C"),
         ((Line, (X, Y)), {"patience": 5}, r"patience belongs to tolerance.*use early_stopping=5"),

@@ -31,7 +31,7 @@ class Wide:
 
 FEATURES: list[dict[str, Any]] = [
     {"optimizer": {"name": "adam", "clip_norm": 20.0}},
-    {"train": {"aggregate": "trimmed_mean", "trim": 1}, "stop": {"tolerance": 1e-9}},
+    {"train": {"aggregate": "median"}, "stop": {"tolerance": 1e-9}},
     {"train": {"aggregate": "median"}, "optimizer": {"clip_norm": 20.0}},
 ]
 
@@ -86,8 +86,7 @@ def test_a_gradient_of_too_large_a_norm_is_refused_and_changes_nothing(monkeypat
 @pytest.mark.parametrize(
     ("feature", "message"),
     [
-        ({"train": {"aggregate": "krum"}}, "train.aggregate = 'krum' needs whole gradients"),
-        ({"train": {"clip_shard_norm": 1.0}}, "use optimizer.clip_norm, or one server"),
+        ({"train": {"aggregate": "krum.py:Krum"}}, "train.aggregate = 'krum.py:Krum' needs whole gradients"),
         ({"train": {"refuse_norm": 1.0}}, "train.refuse_norm = 1 needs whole gradients"),
         (
             {"optimizer": {"name": "lamb.py:Lamb"}},

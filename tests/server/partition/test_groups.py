@@ -90,12 +90,11 @@ def test_averaged_tensors_neither_count_in_the_norm_nor_are_clipped(block: int) 
         np.testing.assert_allclose(found[name], values, rtol=1e-14)
 
 
-@pytest.mark.parametrize("aggregate", ["median", "trimmed_mean"])
-def test_a_robust_aggregate_of_averaged_tensors_uses_their_values(aggregate: str) -> None:
+def test_the_median_of_averaged_tensors_uses_their_values() -> None:
     """One of three workers sends nonsense."""
     layout = Layout([("mean", (4,))], "float64")
     tables = job(groups=[{"tensors": ["mean"], "average": True}]).model_dump()
-    tables["train"] |= {"aggregate": aggregate, "trim": int(aggregate == "trimmed_mean")}
+    tables["train"] |= {"aggregate": "median"}
     update = Updater(Job.from_dict(tables), BUILT_IN, layout, 1000, 100, False)
     theta, values = np.zeros(4), np.random.default_rng(1).normal(size=(3, 4))
     values[1] = 1e9
@@ -109,8 +108,7 @@ def test_a_robust_aggregate_of_averaged_tensors_uses_their_values(aggregate: str
     ("section", "options", "message"),
     [
         ("train", {"reduce": "sum"}, r"train\.reduce = 'sum' cannot be combined with optimizer\.groups .*: use 'mean'"),
-        ("train", {"aggregate": "krum"}, "'krum' cannot be combined .*: use 'median'"),
-        ("train", {"clip_shard_norm": 1.0}, r"clip_shard_norm = 1 cannot be combined .*: use clip_norm"),
+        ("train", {"aggregate": "krum.py:Krum"}, "'krum.py:Krum' cannot be combined .*: use 'median'"),
         ("wire", {"push": "int8"}, "'int8' cannot be combined .*: use 'bf16'"),
     ],
 )

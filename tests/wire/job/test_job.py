@@ -12,7 +12,7 @@ import pytest
 
 from paramserver.wire.errors import JobError
 from paramserver.wire.job import schema_errors as job_faults
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import Job, TrainSection
 
 MINIMAL = {"task": {"use": "linear_regression"}, "data": {"source": "train.csv"}}
 
@@ -157,10 +157,7 @@ def test_all_errors_of_a_job_are_reported_at_once() -> None:
         "job: 'task.use' is missing",
         "job: 'data' is missing",
         "job: 'train.mode' is 'x'. Allowed: 'sync', 'async' or 'ssp'",
-        "job: unknown key 'train.sed', did you mean 'seed'? "
-        "Allowed: aggregate, backup_workers, byzantine, clip_shard_norm, dtype, epochs, "
-        "local_learning_rate, local_steps, local_update, max_delay, mode, reduce, refuse_norm, seed, "
-        "staleness, staleness_scaling, steps, trim",
+        f"job: unknown key 'train.sed', did you mean 'seed'? Allowed: {', '.join(sorted(TrainSection.model_fields))}",
     ]
 
 

@@ -102,7 +102,6 @@ def test_names_must_differ_from_each_other_and_from_tensors() -> None:
     [
         ("train", {"local_steps": 2}, "train.local_steps"),
         ("train", {"aggregate": "median"}, "train.aggregate"),
-        ("train", {"clip_shard_norm": 1.0}, "train.clip_shard_norm"),
         ("train", {"refuse_norm": 1.0}, "train.refuse_norm"),
         ("wire", {"push": "top_k.py:TopK"}, "wire.push"),
         ("server", {"durability": "log"}, "server.durability"),

@@ -9,6 +9,7 @@ from typing import Any, Literal, TypeAlias, TypedDict
 from paramserver.training.results.result import Result
 from paramserver.training.results.trained_model import TrainedModel
 from paramserver.wire.job.methods import Aggregation, Compressor, Consistency, Optimizer
+from paramserver.wire.job.schema_errors import OPTIONS_OF_EXAMPLES, use_example
 
 #: Columns by name or number.
 Columns: TypeAlias = Sequence[str | int]
@@ -47,6 +48,7 @@ FAMILIAR_NAMES = {
     **dict.fromkeys(
         ("clip", "max_grad_norm"), "use clip_norm, or privacy={'noise': 1.1, 'clip': 1.0} for each example"
     ),
+    **{option: use_example("train.aggregate", method) for option, method in OPTIONS_OF_EXAMPLES.items()},
     "warm_start": "use start, such as start=result",
 }
 
@@ -62,8 +64,8 @@ class Settings(TypedDict, total=False):
     - Optimizer: optimizer, learning_rate, momentum, nesterov, weight_decay, beta1, beta2, epsilon, rho,
       initial_accumulator, l1, l2, beta, curvature, clip_norm, groups.
     - Learning rate: schedule, warmup_steps, decay_steps, decay_rate, final_learning_rate.
-    - Workers: mode, backup_workers, staleness, max_delay, staleness_scaling, reduce, aggregate, trim, byzantine,
-      clip_shard_norm, refuse_norm, local_steps, local_update, local_learning_rate.
+    - Workers: mode, backup_workers, staleness, max_delay, staleness_scaling, reduce, aggregate,
+      refuse_norm, local_steps, local_update, local_learning_rate.
     - Messages: push, pull, exact_every.
     - Servers: partitions, durability, snapshot_every_s, lease_s, stuck_s, absent_s, balance, max_bad_pushes,
       table_max_rows, table_max_age.
@@ -114,10 +116,7 @@ class Settings(TypedDict, total=False):
     max_delay: int
     staleness_scaling: bool
     reduce: Literal["mean", "sum"]
-    aggregate: Literal["mean", "median", "trimmed_mean", "krum", "multi_krum"] | str | Aggregation | type[Aggregation]
-    trim: int
-    byzantine: int
-    clip_shard_norm: float
+    aggregate: Literal["mean", "median"] | str | Aggregation | type[Aggregation]
     refuse_norm: float
     local_steps: int
     local_update: Literal["gradient", "difference"]

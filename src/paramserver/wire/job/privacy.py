@@ -61,7 +61,6 @@ REQUIRED: dict[str, tuple[Any, str]] = {
     "train.backup_workers": (0, _ONE_SUM),
     "train.reduce": ("mean", "the server divides by the expected batch size"),
     "train.aggregate": ("mean", _ONE_SUM),
-    "train.clip_shard_norm": (0, _ONE_SUM),
     "train.refuse_norm": (0, _ONE_SUM),
     "train.local_steps": (1, "local steps have no noise"),
     "train.local_update": ("gradient", "local steps have no noise"),

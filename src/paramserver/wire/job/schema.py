@@ -172,13 +172,7 @@ class TrainSection(Section):
     staleness_scaling: bool = False
     reduce: Literal["mean", "sum"] = "mean"
     #: sync: how the gradients of a round are combined, or the name of a `methods.Aggregation`.
-    aggregate: Annotated[Literal["mean", "median", "trimmed_mean", "krum", "multi_krum"], *OR_CUSTOM] = "mean"
-    #: trimmed_mean: number of values to drop at each end of every coordinate.
-    trim: int = Field(default=0, ge=0)
-    #: krum, multi_krum: number of gradients in a round that may be hostile.
-    byzantine: int = Field(default=0, ge=0)
-    #: sync: maximum norm of each gradient, which is scaled down to it; 0: no limit.
-    clip_shard_norm: float = Field(default=0.0, ge=0)
+    aggregate: Annotated[Literal["mean", "median"], *OR_CUSTOM] = "mean"
     #: A gradient with a larger norm is refused; 0: no limit.
     refuse_norm: float = Field(default=0.0, ge=0)
     #: Number of steps that a worker takes on a local copy of θ before it pushes.
@@ -200,17 +194,10 @@ class TrainSection(Section):
 
     @model_validator(mode="after")
     def _aggregate_fits(self) -> Self:
-        how = self.aggregate
-        if self.trim and how != "trimmed_mean":
-            raise ValueError(f"trim = {self.trim} has no meaning for {how!r}, only for 'trimmed_mean'")
-        if self.byzantine and how not in ("krum", "multi_krum"):
-            raise ValueError(
-                f"byzantine = {self.byzantine} has no meaning for {how!r}, only for 'krum' and 'multi_krum'"
-            )
         if self.is_robust and (self.mode, self.reduce) != ("sync", "mean"):
             raise ValueError(
-                f"aggregate = {how!r} with clip_shard_norm = {self.clip_shard_norm:g} needs mode = 'sync'"
-                f" and reduce = 'mean', found {self.mode!r} and {self.reduce!r}"
+                f"aggregate = {self.aggregate!r} needs mode = 'sync' and reduce = 'mean', "
+                f"found {self.mode!r} and {self.reduce!r}"
             )
         return self
 
@@ -235,12 +222,7 @@ class TrainSection(Section):
     @property
     def is_robust(self) -> bool:
         """Whether the gradients of a round are combined by anything other than a plain sum."""
-        return self.aggregate != "mean" or self.clip_shard_norm > 0
-
-    @property
-    def compares_whole_gradients(self) -> bool:
-        """Whether the aggregation needs all coordinates at once."""
-        return self.aggregate in ("krum", "multi_krum") or is_custom(self.aggregate)
+        return self.aggregate != "mean"
 
 
 class StopSection(Section):
@@ -326,7 +308,6 @@ NEEDED_BY_SEARCH: dict[str, str | int] = {
     "train.backup_workers": 0,
     "train.reduce": "mean",
     "train.aggregate": "mean",
-    "train.clip_shard_norm": 0,
     "train.refuse_norm": 0,
     "train.local_steps": 1,
     "train.local_update": "gradient",
@@ -432,28 +413,15 @@ class Job(Section):
                 f"train.backup_workers = {self.train.backup_workers} must be below data.shards = {self.data.shards}:"
                 " a round needs at least one gradient"
             )
-        train, gradients = self.train, self.data.shards - self.train.backup_workers
-        if 2 * train.trim >= gradients:
-            raise ValueError(
-                f"train.trim = {train.trim} drops all {gradients} gradients of a round; "
-                f"the maximum is {(gradients - 1) // 2}"
-            )
-        if train.aggregate in ("krum", "multi_krum") and gradients < 2 * train.byzantine + 3:
-            raise ValueError(
-                f"train.byzantine = {train.byzantine} needs {2 * train.byzantine + 3} gradients in a round"
-                f" for {train.aggregate!r}, found {gradients}"
-            )
         return self
 
     @model_validator(mode="after")
     def _averages_fit(self) -> Self:
         """Refuse settings that would break the averaging of `average` groups, or count their tensors in a norm."""
         train, push = self.train, self.wire.push
-        limit = f"train.clip_shard_norm = {train.clip_shard_norm:g}"
         for is_set, key, instead in (
             (train.reduce != "mean", f"train.reduce = {train.reduce!r}", "'mean'"),
-            (train.compares_whole_gradients, f"train.aggregate = {train.aggregate!r}", "'median'"),
-            (train.clip_shard_norm, limit, "clip_norm, or aggregate='median'"),
+            (is_custom(train.aggregate), f"train.aggregate = {train.aggregate!r}", "'median'"),
             (push not in ("full", "bf16"), f"wire.push = {push!r}", "'bf16'"),
             (self.wire.pulls_changes, f"wire.pull = {self.wire.pull!r}", "'bf16'"),
         ):
@@ -484,9 +452,8 @@ class Job(Section):
             return self
         train, name, push = self.train, self.optimizer.name, self.wire.push
         for is_set, key, instead in (
-            (train.compares_whole_gradients, f"train.aggregate = {train.aggregate!r}", "'trimmed_mean'"),
-            (train.clip_shard_norm, f"train.clip_shard_norm = {train.clip_shard_norm:g}", "optimizer.clip_norm"),
-            (train.refuse_norm, f"train.refuse_norm = {train.refuse_norm:g}", "aggregate='trimmed_mean'"),
+            (is_custom(train.aggregate), f"train.aggregate = {train.aggregate!r}", "'median'"),
+            (train.refuse_norm, f"train.refuse_norm = {train.refuse_norm:g}", "aggregate='median'"),
             (is_custom(name), f"optimizer.name = {name!r}", "'sgd'"),
             (self.wire.has_residual, f"wire.push = {push!r}", "'int8'"),
             # θ is then cut at other places than the blocks of a norm.

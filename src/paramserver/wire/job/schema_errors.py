@@ -19,10 +19,16 @@ EXAMPLES = {
     ("optimizer.name", "lars"): "lars.py:Lars",
     ("optimizer.name", "lamb"): "lamb.py:Lamb",
     ("optimizer.name", "yogi"): "yogi.py:Yogi",
+    ("train.aggregate", "krum"): "krum.py:Krum",
+    ("train.aggregate", "multikrum"): "krum.py:MultiKrum",
+    ("train.aggregate", "trimmedmean"): "trimmed_mean.py:TrimmedMean",
+    ("train.aggregate", "clippedmean"): "clipped_mean.py:ClippedMean",
     ("wire.push", "topk"): "top_k.py:TopK",
     ("wire.push", "sign"): "sign.py:Sign",
     ("wire.push", "randomk"): "random_k.py:RandomK",
 }
+#: Options of these aggregations, which are not keys of a job.
+OPTIONS_OF_EXAMPLES = {"byzantine": "krum", "trim": "trimmedmean", "clip_shard_norm": "clippedmean"}
 #: The default learning rate does not suit these optimizers.
 _RATES = {"lars": 1, "lamb": 0.003, "yogi": 0.01}
 
@@ -60,6 +66,8 @@ def explain_fault(detail: ErrorDetails, job: type[BaseModel]) -> str:
     match detail["type"]:
         case "extra_forbidden" if key == "privacy.epsilon":
             return "ε is not a setting: paramserver.noise_for returns the privacy.noise that gives the ε you want"
+        case "extra_forbidden" if path[-1] in OPTIONS_OF_EXAMPLES:
+            return f"unknown key {key!r}: {use_example('train.aggregate', OPTIONS_OF_EXAMPLES[path[-1]])}"
         case "extra_forbidden":
             allowed = _keys_at(path[:-1], job)
             # Advice names keys without their section, as Python does.
@@ -80,12 +88,7 @@ def explain_fault(detail: ErrorDetails, job: type[BaseModel]) -> str:
                 f"{NAME_ARRAYS}"
             )
         case "literal_error" if (key, short := str(value)[:20].lower().replace("_", "")) in EXAMPLES:
-            example = EXAMPLES[key, short]
-            rate = f" with learning_rate = {_RATES[short]}" if short in _RATES else ""
-            return (
-                f"{key!r} is {value!r}, which is not built in: copy examples/methods/{example.partition(':')[0]} to "
-                f"your folder and set {key} = {example!r}{rate}"
-            )
+            return f"{key!r} is {value!r}, which is not built in: {use_example(key, short)}"
         case "literal_error" if key in ("wire.push", "wire.pull") and value in ("fp16", "float16"):
             return f"{key!r} is {value!r}, which is not built in: use 'bf16', which also has two bytes for each value"
         case "literal_error":
@@ -96,6 +99,13 @@ def explain_fault(detail: ErrorDetails, job: type[BaseModel]) -> str:
             return f"{key}: {reason}" if key else reason
         case _:
             return f"{key!r} is {_shown.repr(value)}: {detail['msg'][:1].lower()}{detail['msg'][1:]}"
+
+
+def use_example(key: str, method: str) -> str:
+    """Return the advice to use one of the `EXAMPLES`."""
+    example = EXAMPLES[key, method]
+    rate = f" with learning_rate = {_RATES[method]}" if method in _RATES else ""
+    return f"copy examples/methods/{example.partition(':')[0]} to your folder and set {key} = {example!r}{rate}"
 
 
 def _literals(detail: ErrorDetails) -> list[str]:

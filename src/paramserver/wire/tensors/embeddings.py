@@ -148,7 +148,6 @@ def check_job(job: Job, tables: Iterable[str]) -> None:
             train.local_steps > 1 and train.local_update == "gradient"
         ),
         f"train.aggregate = {train.aggregate!r}: 'mean' is expected": train.aggregate != "mean",
-        f"train.clip_shard_norm = {train.clip_shard_norm:g}": train.clip_shard_norm > 0,
         f"train.refuse_norm = {train.refuse_norm:g}": train.refuse_norm > 0,
         f"server.durability = {job.server.durability!r}": job.server.durability == "log",
         f"wire.push = {job.wire.push!r}, which uses error feedback": job.wire.has_residual,
