@@ -1,9 +1,10 @@
 """The settings that the client fills in where the user has set none, so that models learn well without tuning.
 
-This module chooses shards, batches and the optimizer. What only built-in models need is in `tabular.solvers`.
+`fill_in` is the only place where this happens. It chooses shards, batches and the optimizer. For a built-in model, it
+asks `tabular.recipes` for the penalty and the scaling, and `tabular.solvers` for the method and the length.
 
-They apply to every way to start a training: `train`, a job file, the command line, the estimators, and the
-modules for PyTorch and JAX. Servers and workers know only the defaults of the format, which never change.
+These defaults apply to every way to start a training: `train`, a job file, the command line, the estimators, and
+the modules for PyTorch and JAX. Servers and workers know only the defaults of the format, which never change.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from paramserver.tabular import solvers
 from paramserver.tabular.recipes import Sections
 from paramserver.tabular.solvers import positive_or_zero, rows_in
 from paramserver.wire.errors import JobError
-from paramserver.wire.job.optimizer_section import OPTIMIZER_OPTIONS, OptimizerSection
+from paramserver.wire.job.optimizer_section import ALL_OPTIONS, OPTIMIZER_OPTIONS, OptimizerSection
 from paramserver.wire.job.schema import DataSection, Job
 from paramserver.wire.job.section import is_custom
 
@@ -33,11 +34,15 @@ RATES = {"sgd": 0.1, "adam": 0.001, "adamw": 0.001, "adagrad": 0.01, "rmsprop": 
 #: The weight decay of AdamW, as in PyTorch.
 ADAMW_DECAY = 0.01
 
-#: The options that only some optimizers have.
-ALL_OPTIONS = frozenset(option for options in OPTIMIZER_OPTIONS.values() for option in options)
+#: The defaults of optax that differ from ours. `paramserver.jax` uses them.
+OPTAX_DEFAULTS: dict[str, dict[str, float]] = {
+    "adamw": {"weight_decay": 1e-4},
+    "adagrad": {"initial_accumulator": 0.1, "epsilon": 1e-7},
+    "rmsprop": {"rho": 0.9},
+}
 
 #: Rows per step, summed over all shards.
-BATCH_SIZE = 256
+BATCH_SIZE: int = DataSection.default_of("batch_size")
 #: A PyTorch module is hardly faster on a batch with fewer rows.
 _MIN_MODULE_ROWS = 32
 
@@ -86,7 +91,7 @@ def fill_in(
     _choose_shards(data, rows, _MIN_MODULE_ROWS if reads_examples(custom) else 1)
     # Every shard needs a row.
     of_step = max(BATCH_SIZE, positive_or_zero(data["shards"]))
-    data.setdefault("batch_size", of_step if data["batch_of"] == "step" else DataSection.default_of("batch_size"))
+    data.setdefault("batch_size", of_step if data["batch_of"] == "step" else BATCH_SIZE)
     solvers.choose_steps(sections, use, rows, access.base)
     _choose_optimizer(sections, use, custom)
     _add_averages(optimizer, getattr(custom, "averaged", ()))

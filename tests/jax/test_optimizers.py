@@ -30,7 +30,9 @@ def loss(params: Any, x: Any, y: Any) -> Any:
     return ((x @ params["w"] - y) ** 2).mean()
 
 
-@pytest.mark.parametrize(("settings", "b1", "decay"), [({}, 0.9, 1e-4), ({"b1": 0.5, "weight_decay": 0.1}, 0.5, 0.1)])
+@pytest.mark.parametrize(
+    ("settings", "b1", "decay"), [({}, 0.9, 1e-4), ({"beta1": 0.5, "weight_decay": 0.1}, 0.5, 0.1)]
+)
 def test_adamw_matches_optax(settings: dict[str, float], b1: float, decay: float) -> None:
     trained, _ = train(loss, START, (X, Y), optimizer="adamw", learning_rate=0.1, **settings, **FULL_BATCH)
     w, mean, square = START["w"].astype(float), np.zeros(5), np.zeros(5)
@@ -47,6 +49,8 @@ def test_adamw_matches_optax(settings: dict[str, float], b1: float, decay: float
     [
         ({"optimizer": GradientTransformation(None, None)}, "cannot be read: give its name and settings, such as"),
         ({"optimizer": [GradientTransformation(None, None)] * 2}, r"for a GAN, write your own loop with ps\.Worker"),
+        ({"b1": 0.5}, "no argument 'b1': use beta1 and beta2"),
+        ({"lr": 0.1, "learning_rate": 0.2}, "lr and learning_rate are the same setting"),
         ({"optimizer": "AdamW"}, "did you mean 'adamw'"),
         ({"learning_rate": lambda step: 0.1 / step}, "learning_rate is a function, .* schedule='cosine'"),
     ],

@@ -13,7 +13,7 @@ import pytest
 
 import paramserver as ps
 from paramserver.training.in_process.client import InProcessClient
-from paramserver.training.settings.keywords import FAMILIAR_NAMES
+from paramserver.training.settings.framework_names import FAMILIAR_NAMES
 
 RANDOM = np.random.default_rng(0)
 X = RANDOM.normal(size=(300, 3))
@@ -228,6 +228,7 @@ def test_settings_are_the_keys_of_a_job_file(tmp_path: Path) -> None:
         ((Line, (X, Y)), {"options": {"slope": 1}, "slope": 2}, "slope is given twice"),
         ((Line, (X, Y)), {"lr": 1}, "no argument 'lr': use learning_rate"),
         ((Line, (X, Y)), {"aggregate": "krum", "byzantine": 1}, "'byzantine': copy examples/methods/krum.py"),
+        ((Line, (X, Y)), {"num_workers": 4}, "no argument 'num_workers', did you mean 'workers'"),
         ((Line, (X, Y)), {"n_jobs": 4}, "no argument 'n_jobs': use workers"),
         (("logistic_regression", (X, Y)), {"C": 1.0}, r"no argument 'C': use alpha=0\.5 / C"),
         ((Line, (X, Y)), {"patience": 5}, r"patience belongs to tolerance.*use early_stopping=5"),

@@ -11,8 +11,9 @@ from collections.abc import Callable
 from numbers import Real
 from typing import Any
 
+from paramserver.client.defaults import OPTAX_DEFAULTS
 from paramserver.training.results.result import Result
-from paramserver.training.settings.framework_names import OPTAX_DEFAULTS, with_canonical_names
+from paramserver.training.settings.framework_names import with_canonical_names
 from paramserver.training.settings.private_calls import PrivateCall, check_separate
 from paramserver.training.train_call import train as _train
 from paramserver.wire.errors import RequestError
@@ -71,7 +72,7 @@ def train(
         predict: a function (params, x) that returns predictions in the same form as the y that `loss` gets. They
             are used for the scores of `validation` and `test`, and for `result.predict`.
         settings: all other arguments of `paramserver.train`. The default optimizer is `adam`. Optimizers have the
-            names, settings and defaults of optax, as in `optimizer="adamw", learning_rate=0.001, b1=0.95`.
+            names and defaults of optax, as in `optimizer="adamw", learning_rate=0.001`.
 
     Raises:
         RequestError: if the parameters or the data cannot be trained on.

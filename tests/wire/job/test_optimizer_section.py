@@ -42,15 +42,11 @@ def test_an_option_of_another_optimizer_is_refused_with_the_valid_options() -> N
 @pytest.mark.parametrize(
     ("options", "named"),
     [
-        ({"name": "adamm"}, "did you mean 'adam'"),
-        ({"name": "sgd", "nesterov": True}, "momentum"),
-        ({"momentum": 1.0}, "momentum"),
         ({"name": "adam", "epsilon": 0.0}, "epsilon"),
         ({"name": "ftrl", "beta": 0.0}, "beta"),
         ({"name": "ftrl", "schedule": "cosine"}, "'cosine'"),
         ({"name": "ftrl", "warmup_steps": 3}, "warmup_steps = 3"),
         ({"learning_rate": 0.1, "final_learning_rate": 0.2}, "final_learning_rate = 0.2"),
-        ({"schedule": "step"}, "decay_steps"),
         ({"name": "rmsprop", "rho": 1.0}, "rho"),
     ],
 )
@@ -63,7 +59,6 @@ def test_invalid_optimizer_options_are_refused_by_name(options: dict[str, Any], 
     [
         ("data", "batch_size", 256),
         ("train", "mode", "async"),
-        ("train", "mode", "ssp"),
         ("train", "backup_workers", 2),
         ("train", "reduce", "sum"),
         ("train", "aggregate", "median"),

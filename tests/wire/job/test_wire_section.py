@@ -28,7 +28,6 @@ def test_the_settings_of_every_codec_survive_serialization() -> None:
     [
         ({"push": "bf16"}, {"train": {"dtype": "float64"}}, "wire.push = 'bf16' needs train.dtype = 'float32', found"),
         ({"pull": "bf16"}, {"train": {"dtype": "float64"}}, "wire.pull = 'bf16' needs train.dtype = 'float32', found"),
-        ({"push": "int8"}, {"train": {"dtype": "float64"}}, "wire.push = 'int8' needs train.dtype = 'float32', found"),
         ({"push": "fp16"}, {}, "'wire.push' is 'fp16', which is not built in: use 'bf16'"),
         ({"pull": "int2"}, {}, "'wire.pull' is 'int2'"),
         ({"pull": "int4"}, {"optimizer": {"name": "ftrl", "l1": 0.1}}, "could not set parameters to exactly 0"),

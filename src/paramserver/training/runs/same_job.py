@@ -22,8 +22,7 @@ from paramserver.training.results.result import Result
 from paramserver.training.runs.training_run import TrainingRun
 from paramserver.training.settings.arguments import LENGTH_KEYS, Arguments
 from paramserver.wire.errors import RequestError
-from paramserver.wire.job.schema import Job
-from paramserver.wire.job.section import Section
+from paramserver.wire.job.schema import SECTIONS, Job
 
 _LENGTH = [f"train.{key}" for key in LENGTH_KEYS]
 
@@ -142,5 +141,4 @@ def _flat(job: Job) -> dict[str, Any]:
 def _default(key: str) -> Any:
     """Return the format's default for a key; None if it has none."""
     section, _, name = key.partition(".")
-    kind = getattr(Job.model_fields.get(section), "annotation", None)
-    return kind.default_of(name) if isinstance(kind, type) and issubclass(kind, Section) else None
+    return SECTIONS[section].default_of(name) if section in SECTIONS else None

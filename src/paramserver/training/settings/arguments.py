@@ -13,7 +13,7 @@ from typing import Any, Self
 
 import numpy as np
 
-from paramserver.client.defaults import ALL_OPTIONS, fill_in
+from paramserver.client.defaults import fill_in
 from paramserver.models.built_in import BUILT_IN
 from paramserver.models.examples import Examples
 from paramserver.models.loading import session_objects
@@ -29,16 +29,19 @@ from paramserver.training.results.result import Result
 from paramserver.training.results.trained_model import TrainedModel, write_saved
 from paramserver.training.settings.custom_code import name_for_remote_workers
 from paramserver.training.settings.digests import examples_digest, object_digest, table_digest
+from paramserver.training.settings.framework_names import FAMILIAR_NAMES
 from paramserver.training.settings.held_out import hold_out, rows_of
-from paramserver.training.settings.keywords import FAMILIAR_NAMES
 from paramserver.training.settings.private_calls import check_separate
 from paramserver.wire.errors import DataError, JobError, ModelError, did_you_mean
 from paramserver.wire.job.file_names import with_slashes
 from paramserver.wire.job.methods import METHODS
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.optimizer_section import ALL_OPTIONS
+from paramserver.wire.job.schema import SECTIONS, Job
 
 #: The keys of a job that `train` takes as separate arguments, not as settings.
 _ARGUMENTS = frozenset({"use", "options", "source", "test", "validation", "name"})
+#: The section of each key that `train` takes as a setting.
+SECTION_OF = {key: name for name, section in SECTIONS.items() for key in section.model_fields if key not in _ARGUMENTS}
 #: The keys of the section `train` that say how long it trains.
 LENGTH_KEYS = ("epochs", "steps")
 
@@ -343,38 +346,32 @@ class Arguments:
                 raise JobError(f"{key} is {value!r}; a dict of keys of this section is expected")
             self._section(key).update(keys)
             return
-        allowed = {
-            name: section
-            for section, field in reversed(Job.model_fields.items())
-            for name in getattr(field.annotation, "model_fields", ())
-            if name not in _ARGUMENTS
-        }
         if key in self._model_options:
             options = self._section("task").setdefault("options", {})
             if key in options:
                 raise JobError(f"{key} is given twice, as an argument and in options: leave out one of them")
-            if key in allowed and ("task", "use") in self._objects:
+            if key in SECTION_OF and ("task", "use") in self._objects:
                 raise JobError(
                     f"{key} is an option of your model and also a setting of the training: give "
-                    f"options={{{key!r}: {value!r}}} or {allowed[key]}={{{key!r}: {value!r}}}"
+                    f"options={{{key!r}: {value!r}}} or {SECTION_OF[key]}={{{key!r}: {value!r}}}"
                 )
             options[key] = value
             return
-        if key not in allowed and key in FAMILIAR_NAMES:
+        if key in FAMILIAR_NAMES:
             raise JobError(f"train() has no argument {key!r}: {FAMILIAR_NAMES[key]}")
-        if key not in allowed:
+        if key not in SECTION_OF:
+            known = [*self._model_options, *SECTION_OF, "optimizer", "workers", "validation", "test"]
             raise JobError(
-                f"train() has no argument {key!r}{did_you_mean(key, [*self._model_options, *allowed]) or '.'} "
-                "Besides its own arguments, it takes the options of the model, and the keys of a job file, such as "
-                "epochs, batch_size and learning_rate"
+                f"train() has no argument {key!r}{did_you_mean(key, known) or '.'} Besides its own arguments, it takes "
+                "the options of the model and the keys of a job file, which help(paramserver.train) lists"
             )
-        fields = Job.model_fields[allowed[key]].annotation.model_fields  # type: ignore[union-attr]
+        kind = SECTIONS[SECTION_OF[key]].model_fields[key].annotation
         # Column names can be numbers.
-        if fields[key].annotation is str and isinstance(value, int):
+        if kind is str and isinstance(value, int):
             value = str(value)
-        elif fields[key].annotation == list[str] and isinstance(value, list):
+        elif kind == list[str] and isinstance(value, list):
             value = [*map(str, value)]
-        self._section(allowed[key])[key] = value
+        self._section(SECTION_OF[key])[key] = value
 
     def _with_names(self, names: Mapping[tuple[str, str], str]) -> Job:
         sections = {section: dict(keys) for section, keys in self._sections.items() if keys is not None}

@@ -1,4 +1,4 @@
-"""The names and defaults that settings have in PyTorch and optax."""
+"""What other libraries call our settings, and which settings a PyTorch module or a JAX function can have."""
 
 from __future__ import annotations
 
@@ -6,22 +6,23 @@ from collections.abc import Mapping
 from typing import Any
 
 from paramserver.wire.errors import JobError, RequestError
+from paramserver.wire.job.schema_errors import OPTIONS_OF_EXAMPLES, use_example
 
-#: The defaults of optax that differ from ours. `paramserver.jax` uses them.
-OPTAX_DEFAULTS: dict[str, dict[str, float]] = {
-    "adamw": {"weight_decay": 1e-4},
-    "adagrad": {"initial_accumulator": 0.1, "epsilon": 1e-7},
-    "rmsprop": {"rho": 0.9},
-}
-
-#: Names in PyTorch and optax that are accepted for our settings.
-_ALIASES = {
-    "lr": "learning_rate",
-    "eps": "epsilon",
-    "b1": "beta1",
-    "b2": "beta2",
-    "alpha": "rho",
-    "initial_accumulator_value": "initial_accumulator",
+#: Advice for common arguments that `train` does not have, where the nearest spelling would not help.
+FAMILIAR_NAMES = {
+    "lr": "use learning_rate",
+    "eps": "use epsilon",
+    **dict.fromkeys(("betas", "b1", "b2"), "use beta1 and beta2"),
+    "random_state": "use seed",
+    "n_jobs": "use workers, the number of worker processes",
+    "max_iter": "use epochs, the passes over the data, or steps",
+    "C": "use alpha=0.5 / C, so that C=1 is alpha=0.5",
+    "sample_weight": "give the weights of the rows as in train(model, (X, y, weights)), or weight='column'",
+    "metrics": "the scores that suit the model are always computed, and your own model can have a method metrics",
+    "device": "models compute with numpy on CPUs, and only a PyTorch module takes a device",
+    "loss": "only linear_regression and mlp have several losses, such as loss='huber', and only for values",
+    **dict.fromkeys(("noise", "clip", "delta"), "it is a key of privacy, as in privacy={'noise': 1.1, 'clip': 1.0}"),
+    **{option: use_example("train.aggregate", method) for option, method in OPTIONS_OF_EXAMPLES.items()},
 }
 
 #: Settings that choose or change columns. PyTorch modules and JAX functions get their data unchanged.
@@ -41,14 +42,12 @@ _COLUMN_SETTINGS = (
 
 
 def with_canonical_names(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Check the settings for a PyTorch module or a JAX function, and return them with our names.
+    """Check the settings for a PyTorch module or a JAX function, and return them with `learning_rate` for `lr`.
 
     Raises:
-        JobError: if a setting is given under two names, `betas` is not a pair, or the learning rate is a function.
+        JobError: if the learning rate is given under both names, or is a function.
         RequestError: if a setting chooses or changes columns.
     """
-    renamed: dict[str, Any] = {}
-    given: dict[str, str] = {}
     for key, value in settings.items():
         # `missing="error"` and empty values are the defaults, so they are allowed.
         if key in _COLUMN_SETTINGS and value and value != "error":
@@ -56,19 +55,11 @@ def with_canonical_names(settings: Mapping[str, Any]) -> dict[str, Any]:
                 f"{key} is for tables, but here the data reach the model as they are: leave it out, and prepare the "
                 "data before, or in a Dataset"
             )
-        named = {_ALIASES.get(key, key): value}
-        if key == "betas":
-            if not isinstance(value, tuple | list) or len(value) != 2:
-                raise JobError(f"betas is {value!r}; a pair is expected, such as (0.9, 0.999)")
-            named = dict(zip(("beta1", "beta2"), value, strict=True))
-        for name in named:
-            if name in renamed:
-                raise JobError(f"{given[name]} and {key} are the same setting: leave out one of them")
-            given[name] = key
-        renamed |= named
-    if callable(renamed.get("learning_rate")):
-        raise JobError(
-            f"{given['learning_rate']} is a function, whose values the server cannot compute: give the highest rate, "
-            "and the schedule by settings, such as learning_rate=0.001, schedule='cosine', warmup_steps=100"
-        )
-    return renamed
+        if key in ("lr", "learning_rate") and callable(value):
+            raise JobError(
+                f"{key} is a function, whose values the server cannot compute: give the highest rate, "
+                "and the schedule by settings, such as learning_rate=0.001, schedule='cosine', warmup_steps=100"
+            )
+    if "lr" in settings and "learning_rate" in settings:
+        raise JobError("lr and learning_rate are the same setting: leave out one of them")
+    return {"learning_rate" if key == "lr" else key: value for key, value in settings.items()}

@@ -20,6 +20,8 @@ OPTIMIZER_OPTIONS: dict[str, tuple[str, ...]] = {
     "ftrl": ("l1", "l2", "beta"),
     "lbfgs": ("curvature",),
 }
+#: The options that only some optimizers have.
+ALL_OPTIONS = frozenset(option for options in OPTIMIZER_OPTIONS.values() for option in options)
 
 
 class TensorGroup(Section):
@@ -53,48 +55,58 @@ def group_of(groups: Sequence[TensorGroup], tensor: str) -> TensorGroup | None:
 class OptimizerSection(Section):
     """The optimizer on the server, its learning-rate schedule and gradient clipping.
 
-    Options that the optimizer does not have must keep their defaults. For `ftrl`, `learning_rate` is the
-    paper's α. For all but `adamw`, `weight_decay` is added to the gradient (L2).
+    Options that the optimizer does not have must keep their defaults.
     """
 
-    #: A built-in optimizer, or the name of a `methods.Optimizer`.
+    #: The update rule. For your own class, see docs/extending.md#optimizer.
     name: Annotated[Literal["sgd", "adam", "adamw", "adagrad", "rmsprop", "ftrl", "lbfgs"], *OR_CUSTOM] = "sgd"
+    #: η; with `ftrl`, its α.
     learning_rate: float = Field(default=0.1, gt=0)
+    #: The share of the last velocity that is kept.
     momentum: float = Field(default=0.0, ge=0, lt=1)
+    #: Look ahead along the velocity; needs `momentum`.
     nesterov: bool = False
+    #: Added to the gradient as decay · θ. `adamw` applies it separately, and has the default 0.01.
     weight_decay: float = Field(default=0.0, ge=0)
-    #: Decay of the mean gradient (beta1) and of the mean squared gradient (beta2) in Adam.
+    #: `adam`, `adamw`: decay of the mean gradient.
     beta1: float = Field(default=0.9, ge=0, lt=1)
+    #: `adam`, `adamw`: decay of the mean squared gradient.
     beta2: float = Field(default=0.999, ge=0, lt=1)
-    #: Must be above zero in float32 too: a gradient of zero would give 0/0.
+    #: Avoids division by zero, so it must be above zero in float32 too.
     epsilon: float = Field(default=1e-8, ge=1e-30)
-    #: rmsprop: decay of the mean squared gradient.
+    #: `rmsprop`: decay of the mean squared gradient.
     rho: float = Field(default=0.99, ge=0, lt=1)
-    #: adagrad: the accumulated squared gradient before the first update.
+    #: `adagrad`: the accumulated squared gradient before the first update.
     initial_accumulator: float = Field(default=0.0, ge=0)
-    #: ftrl: weights of |θ| and θ²/2, and the β that limits the first learning rates.
+    #: `ftrl`: weight of |θ|.
     l1: float = Field(default=0.0, ge=0)
+    #: `ftrl`: weight of θ²/2.
     l2: float = Field(default=0.0, ge=0)
+    #: `ftrl`: reduces the first learning rates.
     beta: float = Field(default=1.0, ge=1e-30)
-    #: lbfgs: first ask the model for the curvature of the loss in the direction of each parameter. Features of very
-    #: different frequency or scale then take far fewer steps.
+    #: `lbfgs`: first ask the model for the curvature of its loss. See docs/job-file.md#lbfgs.
     curvature: bool = False
     #: Maximum norm of the whole gradient, which is scaled down to it; 0: no limit. Averaged tensors are left out.
     clip_norm: float = Field(default=0.0, ge=0)
+    #: How the learning rate falls.
     schedule: Literal["constant", "step", "cosine"] = "constant"
+    #: Steps over which the learning rate first rises.
     warmup_steps: int = Field(default=0, ge=0)
+    #: `step`: steps between two decays.
     decay_steps: int = Field(default=0, ge=0)
+    #: `step`: factor of a decay.
     decay_rate: float = Field(default=0.1, gt=0, le=1)
+    #: `cosine`: the learning rate that is reached after the last step.
     final_learning_rate: float = Field(default=0.0, ge=0)
-    #: Other settings for some tensors. The first group that matches a tensor counts.
+    #: Other settings for some tensors. See docs/job-file.md#groups-of-tensors.
     groups: list[TensorGroup] = Field(default_factory=list, fail_fast=True)
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
         taken = OPTIMIZER_OPTIONS.get(self.name, ())
-        for option in sorted({option for options in OPTIMIZER_OPTIONS.values() for option in options}):
+        for option in sorted(ALL_OPTIONS):
             value = getattr(self, option)
-            if option not in taken and value != type(self).model_fields[option].default:
+            if option not in taken and value != self.default_of(option):
                 takes = ", ".join(taken) or "no options"
                 raise ValueError(f"{option} = {value} has no meaning for {self.name}, which takes {takes}")
         if self.nesterov and self.momentum == 0:
@@ -113,7 +125,7 @@ class OptimizerSection(Section):
             )
         for key in ("learning_rate", "schedule", "warmup_steps", "clip_norm") if self.uses_line_search else ():
             value = getattr(self, key)
-            if value != type(self).model_fields[key].default:
+            if value != self.default_of(key):
                 raise ValueError(f"{key} = {value} has no meaning for {self.name}, which finds the length of its steps")
         if self.groups and (self.name in ("ftrl", "lbfgs") or is_custom(self.name)):
             # The client adds the group for these statistics.

@@ -22,10 +22,12 @@ class PrivacySection(Section):
 
     #: Standard deviation of the noise, as a multiple of `clip`: the noise multiplier.
     noise: float = Field(ge=0.1, le=1000)
-    #: Maximum norm of the gradient of one row. The bounds keep the noise within the range of float32.
+    # The bounds keep the noise within the range of float32.
+    #: Maximum norm of the gradient of one row.
     clip: float = Field(default=1.0, ge=1e-6, le=10**6)
+    #: The δ of the guarantee; must be below 1 / rows.
     delta: float = Field(default=1e-5, gt=0, lt=1)
-    #: All possible labels of a classifier. Reading them from the data would reveal a rare one.
+    #: All possible labels of a classifier, since the data would reveal a rare one. Not needed for PyTorch and JAX.
     classes: list[Any] = Field(default_factory=list)
 
     @field_validator("classes", mode="before")

@@ -1,7 +1,10 @@
 """The job: what to train, on which data, under which policy, until when.
 
-These classes are the only definition of a job's keys, types, defaults and bounds. Job files, the Python API and the
-protocol all use them. A job names the code of its model, and never contains it.
+These classes are the only definition of a job's keys: their types, defaults, bounds and, in the `#:` comments, their
+descriptions. After a change, `python -m docs.generate_settings` updates docs/job-file.md and the keywords of `train`.
+Defaults that depend on the model or the data are filled in by `client.defaults`.
+
+A job names the code of its model, and never contains it.
 """
 
 from __future__ import annotations
@@ -41,11 +44,13 @@ LOOP_TASK = "user_loop"
 
 
 class TaskSection(Section):
-    """The model; `use` is the name of a built-in model, `module:Name` or `file.py:Name`."""
+    """The model, and its first parameters."""
 
+    #: A built-in model, `module:Name` or `file.py:Name`.
     use: FileName = Field(min_length=1)
+    #: The arguments of the model.
     options: dict[str, Any] = Field(default_factory=dict)
-    #: A saved model, run directory or file of parameters to begin from; empty: the initial parameters of the model.
+    #: A run directory, a saved model or a file of parameters to start from; empty: the model's initial parameters.
     start: FileName = ""
 
     @property
@@ -71,38 +76,47 @@ class TaskSection(Section):
 class DataSection(Section):
     """The data, and how it is divided into shards and batches."""
 
+    #: A file, a URL, `builtin:NAME`, `module:function` or `file.py:function`.
     source: FileName = Field(min_length=1)
+    #: Data of the same kind, on which the result is scored.
     test: FileName = ""
-    #: Data on which θ is scored during training, every `validate_every` epochs and at the end.
+    #: Data of the same kind, on which the model is scored during training. See docs/job-file.md#validation.
     validation: FileName = ""
+    #: Epochs between two validations.
     validate_every: float = Field(default=1.0, gt=0, le=10**9)
+    #: The column, array or file with the labels. See docs/job-file.md#sources.
     label: str = ""
+    #: Number of parts of the rows that are computed in parallel; at least as many as workers.
     shards: int = Field(default=4, ge=1, le=65536)
-    #: Relative sizes of the shards; empty: equal sizes.
+    #: Relative sizes of the shards, each above 0; empty: equal sizes.
     shard_weights: list[Annotated[float, Field(gt=0)]] = Field(default_factory=list, fail_fast=True)
-    #: Each worker has its own data, which forms one shard; for workers with `--shards pinned:N`.
+    #: Each worker has its own data, which forms one shard. See
+    #: docs/faq.md#can-the-data-stay-on-the-machine-where-it-is-stored.
     sites: bool = False
+    #: Rows of a step, over all shards; at least one for each shard; 0: all rows.
     batch_size: int = Field(default=256, ge=0)
     #: What `batch_size` counts: the rows of each shard, or those of a step over all shards.
     batch_of: Literal["shard", "step"] = "shard"
+    #: Scale every feature to (x − mean) / deviation, over all shards. Sparse data is not centred.
     standardize: bool = False
-    #: A model that predicts values learns the labels with mean 0 and variance 1. Results keep the labels' unit.
+    #: `linear_regression` and `mlp` learn values as (y − mean) / deviation. Results keep the unit of the labels.
     standardize_label: bool = False
-    #: Text columns of a csv file; each cell becomes a 64-bit key.
+    #: Text columns, by name or number, whose cells become 64-bit keys. See docs/embeddings.md.
     hash: list[str] = Field(default_factory=list, fail_fast=True)
-    #: The columns that are features; empty: all except the label and the weight.
+    #: The columns that are features, by name or number; empty: all except the label and the weight.
     features: list[str] = Field(default_factory=list, fail_fast=True)
-    #: Columns that are not features.
+    #: Columns that are not features, such as ids.
     ignore: list[str] = Field(default_factory=list, fail_fast=True)
-    #: Numeric columns to treat as categories.
+    #: Columns of numbers that are categories, such as the numbers of shops.
     categories: list[str] = Field(default_factory=list, fail_fast=True)
     #: Maximum number of categories per column that get their own feature. The rarest share one extra feature.
     max_categories: int = Field(default=FEW_CATEGORIES, ge=1, le=MAX_CATEGORIES)
-    #: Text columns to parse as numbers, such as `12%`.
+    #: Columns of text that are numbers, such as `12%` or `1,234.50`.
     numbers: list[str] = Field(default_factory=list, fail_fast=True)
-    #: The column with the weight of each row; empty: all rows count alike.
+    #: The column with the weight of each row, 0 or more; empty: all rows count alike.
     weight: str = ""
-    #: A factor for the weights of each class, by its label; "balanced" gives all classes the same total weight.
+    #: A factor for the weights of each class, such as `{ spam = 5 }`; `"balanced"` gives all classes the same total
+    #: weight. It applies to training and validation, but not to test scores.
     class_weight: Literal["balanced"] | dict[str, Annotated[float, Field(ge=0)]] | None = None
     #: Rows with empty cells: refuse them, leave them out, or use the mean of the column.
     missing: Literal["error", "drop", "mean"] = "error"
@@ -160,30 +174,36 @@ class TrainSection(Section):
     A key that belongs to another mode has no effect until the job is switched to that mode.
     """
 
-    #: When a shard waits for others, or the name of a `methods.Consistency`.
+    #: `sync`: all shards make a step together; `async`: each shard by itself; `ssp`: as `async`, within `staleness`.
+    #: For your own class, see docs/extending.md#consistency.
     mode: Annotated[Literal["sync", "async", "ssp"], *OR_CUSTOM] = "sync"
-    #: sync: number of slowest shards that a round does not wait for.
+    #: `sync`: number of slowest shards that a step does not wait for; fewer than `shards`.
     backup_workers: int = Field(default=0, ge=0)
-    #: ssp: how many steps a shard may be ahead of the slowest.
+    #: `ssp`: how many steps a shard may be ahead of the slowest.
     staleness: int = Field(default=3, ge=0)
-    #: async, ssp: maximum number of updates of θ between pull and push of a gradient; 0: no limit.
+    #: `async`, `ssp`: a gradient is computed again if θ had more updates than this since its pull; 0: no limit.
     max_delay: int = Field(default=0, ge=0)
-    #: async, ssp: divide the learning rate by 1 + delay.
+    #: `async`, `ssp`: divide the learning rate by 1 + delay; with `ftrl`, the gradient.
     staleness_scaling: bool = False
+    #: `mean`: divide the summed gradient by the number of examples; `sum`: do not.
     reduce: Literal["mean", "sum"] = "mean"
-    #: sync: how the gradients of a round are combined, or the name of a `methods.Aggregation`.
+    #: `sync`: how the gradients of a step are combined. For your own class, see docs/extending.md#aggregation.
     aggregate: Annotated[Literal["mean", "median"], *OR_CUSTOM] = "mean"
     #: A gradient with a larger norm is refused; 0: no limit.
     refuse_norm: float = Field(default=0.0, ge=0)
-    #: Number of steps that a worker takes on a local copy of θ before it pushes.
+    #: Number of batches that a worker computes, updating its own copy of θ, before it pushes once.
     local_steps: int = Field(default=1, ge=1, le=65536)
-    #: What the worker then pushes: the mean gradient, or the change of its copy of θ.
+    #: What the worker then pushes: the mean gradient of these batches, or the change of its copy of θ.
     local_update: Literal["gradient", "difference"] = "gradient"
-    #: Learning rate of the local steps; unset: the optimizer's.
+    #: Learning rate of the local steps; by default that of the optimizer; required for `difference`.
     local_learning_rate: float | None = Field(default=None, gt=0)
+    #: Passes over the data. If neither this nor `steps` is set, see docs/job-file.md#defaults.
     epochs: float | None = Field(default=None, gt=0, le=10**9)
+    #: Number of steps, instead of `epochs`.
     steps: int | None = Field(default=None, ge=1, le=MAX_STEPS)
+    #: Decides batches and initial parameters.
     seed: int = Field(default=0, ge=0, lt=2**32)
+    #: The type of parameters, gradients and batches.
     dtype: Dtype = "float32"
 
     @model_validator(mode="after")
@@ -226,15 +246,19 @@ class TrainSection(Section):
 
 
 class StopSection(Section):
-    """When to stop early; 0: never for this reason."""
+    """When to stop before the last step."""
 
+    #: Stop when the loss is at most this.
     target_loss: float | None = None
+    #: Stop when the relative change of the loss, or the norm of the gradient, stays below this; 0: never.
     tolerance: float = Field(default=0.0, ge=0)
+    #: How many times in a row `tolerance` must be met.
     patience: int = Field(default=3, ge=1)
+    #: Stop after this time of training; 0: never.
     max_seconds: float = Field(default=0.0, ge=0)
-    #: Number of validations in a row without a better score than before.
+    #: Stop after this many validations in a row without a better score; 0: never.
     early_stopping: int = Field(default=0, ge=0)
-    #: The score of a validation that decides which θ is the best, see `Watched.parse`.
+    #: The score that decides which parameters are the best. See docs/job-file.md#validation.
     watch: str = "loss"
 
     @field_validator("watch")
@@ -247,40 +271,43 @@ class StopSection(Section):
 class ServerSection(Section):
     """Durability, and how the server treats its workers."""
 
-    #: Number of servers that share θ.
+    #: Number of servers that share θ. See docs/several-servers.md.
     partitions: int = Field(default=1, ge=1, le=1024)
-    #: What survives a crash of the server, if it has a state directory. snapshot: the last snapshot. log: in async and
-    #: ssp also every gradient that was acknowledged since then.
+    #: What survives a crash of a server that has a state directory. See docs/guarantees.md#what-survives-a-failure.
     durability: Literal["none", "snapshot", "log"] = "snapshot"
+    #: Seconds between two snapshots.
     snapshot_every_s: float = Field(default=30.0, gt=0, le=86_400)
+    #: The longest silence of a worker before others take over its shards. It is shorter if steps are short, see
+    #: docs/guarantees.md#deadlines.
     lease_s: float = Field(default=10.0, ge=0.1)
-    #: Minimum time that a worker must have been computing before it can count as stuck.
+    #: A worker loses its shards if it computes for longer than this, and longer than ten times the usual step.
     stuck_s: float = Field(default=60.0, ge=0.1)
     #: The job fails after this long without a worker that can take a shard or replace a stuck worker; 0: never.
     absent_s: float = Field(default=3600.0, ge=0)
-    #: sync: deal out shards by the measured speed of each worker and its link, or only by its number of processes.
+    #: `sync`: deal out shards by the measured speed of each worker and its link, or only by its number of processes.
+    #: See docs/choosing.md#slow-workers.
     balance: Literal["speed", "processes"] = "speed"
     #: A worker gets no more work after this many invalid pushes.
     max_bad_pushes: int = Field(default=3, ge=1)
     #: Maximum number of rows in an embedding table; the least recently updated are dropped. 0: no limit.
     table_max_rows: int = Field(default=0, ge=0)
-    #: A row is dropped if this many consecutive updates of θ do not touch it; 0: never.
+    #: A row of an embedding table may be dropped if this many updates of θ in a row do not touch it; 0: never.
     table_max_age: int = Field(default=0, ge=0, le=MAX_STEPS)
 
 
 class WireSection(Section):
     """Compression of float32 tensors in messages. The server always computes in float32."""
 
-    #: Gradients, from workers to the server; or the name of a `methods.Compressor`.
+    #: Gradients, from workers to the server. For your own class, see docs/extending.md#compression.
     push: Annotated[Literal["full", "bf16", "int8", "int4"], *OR_CUSTOM] = "full"
-    #: Parameters, from the server to the workers. `int8` and `int4` round each update, and send only the change.
+    #: Parameters, from the server to workers. `int8` and `int4` round each update, and send only the change.
     pull: Literal["full", "bf16", "int8", "int4"] = "full"
-    #: With a user's compressor, the residual is sent in full every `exact_every` steps.
+    #: With your own compressor: number of steps between two pushes that carry the whole residual.
     exact_every: int = Field(default=64, ge=1, le=10**6)
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
-        if not self.has_residual and self.exact_every != type(self).model_fields["exact_every"].default:
+        if not self.has_residual and self.exact_every != self.default_of("exact_every"):
             raise ValueError(
                 f"exact_every = {self.exact_every} is only for your own compressor, found push = {self.push!r}"
             )
@@ -382,7 +409,7 @@ class Job(Section):
     def _validation_fits(self) -> Self:
         if self.data.validation:
             return self
-        default = type(self.data).model_fields["validate_every"].default
+        default = DataSection.default_of("validate_every")
         for is_set, key in (
             (self.stop.early_stopping, f"stop.early_stopping = {self.stop.early_stopping}"),
             (self.stop.watch != "loss", f"stop.watch = {self.stop.watch!r}"),
@@ -517,6 +544,12 @@ class Job(Section):
         substitute its own defaults, as it does for a job that a user has written.
         """
         return self.from_dict(self.model_dump())
+
+
+#: The sections that every job has, by name.
+SECTIONS: dict[str, type[Section]] = {
+    name: field.annotation for name, field in Job.model_fields.items() if field.annotation in Section.__subclasses__()
+}
 
 
 def _text(content: bytes) -> str:

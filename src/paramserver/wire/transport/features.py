@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import get_args
 
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import SECTIONS, Job
 from paramserver.wire.job.section import is_custom
 
 #: Rises whenever a worker that follows docs/wire-format.md would compute something else for the same job.
@@ -53,7 +53,7 @@ _BY_VALUE = ("train.local_update", "wire.push", "wire.pull")
 
 
 def _optional_keys(section: str) -> list[str]:
-    names = Job.model_fields[section].annotation.model_fields  # type: ignore[union-attr]
+    names = SECTIONS[section].model_fields
     without = _WITHOUT_FEATURE[section].split()
     return [name for name in names if name not in without and f"{section}.{name}" not in CORE_KEYS]
 
@@ -66,7 +66,7 @@ def _features_of(section: str, name: str) -> list[str]:
     key = f"{section}.{name}"
     if key not in _BY_VALUE:
         return [key]
-    field = Job.model_fields[section].annotation.model_fields[name]  # type: ignore[union-attr]
+    field = SECTIONS[section].model_fields[name]
     values = [value for value in get_args(field.annotation) if value != field.default]
     return [f"{key}={value}" for value in (*values, *(["own"] if key == "wire.push" else ()))]
 
