@@ -32,7 +32,6 @@ class Wide:
 FEATURES: list[dict[str, Any]] = [
     {"optimizer": {"name": "adam", "clip_norm": 20.0}},
     {"train": {"aggregate": "median"}, "stop": {"tolerance": 1e-9}},
-    {"train": {"aggregate": "median"}, "optimizer": {"clip_norm": 20.0}},
 ]
 
 

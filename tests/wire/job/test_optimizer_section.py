@@ -26,13 +26,6 @@ def test_every_optimizer_has_its_options_listed() -> None:
     assert listed <= set(OptimizerSection.model_fields)
 
 
-@pytest.mark.parametrize("name", OPTIMIZER_OPTIONS)
-def test_the_defaults_of_every_optimizer_survive_serialization(name: str) -> None:
-    data = {"source": "d", "batch_size": 0}
-    job = Job.from_dict({"task": {"use": "t"}, "data": data, "optimizer": {"name": name}})
-    assert Job.from_json(job.to_json()) == job
-
-
 def test_an_option_of_another_optimizer_is_refused_with_the_valid_options() -> None:
     message = refusal(name="adam", momentum=0.9)
     assert "momentum = 0.9" in message

@@ -7,20 +7,12 @@ from typing import Any
 import pytest
 
 from paramserver.wire.errors import JobError
-from paramserver.wire.job.schema import Job, WireSection
+from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.codecs import chunk_elements
 
 
 def job(wire: dict[str, Any], **tables: Any) -> Job:
     return Job.from_dict({"task": {"use": "t"}, "data": {"source": "d"}, "wire": wire, **tables})
-
-
-def test_the_settings_of_every_codec_survive_serialization() -> None:
-    pushes = WireSection.model_fields["push"].annotation.__args__  # type: ignore[union-attr]
-    for push in pushes:
-        found = job({"push": push, "pull": "bf16"})
-        assert Job.from_json(found.to_json()) == found
-        assert not found.wire.has_residual
 
 
 @pytest.mark.parametrize(

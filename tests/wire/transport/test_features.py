@@ -53,7 +53,7 @@ def test_a_new_key_is_a_feature_unless_it_is_listed(monkeypatch: pytest.MonkeyPa
     class NewJob(Job):
         data: NewData
 
-    monkeypatch.setattr(schema, "Job", NewJob)
+    monkeypatch.setitem(schema.SECTIONS, "data", NewData)
     later = runpy.run_path(module.__file__)
     job = NewJob.from_dict({"task": {"use": "mlp"}, "data": {"source": "a", "augment": True}})
     assert later["required_features"](job) == ["data.augment"]
