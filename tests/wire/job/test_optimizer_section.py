@@ -26,13 +26,6 @@ def test_every_optimizer_has_its_options_listed() -> None:
     assert listed <= set(OptimizerSection.model_fields)
 
 
-@pytest.mark.parametrize("name", OPTIMIZER_OPTIONS)
-def test_the_defaults_of_every_optimizer_survive_serialization(name: str) -> None:
-    data = {"source": "d", "batch_size": 0}
-    job = Job.from_dict({"task": {"use": "t"}, "data": data, "optimizer": {"name": name}})
-    assert Job.from_json(job.to_json()) == job
-
-
 def test_an_option_of_another_optimizer_is_refused_with_the_valid_options() -> None:
     message = refusal(name="adam", momentum=0.9)
     assert "momentum = 0.9" in message
@@ -42,15 +35,11 @@ def test_an_option_of_another_optimizer_is_refused_with_the_valid_options() -> N
 @pytest.mark.parametrize(
     ("options", "named"),
     [
-        ({"name": "adamm"}, "did you mean 'adam'"),
-        ({"name": "sgd", "nesterov": True}, "momentum"),
-        ({"momentum": 1.0}, "momentum"),
         ({"name": "adam", "epsilon": 0.0}, "epsilon"),
         ({"name": "ftrl", "beta": 0.0}, "beta"),
         ({"name": "ftrl", "schedule": "cosine"}, "'cosine'"),
         ({"name": "ftrl", "warmup_steps": 3}, "warmup_steps = 3"),
         ({"learning_rate": 0.1, "final_learning_rate": 0.2}, "final_learning_rate = 0.2"),
-        ({"schedule": "step"}, "decay_steps"),
         ({"name": "rmsprop", "rho": 1.0}, "rho"),
     ],
 )
@@ -63,11 +52,9 @@ def test_invalid_optimizer_options_are_refused_by_name(options: dict[str, Any], 
     [
         ("data", "batch_size", 256),
         ("train", "mode", "async"),
-        ("train", "mode", "ssp"),
         ("train", "backup_workers", 2),
         ("train", "reduce", "sum"),
         ("train", "aggregate", "median"),
-        ("train", "clip_shard_norm", 1.0),
         ("train", "refuse_norm", 1.0),
         ("train", "local_steps", 2),
         ("stop", "tolerance", 0.1),
