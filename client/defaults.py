@@ -92,13 +92,6 @@ def fill_in(
     _add_averages(optimizer, getattr(custom, "averaged", ()))
 
 
-def shards_of_module(batch_size: int, rows: int) -> int:
-    """Return the default number of shards for a PyTorch module."""
-    data: dict[str, Any] = {"batch_size": batch_size, "batch_of": "step"}
-    _choose_shards(data, rows, _MIN_MODULE_ROWS)
-    return int(data["shards"])
-
-
 def _choose_shards(data: dict[str, Any], rows: int, min_rows: int) -> None:
     """Choose the usual number of shards, or fewer if the data or a step has fewer rows.
 

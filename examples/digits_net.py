@@ -5,7 +5,7 @@ from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import Dataset, random_split
 
-from paramserver.torch import train
+import paramserver as ps
 
 
 class Digits(Dataset):
@@ -29,10 +29,10 @@ training, validation, test = random_split(Digits(), [0.7, 0.1, 0.2])
 net = nn.Sequential(
     nn.Conv2d(1, 32, 3), nn.BatchNorm2d(32), nn.ReLU(), nn.Flatten(), nn.Dropout(0.2), nn.Linear(1152, 10)
 )
-result = train(
+result = ps.train(
     net,
-    nn.CrossEntropyLoss(),
     training,
+    loss=nn.CrossEntropyLoss(),
     validation=validation,
     test=test,
     learning_rate=0.01,

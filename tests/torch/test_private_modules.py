@@ -14,7 +14,6 @@ from torch import nn  # noqa: E402
 import paramserver as ps  # noqa: E402
 from paramserver.torch.model.module import TorchModule  # noqa: E402
 from paramserver.worker.steps.private import clipped_sum  # noqa: E402
-from tests.torch.on_server import train  # noqa: E402
 
 X = torch.randn(400, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
@@ -56,7 +55,7 @@ def test_an_example_does_not_change_the_dropout_of_the_others() -> None:
 
 def test_a_module_learns_in_worker_processes(tmp_path: Any) -> None:
     net = nn.Linear(4, 2)
-    result = train(net, LOSS, (X, Y), workers=2, **PRIVATE)
+    result = ps.train(net, (X, Y), loss=LOSS, workers=2, **PRIVATE)
     assert (net(X).argmax(1) == Y).float().mean() > 0.85
     result.save(tmp_path / "model")
     assert ps.load(tmp_path / "model").privacy.epsilon == result.privacy.epsilon
@@ -72,7 +71,7 @@ def test_a_module_learns_in_worker_processes(tmp_path: Any) -> None:
 )
 def test_modules_and_settings_that_cannot_be_private_are_refused(net: Any, loss: Any, said: str) -> None:
     with pytest.raises(ps.ParamserverError, match=said):
-        train(net, loss, (X, Y), workers=0, **PRIVATE)
+        ps.train(net, (X, Y), loss=loss, workers=0, **PRIVATE)
 
 
 def test_a_jax_function_learns() -> None:
@@ -97,9 +96,9 @@ def test_examples_never_share_random_numbers_of_numpy() -> None:
 def test_rows_that_are_used_twice_are_refused() -> None:
     data = torch.utils.data.TensorDataset(X, Y)
     with pytest.raises(ps.JobError, match="validation rows from the training data"):
-        train(nn.Linear(4, 2), LOSS, data, validation=data, **PRIVATE)
+        ps.train(nn.Linear(4, 2), data, loss=LOSS, validation=data, **PRIVATE)
     with pytest.raises(ps.RequestError, match="repeated indices"):
-        train(nn.Linear(4, 2), LOSS, torch.utils.data.Subset(data, [0, 1, 0]), **PRIVATE)
+        ps.train(nn.Linear(4, 2), torch.utils.data.Subset(data, [0, 1, 0]), loss=LOSS, **PRIVATE)
 
 
 def test_repeated_rows_are_found_however_the_dataset_was_composed() -> None:
@@ -114,26 +113,29 @@ def test_repeated_rows_are_found_however_the_dataset_was_composed() -> None:
         pairs + pairs[:1],
     ):
         with pytest.raises(ps.RequestError, match="an example more than once"):
-            train(nn.Linear(4, 2), LOSS, repeated, **PRIVATE)
+            ps.train(nn.Linear(4, 2), repeated, loss=LOSS, **PRIVATE)
     for distinct in (
         ConcatDataset([TensorDataset(X[:200], Y[:200]), TensorDataset(X[200:], Y[200:])]),
         Subset(ConcatDataset([data, data]), range(200, 600)),
         pairs,
     ):
-        assert train(nn.Linear(4, 2), LOSS, distinct, workers=0, **PRIVATE | {"steps": 1}).privacy.sampling_rate == 0.25
+        assert (
+            ps.train(nn.Linear(4, 2), distinct, loss=LOSS, workers=0, **PRIVATE | {"steps": 1}).privacy.sampling_rate
+            == 0.25
+        )
 
 
 def test_a_second_private_call_must_continue_the_run(tmp_path: Any) -> None:
     net, how = nn.Linear(4, 2), PRIVATE | {"workers": 0, "steps": 2}
-    first = train(net, LOSS, (X, Y), run=tmp_path / "run", **how)
+    first = ps.train(net, (X, Y), loss=LOSS, run=tmp_path / "run", **how)
     for module, run in (net, None), (copy.deepcopy(net), None), (net, tmp_path / "other"):
         with pytest.raises(ps.RequestError, match="already trained with privacy"):
-            train(module, LOSS, (X, Y), run=run, **how)
-    longer = train(net, LOSS, (X, Y), run=tmp_path / "run", **how | {"steps": 4})
+            ps.train(module, (X, Y), loss=LOSS, run=run, **how)
+    longer = ps.train(net, (X, Y), loss=LOSS, run=tmp_path / "run", **how | {"steps": 4})
     assert longer.privacy.steps == 4
     assert longer.privacy.epsilon > first.privacy.epsilon
     net.reset_parameters()
-    assert train(net, LOSS, (X, Y), **how).privacy.epsilon == first.privacy.epsilon
+    assert ps.train(net, (X, Y), loss=LOSS, **how).privacy.epsilon == first.privacy.epsilon
 
 
 @pytest.mark.parametrize("times", [1, 2])
@@ -145,5 +147,5 @@ def test_repeats_inside_a_dataset_get_a_warning(times: int) -> None:
         def __getitem__(self, index: int) -> Any:
             return X[index % len(X)], Y[index % len(X)]
 
-    result = train(nn.Linear(4, 2), LOSS, Repeated(), workers=0, **PRIVATE | {"steps": 1})
+    result = ps.train(nn.Linear(4, 2), Repeated(), loss=LOSS, workers=0, **PRIVATE | {"steps": 1})
     assert any("ε is too low" in note for note in result.data.notes) == (times > 1)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver import RequestError
+import paramserver as ps
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
 from tests.interruptions import PACE, interrupt_and_repeat
 from tests.processes import forked
@@ -18,7 +18,6 @@ from tests.processes.cluster import subprocess_env
 torch = pytest.importorskip("torch")
 
 from paramserver.torch import load  # noqa: E402
-from tests.torch.on_server import train  # noqa: E402
 
 SCRIPT = f"""{PACE}
 import sys, torch
@@ -79,9 +78,9 @@ DATA = X, X.sum(dim=1, keepdim=True)
 
 def test_a_trained_module_continues_with_more_epochs_and_a_finished_run_loads_into_a_new_module(tmp_path: Path) -> None:
     expected, net, new = module(), module(), module()
-    train(expected, torch.nn.MSELoss(), DATA, epochs=6, workers=0)
+    ps.train(expected, DATA, loss=torch.nn.MSELoss(), epochs=6, workers=0)
     for each, epochs in ((net, 3), (net, 6), (new, 6)):
-        train(each, torch.nn.MSELoss(), DATA, epochs=epochs, workers=0, run=tmp_path)
+        ps.train(each, DATA, loss=torch.nn.MSELoss(), epochs=epochs, workers=0, run=tmp_path)
     # Every call adds the steps of its run to this counter, which has no effect on a module with a momentum.
     counter = {"1.num_batches_tracked": torch.tensor(3 + 6)}
     for each in (net, new):
@@ -89,7 +88,7 @@ def test_a_trained_module_continues_with_more_epochs_and_a_finished_run_loads_in
 
 
 def test_changed_layers_frozen_weights_losses_or_examples_make_a_different_job(tmp_path: Path) -> None:
-    train(module(), torch.nn.MSELoss(), DATA, epochs=1, workers=0, run=tmp_path)
+    ps.train(module(), DATA, loss=torch.nn.MSELoss(), epochs=1, workers=0, run=tmp_path)
     hooked = module()
     hooked[3].register_forward_hook(lambda _module, _inputs, output: -output)
     for net, loss, data, key in (
@@ -99,8 +98,8 @@ def test_changed_layers_frozen_weights_losses_or_examples_make_a_different_job(t
         (module(), torch.nn.L1Loss(), DATA, "model"),
         (module(), torch.nn.MSELoss(), (X, -DATA[1]), "data"),
     ):
-        with pytest.raises(RequestError, match=f"another job: the {key} has other"):
-            train(net, loss, data, epochs=1, workers=0, run=tmp_path)
+        with pytest.raises(ps.RequestError, match=f"another job: the {key} has other"):
+            ps.train(net, data, loss=loss, epochs=1, workers=0, run=tmp_path)
 
 
 def test_an_unfinished_run_gives_the_module_so_far(tmp_path: Path) -> None:
@@ -111,7 +110,7 @@ def test_an_unfinished_run_gives_the_module_so_far(tmp_path: Path) -> None:
         raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
-        train(module(), torch.nn.MSELoss(), DATA, steps=10**6, workers=0, run=tmp_path, progress=interrupt)
+        ps.train(module(), DATA, loss=torch.nn.MSELoss(), steps=10**6, workers=0, run=tmp_path, progress=interrupt)
     expected = module()
-    train(expected, torch.nn.MSELoss(), DATA, steps=found[0], workers=0)
+    ps.train(expected, DATA, loss=torch.nn.MSELoss(), steps=found[0], workers=0)
     torch.testing.assert_close(load(tmp_path).state_dict(), expected.state_dict(), rtol=0, atol=0)

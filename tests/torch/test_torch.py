@@ -23,7 +23,6 @@ from paramserver.cli import main  # noqa: E402
 from paramserver.models.loading.access import Access  # noqa: E402
 from paramserver.torch import Model, load  # noqa: E402
 from tests.in_process import initialise  # noqa: E402
-from tests.torch.on_server import train  # noqa: E402
 
 RNG = np.random.default_rng(0)
 IMAGES = RNG.normal(size=(240, 1, 8, 8)).astype(np.float32)
@@ -69,7 +68,7 @@ ONE_STEP: dict[str, Any] = {"steps": 1}
 @pytest.mark.parametrize("workers", [0, 1])
 def test_fifty_steps_match_a_plain_loop(workers: int) -> None:
     ours, theirs = network(), network()
-    train(ours, LOSS, (IMAGES, LABELS), workers=workers, **FULL_BATCH)
+    ps.train(ours, (IMAGES, LABELS), loss=LOSS, workers=workers, **FULL_BATCH)
     plain_loop(theirs, torch.optim.Adam(theirs.parameters(), 0.001), 50)
     for name, tensor in theirs.state_dict().items():
         torch.testing.assert_close(ours.state_dict()[name], tensor, rtol=1e-3, atol=2e-5)
@@ -79,7 +78,7 @@ def test_running_statistics_and_frozen_parameters_match_a_plain_loop() -> None:
     ours, theirs = network(torch.nn.BatchNorm2d(6)), network(torch.nn.BatchNorm2d(6))
     for module in (ours, theirs):
         module[0].weight.requires_grad_(False)
-    result = train(ours, LOSS, (IMAGES, LABELS), workers=0, optimizer="sgd", learning_rate=0.05, **FULL_BATCH)
+    result = ps.train(ours, (IMAGES, LABELS), loss=LOSS, workers=0, optimizer="sgd", learning_rate=0.05, **FULL_BATCH)
     assert {*result.theta} == {*theirs.state_dict()}
     plain_loop(theirs, torch.optim.SGD([p for p in theirs.parameters() if p.requires_grad], 0.05), 50)
     for name, tensor in theirs.state_dict().items():
@@ -94,7 +93,7 @@ def test_groups_have_their_own_rate_and_weight_decay() -> None:
     ours, theirs = network(), network()
     how = {"optimizer": "adamw", "learning_rate": 0.01, "weight_decay": 0.1}
     groups = [{"tensors": ["*.bias"], "weight_decay": 0.0}, {"tensors": ["3.*"], "learning_rate": 0.001}]
-    train(ours, LOSS, (IMAGES, LABELS), workers=0, groups=groups, **how, **FULL_BATCH)
+    ps.train(ours, (IMAGES, LABELS), loss=LOSS, workers=0, groups=groups, **how, **FULL_BATCH)
     named = dict(theirs.named_parameters())
     plain_loop(
         theirs,
@@ -117,7 +116,7 @@ def test_groups_have_their_own_rate_and_weight_decay() -> None:
 def test_clipping_matches_a_plain_loop_and_excludes_running_statistics(processes: dict[str, int]) -> None:
     ours, theirs = network(torch.nn.BatchNorm2d(6)), network(torch.nn.BatchNorm2d(6))
     how: dict[str, Any] = {"optimizer": "sgd", "learning_rate": 0.1, "clip_norm": 0.05}
-    train(ours, LOSS, (IMAGES, LABELS), **processes, **how, **FULL_BATCH)
+    ps.train(ours, (IMAGES, LABELS), loss=LOSS, **processes, **how, **FULL_BATCH)
     optimizer, norms = torch.optim.SGD(theirs.parameters(), 0.1), []
     optimizer.register_step_pre_hook(
         lambda *_: norms.append(torch.nn.utils.clip_grad_norm_(theirs.parameters(), 0.05).item())
@@ -130,7 +129,9 @@ def test_clipping_matches_a_plain_loop_and_excludes_running_statistics(processes
 
 def test_four_shards_learn_as_well_as_a_plain_loop() -> None:
     ours, theirs = network(torch.nn.BatchNorm2d(6)), network(torch.nn.BatchNorm2d(6))
-    result = train(ours, LOSS, (IMAGES, LABELS), test=(IMAGES, LABELS), workers=0, batch_size=0, steps=100, run=False)
+    result = ps.train(
+        ours, (IMAGES, LABELS), loss=LOSS, test=(IMAGES, LABELS), workers=0, batch_size=0, steps=100, run=False
+    )
     plain_loop(theirs, torch.optim.Adam(theirs.parameters(), 0.001), 100)
     theirs.eval()
     with torch.no_grad():
@@ -144,17 +145,17 @@ def test_pytorch_objects_that_the_server_cannot_use_are_refused_with_the_call_th
     optimizer = torch.optim.SGD(module.parameters(), 0.1)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
     for settings in ({"optimizer": optimizer}, {"optimizer": ([optimizer], [scheduler])}, {"scheduler": scheduler}):
-        with pytest.raises(ps.RequestError, match=r"is an object of PyTorch.*paramserver\.torch\.train\(module"):
-            train(module, LOSS, (IMAGES, LABELS), **settings)
+        with pytest.raises(ps.RequestError, match=r"is an object of PyTorch.*paramserver\.torch\.join\(module"):
+            ps.train(module, (IMAGES, LABELS), loss=LOSS, **settings)
     with pytest.raises(ps.RequestError, match="needs its loss"):
         ps.train(module, (IMAGES, LABELS))
     with pytest.raises(ps.ModelError, match=r"cannot get the model and its data.*'net\.py:network'"):
-        train(module, LOSS, (IMAGES, LABELS), server="127.0.0.1:1")
+        ps.train(module, (IMAGES, LABELS), loss=LOSS, server="127.0.0.1:1")
     data = [*zip(IMAGES, LABELS, strict=True)]
-    with pytest.raises(ps.DataError, match=r"has a RandomSampler.*paramserver\.torch\.train"):
-        train(module, LOSS, DataLoader(data, 20, sampler=RandomSampler(data, True, 999)))
+    with pytest.raises(ps.DataError, match=r"has a RandomSampler.*paramserver\.torch\.join"):
+        ps.train(module, DataLoader(data, 20, sampler=RandomSampler(data, True, 999)), loss=LOSS)
     some = DataLoader(data, 20, sampler=SubsetRandomSampler(range(100)))
-    assert train(module, LOSS, some, epochs=1, workers=0).steps == 5
+    assert ps.train(module, some, loss=LOSS, epochs=1, workers=0).steps == 5
 
 
 def test_the_workers_of_a_server_train_a_named_module_without_waiting_for_each_other(tmp_path: Path) -> None:
@@ -183,7 +184,7 @@ def test_dropout_and_augmentation_are_bit_identical_in_any_process_despite_kills
 
     how: dict[str, Any] = {"batch_size": 32, "steps": 60}
     modules = [network(torch.nn.BatchNorm2d(6), torch.nn.Dropout(0.3)) for _ in range(2)]
-    here = train(modules[0], LOSS, Noisy(), workers=0, run=False, **how)
+    here = ps.train(modules[0], Noisy(), loss=LOSS, workers=0, run=False, **how)
     killed = []
 
     def kill(cluster: ps.LocalCluster) -> None:
@@ -195,7 +196,9 @@ def test_dropout_and_augmentation_are_bit_identical_in_any_process_despite_kills
             os.kill(killed[0], signal.SIGKILL)
 
     clusters: list[ps.LocalCluster] = []
-    there = train(modules[1], LOSS, Noisy(), workers=2, run=tmp_path / "run", on_start=kill, progress=watch, **how)
+    there = ps.train(
+        modules[1], Noisy(), loss=LOSS, workers=2, run=tmp_path / "run", on_start=kill, progress=watch, **how
+    )
     assert killed
     assert there.theta_sha256 == here.theta_sha256
     assert len({point.loss for point in here.history}) > 50
@@ -211,29 +214,31 @@ def test_advice_and_settings_for_tables_do_not_apply_to_datasets_and_ids() -> No
         def __getitem__(self, row: int) -> Any:
             return torch.from_numpy(IMAGES[row]), int(LABELS[row])
 
-    result = train(network(), LOSS, Rows(), workers=0, steps=1)
+    result = ps.train(network(), Rows(), loss=LOSS, workers=0, steps=1)
     assert result.data is not None
     assert result.data.notes == ()
     np.testing.assert_array_equal(result.predict(IMAGES), result.predict(Rows()))
     settings: dict[str, Any]
     for settings in ({"standardize": True}, {"ignore": ["1"]}, {"missing": "mean"}):
         with pytest.raises(ps.RequestError, match=f"{min(settings)} is for tables, but here the data reach"):
-            train(network(), LOSS, Rows(), workers=0, **settings)
+            ps.train(network(), Rows(), loss=LOSS, workers=0, **settings)
 
     ids = RNG.integers(0, 5000, (100, 2))
     words = torch.nn.Sequential(torch.nn.Embedding(5000, 1), torch.nn.Flatten())
-    result = train(words, LOSS, (ids, ids[:, 0] % 2), workers=0, steps=1)
+    result = ps.train(words, (ids, ids[:, 0] % 2), loss=LOSS, workers=0, steps=1)
     assert result.data is not None
     assert result.data.notes == ()
     with pytest.raises(ps.RequestError, match="standardize is for tables"):
-        train(words, LOSS, (ids, ids[:, 0] % 2), workers=0, standardize=True)
+        ps.train(words, (ids, ids[:, 0] % 2), loss=LOSS, workers=0, standardize=True)
 
 
 @pytest.mark.filterwarnings("default")
 @pytest.mark.parametrize("workers", [0, 1])
 def test_warnings_of_pytorch_reach_the_user(workers: int, caplog: pytest.LogCaptureFixture) -> None:
     data = torch.randn(10 + workers, 4), torch.randn(10 + workers)
-    result = train(torch.nn.Linear(4, 1), torch.nn.MSELoss(), data, workers=workers, steps=3, shards=1, run=False)
+    result = ps.train(
+        torch.nn.Linear(4, 1), data, loss=torch.nn.MSELoss(), workers=workers, steps=3, shards=1, run=False
+    )
     assert result.data is not None
     (note,) = result.data.notes
     assert f"Using a target size (torch.Size([{10 + workers}])) that is different to the input size" in note
@@ -268,9 +273,7 @@ class Examples(torch.utils.data.Dataset):  # type: ignore[misc]
 
 
 @pytest.mark.filterwarnings("ignore:.*has no parameter 'other'")
-def test_several_inputs_reach_the_module_in_the_form_that_it_expects(
-    either: Any,
-) -> None:
+def test_several_inputs_reach_the_module_in_the_form_that_it_expects() -> None:
     a, b, y = torch.randn(60, 4), torch.randn(60, 4), torch.arange(60) % 2
     expected = None
     for module, data in [
@@ -283,15 +286,15 @@ def test_several_inputs_reach_the_module_in_the_form_that_it_expects(
         (Joined, Examples(60, lambda row: ({"first": a[row], "second": b[row]}, y[row]))),
     ]:
         torch.manual_seed(0)
-        result = either(module(), LOSS, data, test=data, steps=5, workers=0)
+        result = ps.train(module(), data, loss=LOSS, test=data, steps=5, workers=0)
         expected = expected or result.theta_sha256
         assert result.theta_sha256 == expected
         assert "test_accuracy" in result.metrics
     for wrong in (Examples(60, lambda row: a[row]), torch.utils.data.TensorDataset(a)):
         with pytest.raises(ps.DataError, match=r"each example is .*, without a target: give pairs \(x, y\)"):
-            either(torch.nn.Linear(4, 1), torch.nn.MSELoss(), wrong)
+            ps.train(torch.nn.Linear(4, 1), wrong, loss=torch.nn.MSELoss())
     # One tensor for each row.
-    either(torch.nn.Linear(4, 1), torch.nn.MSELoss(), ([*a], y[:, None].float()), workers=0, steps=1)
+    ps.train(torch.nn.Linear(4, 1), ([*a], y[:, None].float()), loss=torch.nn.MSELoss(), workers=0, steps=1)
 
 
 def test_a_batch_of_one_row_is_normalised_with_the_running_statistics() -> None:
@@ -302,7 +305,7 @@ def test_a_batch_of_one_row_is_normalised_with_the_running_statistics() -> None:
     x, y = torch.randn(9, 3), torch.arange(9) % 2
     ours, theirs = normalised(), normalised()
     how: dict[str, Any] = {"optimizer": "sgd", "learning_rate": 0.1, "run": False}
-    train(ours, LOSS, (x[:1], y[:1]), workers=0, steps=1, **how)
+    ps.train(ours, (x[:1], y[:1]), loss=LOSS, workers=0, steps=1, **how)
     theirs[1].eval()
     LOSS(theirs(x[:1]), y[:1]).backward()
     torch.optim.SGD(theirs.parameters(), 0.1).step()
@@ -311,18 +314,16 @@ def test_a_batch_of_one_row_is_normalised_with_the_running_statistics() -> None:
 
     # Two shards with 4 and 5 rows: the second has a last batch of one.
     how |= {"shards": 2, "batch_size": 4, "epochs": 4}
-    results = [train(normalised(), LOSS, (x, y), workers=workers, **how) for workers in (0, 2)]
+    results = [ps.train(normalised(), (x, y), loss=LOSS, workers=workers, **how) for workers in (0, 2)]
     assert results[0].theta_sha256 == results[1].theta_sha256
     assert results[0].theta["1.running_mean"].any()
 
 
-def test_scores_are_computed_in_evaluation_mode(
-    either: Any,
-) -> None:
+def test_scores_are_computed_in_evaluation_mode() -> None:
     module = network(torch.nn.BatchNorm2d(6), torch.nn.Dropout(0.5))
     parts = (IMAGES[:200], LABELS[:200]), (IMAGES[200:], LABELS[200:])
     how: dict[str, Any] = {"epochs": 20, "batch_size": 100, "learning_rate": 0.01, "workers": 0}
-    result = either(module, LOSS, parts[0], validation=parts[1], **how)
+    result = ps.train(module, parts[0], loss=LOSS, validation=parts[1], **how)
     module.eval()
     with torch.no_grad():
         output = module(torch.from_numpy(parts[1][0]))
@@ -331,10 +332,8 @@ def test_scores_are_computed_in_evaluation_mode(
     assert result.best.metrics["accuracy"] == pytest.approx(float((output.argmax(1).numpy() == parts[1][1]).mean()))
 
 
-def test_a_share_of_the_rows_is_held_out(
-    either: Any,
-) -> None:
-    result = either(network(), LOSS, (IMAGES, LABELS), validation=0.25, test=0.25, epochs=5, workers=0)
+def test_a_share_of_the_rows_is_held_out() -> None:
+    result = ps.train(network(), (IMAGES, LABELS), loss=LOSS, validation=0.25, test=0.25, epochs=5, workers=0)
     assert result.data is not None
     assert result.data.rows == 120
     assert result.best is not None
@@ -354,10 +353,10 @@ def test_integer_labels_reach_the_loss_unchanged(labels: Any) -> None:
         return output.square().mean()
 
     y = np.array(labels).repeat(4, axis=0)
-    train(
+    ps.train(
         torch.nn.Linear(3, 2),
-        loss,
         (RNG.normal(size=(12, 3)), torch.from_numpy(y)),
+        loss=loss,
         workers=0,
         **(FULL_BATCH | ONE_STEP),
     )
@@ -365,15 +364,13 @@ def test_integer_labels_reach_the_loss_unchanged(labels: Any) -> None:
     assert seen[-1].tolist() == y.tolist()
 
 
-def test_non_contiguous_class_labels_are_predicted_as_in_a_plain_loop(
-    either: Any,
-) -> None:
+def test_non_contiguous_class_labels_are_predicted_as_in_a_plain_loop() -> None:
     y = np.array([2, 5, 9])[RNG.integers(0, 3, 300)]
     x = (np.eye(12)[y] * 4 + RNG.normal(size=(300, 12))).astype(np.float32)
     torch.manual_seed(0)
     ours = torch.nn.Linear(12, 12)
     theirs = copy.deepcopy(ours)
-    result = either(ours, LOSS, (x, y), test=(x, y), workers=0, learning_rate=0.05, **FULL_BATCH)
+    result = ps.train(ours, (x, y), loss=LOSS, test=(x, y), workers=0, learning_rate=0.05, **FULL_BATCH)
     optimizer = torch.optim.Adam(theirs.parameters(), 0.05)
     for _ in range(50):
         optimizer.zero_grad()
@@ -387,15 +384,13 @@ def test_non_contiguous_class_labels_are_predicted_as_in_a_plain_loop(
     assert result.metrics["test_log_loss"] == pytest.approx(float(LOSS(logits, torch.from_numpy(y))), rel=1e-3)
 
 
-def test_counts_are_learnt_as_counts(
-    either: Any,
-) -> None:
+def test_counts_are_learnt_as_counts() -> None:
     counts = RNG.poisson(3, 400) * 10
     module = torch.nn.Sequential(torch.nn.Linear(3, 1), torch.nn.Flatten(0))
-    result = either(
+    result = ps.train(
         module,
-        lambda output, target: torch.nn.functional.poisson_nll_loss(output, target.float()),
         (np.zeros((400, 3), np.float32), counts),
+        loss=lambda output, target: torch.nn.functional.poisson_nll_loss(output, target.float()),
         test=(np.zeros((2, 3), np.float32), np.array([1, 999])),
         workers=0,
         learning_rate=0.1,
@@ -406,9 +401,7 @@ def test_counts_are_learnt_as_counts(
     assert "test_rmse" in result.metrics
 
 
-def test_text_labels_are_numbered_alphabetically_and_predicted(
-    either: Any,
-) -> None:
+def test_text_labels_are_numbered_alphabetically_and_predicted() -> None:
     names = np.array(["pear", "apple", "fig"])
     places = RNG.integers(0, 3, 200)
     x = (np.eye(3)[places] * 4 + RNG.normal(size=(200, 3)) / 4).astype(np.float32)
@@ -420,19 +413,19 @@ def test_text_labels_are_numbered_alphabetically_and_predicted(
 
     for y in (names[places], names[places].astype(object)):
         module = torch.nn.Linear(3, 3)
-        result = either(module, loss, (x, y), test=(x, y), workers=0, learning_rate=0.1, **FULL_BATCH)
+        result = ps.train(module, (x, y), loss=loss, test=(x, y), workers=0, learning_rate=0.1, **FULL_BATCH)
         assert seen[0] == [sorted(names).index(name) for name in y]
         assert (result.predict(x) == y).mean() > 0.95
         assert result.metrics["test_accuracy"] > 0.95
     with pytest.raises(ps.RequestError, match="'apple', 'fig', 'pear', but 200 rows have others, such as 'plum'"):
-        either(module, LOSS, (x, y), test=(x, np.full(200, "plum")), workers=0, **FULL_BATCH)
+        ps.train(module, (x, y), loss=LOSS, test=(x, np.full(200, "plum")), workers=0, **FULL_BATCH)
 
 
 def test_columns_of_values_keep_their_shape() -> None:
     x = RNG.normal(size=(100, 3)).astype(np.float32)
     y = (x @ [1, 2, 3])[:, None].astype(np.float32)
     module = torch.nn.Linear(3, 1)
-    train(module, torch.nn.MSELoss(), (x, y), workers=0, steps=400, learning_rate=0.05)
+    ps.train(module, (x, y), loss=torch.nn.MSELoss(), workers=0, steps=400, learning_rate=0.05)
     torch.testing.assert_close(module.weight.detach(), torch.tensor([[1.0, 2.0, 3.0]]), atol=0.02, rtol=0)
 
 
@@ -441,7 +434,7 @@ def test_the_precision_of_module_and_job_can_differ(dtype: str) -> None:
     x, y = RNG.normal(size=(9, 3)), RNG.normal(size=(9, 1))
     for module in (torch.nn.Linear(3, 1), torch.nn.Linear(3, 1).double()):
         before = module.weight.detach().clone()
-        train(module, torch.nn.MSELoss(), (x, y), workers=0, steps=1, dtype=dtype)
+        ps.train(module, (x, y), loss=torch.nn.MSELoss(), workers=0, steps=1, dtype=dtype)
         assert module.weight.dtype == before.dtype
         assert (module.weight != before).all()
 
@@ -457,15 +450,17 @@ def test_anything_that_would_be_lost_is_refused_by_name() -> None:
             return super().forward(x.flatten(1))
 
     with pytest.raises(ps.RequestError, match="changes its buffer 'seen'"):
-        train(Counting(), LOSS, (IMAGES, LABELS), workers=0)
+        ps.train(Counting(), (IMAGES, LABELS), loss=LOSS, workers=0)
     with pytest.raises(ps.RequestError, match="momentum=None"):
-        train(network(torch.nn.BatchNorm2d(6, momentum=None)), LOSS, (IMAGES, LABELS), workers=0)
+        ps.train(network(torch.nn.BatchNorm2d(6, momentum=None)), (IMAGES, LABELS), loss=LOSS, workers=0)
     with pytest.raises(ps.RequestError, match=r"no tensor is named like \*\.bais; found: 0\.weight"):
-        train(network(), LOSS, (IMAGES, LABELS), workers=0, groups=[{"tensors": ["*.bais"], "weight_decay": 0.0}])
+        ps.train(
+            network(), (IMAGES, LABELS), loss=LOSS, workers=0, groups=[{"tensors": ["*.bais"], "weight_decay": 0.0}]
+        )
     module = network()
     module.training_step = lambda batch, _: LOSS(module(batch[0]), batch[1])
     with pytest.raises(ps.RequestError, match="training_step of Lightning is not called here"):
-        train(module, None, (IMAGES, LABELS), workers=0)
+        ps.train(module, (IMAGES, LABELS), loss=None, workers=0)
 
 
 def test_several_gpus_are_assigned_round_robin(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -519,7 +514,7 @@ def test_a_job_averages_running_statistics_as_train_does(tmp_path: Path, capsys:
         "steps": 5,
         "workers": 0,
     }
-    expected = train(network(torch.nn.BatchNorm2d(6)), LOSS, (IMAGES, LABELS), **how)
+    expected = ps.train(network(torch.nn.BatchNorm2d(6)), (IMAGES, LABELS), loss=LOSS, **how)
     options = {"channels": 6}
     called = ps.train("net.py:network", "net.py:data", options=options, base=tmp_path, **how)
     assert called.theta_sha256 == expected.theta_sha256
@@ -546,13 +541,12 @@ groups = [{ tensors = ["1.*"], weight_decay = 0.0 }]
         initialise(ps.Job.from_dict(bare), Access.unrestricted(tmp_path))
 
 
-def test_a_small_step_has_two_shards_so_that_a_worker_computes_more_rows_at_once(
-    either: Any,
-) -> None:
+def test_a_small_step_has_two_shards_so_that_a_worker_computes_more_rows_at_once() -> None:
     data = torch.randn(600, 4), torch.arange(600) % 2
     how: dict[str, Any] = {"steps": 1, "workers": 0}
     shards = {
-        size: either(torch.nn.Linear(4, 2), LOSS, data, batch_size=size, **how).job.data.shards for size in (1, 64, 256)
+        size: ps.train(torch.nn.Linear(4, 2), data, loss=LOSS, batch_size=size, **how).job.data.shards
+        for size in (1, 64, 256)
     }
     assert shards == {1: 1, 64: 2, 256: 4}
 

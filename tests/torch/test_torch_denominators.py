@@ -10,7 +10,6 @@ import pytest
 torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
 
 import paramserver as ps  # noqa: E402
-from tests.torch.on_server import train  # noqa: E402
 
 nn, functional = torch.nn, torch.nn.functional
 ROWS, TOKENS, CLASSES = 37, 6, 5
@@ -63,13 +62,13 @@ def whole_loss(module: Any, loss: Any, ids: Any, labels: Any) -> Any:
     return found["loss"] if isinstance(found, dict) else found
 
 
-def check_step(call: Any, ours: Any, loss: Any, ids: Any, labels: Any, **settings: Any) -> None:
+def check_step(ours: Any, loss: Any, ids: Any, labels: Any, **settings: Any) -> None:
     theirs = copy.deepcopy(ours)
     expected = whole_loss(theirs, loss, ids, labels)
     expected.backward()
     torch.optim.SGD(theirs.parameters(), 1.0).step()
     data = [{"ids": a, "labels": b} for a, b in zip(ids, labels, strict=True)] if loss is None else (ids, labels)
-    result = call(ours, loss, data, **STEP | settings)
+    result = ps.train(ours, data, loss=loss, **STEP | settings)
     torch.testing.assert_close(dict(ours.named_parameters()), dict(theirs.named_parameters()))
     assert result.loss == pytest.approx(expected.item(), rel=1e-5)
     assert not any("may differ" in note for note in result.data.notes)
@@ -79,15 +78,15 @@ pytestmark = pytest.mark.filterwarnings("default:a shard's part of a batch has n
 
 
 @pytest.mark.parametrize("name", LOSSES)
-def test_a_step_on_1_to_16_shards_has_the_gradient_of_the_whole_batch(either: Any, name: str) -> None:
+def test_a_step_on_1_to_16_shards_has_the_gradient_of_the_whole_batch(name: str) -> None:
     for shards in range(1, 17) if name in ("plain", "weighted", "ignored") else (3, 16):
         ids, labels = examples(seed=shards)
-        check_step(either, Tagger(), LOSSES[name], ids, labels, shards=shards)
+        check_step(Tagger(), LOSSES[name], ids, labels, shards=shards)
 
 
 def test_embedding_tables_have_the_gradient_of_the_whole_batch() -> None:
     ids, labels = examples(0)
-    check_step(train, Tagger(sparse=True), LOSSES["ignored"], ids, labels, shards=16)
+    check_step(Tagger(sparse=True), LOSSES["ignored"], ids, labels, shards=16)
 
 
 def test_several_servers_and_workers_give_identical_parameters() -> None:
@@ -95,38 +94,34 @@ def test_several_servers_and_workers_give_identical_parameters() -> None:
     here = nn.Sequential(nn.Embedding(9, CLASSES), nn.Conv1d(TOKENS, CLASSES, 1), nn.BatchNorm1d(CLASSES))
     here.append(nn.Linear(CLASSES, TOKENS))
     there, settings = copy.deepcopy(here), STEP | {"shards": 16, "steps": 3}
-    train(here, loss, data, **settings)
-    train(there, loss, data, **settings | {"workers": 1, "servers": 2})
+    ps.train(here, data, loss=loss, **settings)
+    ps.train(there, data, loss=loss, **settings | {"workers": 1, "servers": 2})
     torch.testing.assert_close(here.state_dict(), there.state_dict(), rtol=0, atol=0)
 
 
-def test_running_means_ignore_class_weights(
-    either: Any,
-) -> None:
+def test_running_means_ignore_class_weights() -> None:
     torch.manual_seed(0)
     labels = torch.randint(CLASSES, (ROWS,))
     x = torch.randn(ROWS, CLASSES) + labels[:, None]
     module = nn.BatchNorm1d(CLASSES)
-    either(module, nn.CrossEntropyLoss(WEIGHT), (x, labels), shards=12, **STEP)
+    ps.train(module, (x, labels), loss=nn.CrossEntropyLoss(WEIGHT), shards=12, **STEP)
     torch.testing.assert_close(module.running_mean, 0.1 * x.mean(0))
 
 
 def test_steps_without_any_target_do_not_reach_the_target_loss() -> None:
     ids, labels = examples(0)
     settings = STEP | {"shards": 1, "batch_size": 1, "steps": ROWS, "lr": 0.001, "target_loss": 0.001}
-    result = train(Tagger(), LOSSES["ignored"], (ids, labels), **settings)
+    result = ps.train(Tagger(), (ids, labels), loss=LOSSES["ignored"], **settings)
     assert result.steps == ROWS
     assert any("no target that counts" in note for note in result.data.notes)
 
 
-def test_a_loss_of_zero_by_zero_is_not_blamed_on_the_learning_rate(
-    either: Any,
-) -> None:
+def test_a_loss_of_zero_by_zero_is_not_blamed_on_the_learning_rate() -> None:
     def by_row(scores: Any, y: Any) -> Any:
         return (each(scores, y).sum(1) / (y >= 0).sum(1)).mean()
 
     with pytest.raises(ps.ParamserverError, match="the loss is 0/0") as caught:
-        either(Tagger(), by_row, examples(0), **STEP)
+        ps.train(Tagger(), examples(0), loss=by_row, **STEP)
     assert "learning_rate" not in str(caught.value)
 
 
@@ -141,21 +136,19 @@ def stated(scores: Any, y: Any) -> Any:
 
 @pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor that is not a leaf")
 @pytest.mark.parametrize("is_compiled", [False, True])
-def test_a_loss_can_state_its_denominator(either: Any, is_compiled: bool) -> None:
+def test_a_loss_can_state_its_denominator(is_compiled: bool) -> None:
     ids, labels = examples(0)
-    check_step(
-        either, Tagger(), torch.compile(stated, backend="aot_eager") if is_compiled else stated, ids, labels, shards=8
-    )
+    check_step(Tagger(), torch.compile(stated, backend="aot_eager") if is_compiled else stated, ids, labels, shards=8)
 
 
 @pytest.mark.parametrize("loss", [LOSSES["divided"], LOSSES["squared"], stated, None])
-def test_the_validation_loss_is_that_of_all_rows_at_once(either: Any, loss: Any) -> None:
+def test_the_validation_loss_is_that_of_all_rows_at_once(loss: Any) -> None:
     ids, labels = (torch.cat(parts) for parts in zip(*map(examples, range(16)), strict=True))
     # Only few targets count in the first block of rows, and none in the second.
     labels[10:512] = -100
     data = [{"ids": a, "labels": b} for a, b in zip(ids, labels, strict=True)] if loss is None else (ids, labels)
     module = Tagger()
-    result = either(module, loss, data, test=data, shards=1, **STEP)
+    result = ps.train(module, data, loss=loss, test=data, shards=1, **STEP)
     assert result.metrics["test_loss"] == pytest.approx(whole_loss(module, loss, ids, labels).item(), rel=1e-5)
 
 
@@ -169,6 +162,6 @@ def test_the_validation_loss_is_that_of_all_rows_at_once(either: Any, loss: Any)
     ],
     ids=["two denominators", "unknown denominator", "mean divided by a mean"],
 )
-def test_a_loss_that_cannot_be_combined_exactly_gets_a_note(either: Any, loss: Any) -> None:
-    result = either(Tagger(), loss, examples(0), shards=4, **STEP)
+def test_a_loss_that_cannot_be_combined_exactly_gets_a_note(loss: Any) -> None:
+    result = ps.train(Tagger(), examples(0), loss=loss, shards=4, **STEP)
     assert any("set shards=1" in note for note in result.data.notes)

@@ -16,7 +16,6 @@ from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 import paramserver as ps  # noqa: E402
 from paramserver.torch import load  # noqa: E402
-from tests.torch.on_server import train  # noqa: E402
 
 RNG = np.random.default_rng(0)
 #: Few examples have one of the last rows.
@@ -69,7 +68,7 @@ def test_rows_match_a_plain_loop_even_if_they_are_rarely_looked_up(optimizer: st
 
     # SparseAdam adds epsilon before it corrects the bias. With a small one, this makes no difference.
     how = {"learning_rate": 0.01} | ({"epsilon": 1e-16} if optimizer == "adam" else {})
-    train(ours, loss, (IDS, np.arange(600)), workers=0, shards=1, optimizer=optimizer, **how, **SETTINGS)
+    ps.train(ours, (IDS, np.arange(600)), loss=loss, workers=0, shards=1, optimizer=optimizer, **how, **SETTINGS)
     of_tables = ("user", "word", "bag.")
     sparse = [weight for name, weight in theirs.named_parameters() if name.startswith(of_tables)]
     dense = [weight for name, weight in theirs.named_parameters() if not name.startswith(of_tables)]
@@ -86,7 +85,7 @@ def test_rows_match_a_plain_loop_even_if_they_are_rarely_looked_up(optimizer: st
 def test_kills_do_not_change_the_result_and_the_whole_module_is_returned(tmp_path: Path) -> None:
     here, there = module(), module()
     how = SETTINGS | {"shards": 2, "validation": (IDS[:50], VALUES[:50]), "test": (IDS, VALUES)}
-    expected = train(here, LOSS, (IDS, VALUES), workers=0, **how)
+    expected = ps.train(here, (IDS, VALUES), loss=LOSS, workers=0, **how)
 
     def watch(update: ps.Update) -> None:
         for name, step in (("worker-0", 10), ("server", 30)):
@@ -97,7 +96,7 @@ def test_kills_do_not_change_the_result_and_the_whole_module_is_returned(tmp_pat
     clusters: list[ps.LocalCluster] = []
     killed: set[str] = set()
     how |= {"run": tmp_path / "run", "on_start": clusters.append, "progress": watch}
-    found = train(there, LOSS, (IDS, VALUES), workers=2, **how)
+    found = ps.train(there, (IDS, VALUES), loss=LOSS, workers=2, **how)
     assert len(killed) == 2
     assert found.theta_sha256 == expected.theta_sha256
     assert found.metrics == expected.metrics
@@ -125,12 +124,17 @@ class Factors(torch.nn.Module):  # type: ignore[misc]
 
 def test_a_module_of_embeddings_alone_continues_from_an_earlier_run(tmp_path: Path) -> None:
     whole, halves = module(Factors), module(Factors)
-    train(
-        whole, LOSS, (IDS, VALUES), workers=0, optimizer="sgd", **SETTINGS | {"batch_size": 0, "shards": 1, "steps": 20}
+    ps.train(
+        whole,
+        (IDS, VALUES),
+        loss=LOSS,
+        workers=0,
+        optimizer="sgd",
+        **SETTINGS | {"batch_size": 0, "shards": 1, "steps": 20},
     )
     how = SETTINGS | {"batch_size": 0, "shards": 1, "steps": 10, "optimizer": "sgd"}
-    train(halves, LOSS, (IDS, VALUES), workers=0, **how).save(tmp_path / "half")
-    found = train(module(Factors), LOSS, (IDS, VALUES), workers=0, start=tmp_path / "half", **how)
+    ps.train(halves, (IDS, VALUES), loss=LOSS, workers=0, **how).save(tmp_path / "half")
+    found = ps.train(module(Factors), (IDS, VALUES), loss=LOSS, workers=0, start=tmp_path / "half", **how)
     for name, tensor in whole.state_dict().items():
         np.testing.assert_allclose(found.theta[name], tensor.numpy(), rtol=1e-6)
 
@@ -139,7 +143,7 @@ def test_embeddings_can_have_their_own_learning_rate() -> None:
     ours, theirs = module(Factors), module(Factors)
     groups = [{"tensors": ["item.*"], "learning_rate": 0.5}]
     how = SETTINGS | {"batch_size": 0, "shards": 1, "steps": 10, "optimizer": "sgd", "learning_rate": 0.1}
-    train(ours, LOSS, (IDS, VALUES), workers=0, groups=groups, **how)
+    ps.train(ours, (IDS, VALUES), loss=LOSS, workers=0, groups=groups, **how)
     own = [{"params": [theirs.user.weight]}, {"params": [theirs.item.weight], "lr": 0.5}]
     plain_loop(theirs, 10 * [slice(None)], [torch.optim.SGD(own, 0.1)])
     for name, tensor in theirs.state_dict().items():
@@ -165,14 +169,14 @@ class Nearest(Factors):
 @pytest.mark.parametrize("kind", [Tied, Nearest])
 def test_a_step_that_uses_rows_that_were_not_pulled_is_refused(kind: Any) -> None:
     with pytest.raises(ps.ParamserverError, match=r"uses rows of user\.weight or item\.weight .*sparse=False"):
-        train(module(kind), LOSS, (IDS, VALUES), workers=0, learning_rate=1.0, **SETTINGS)
+        ps.train(module(kind), (IDS, VALUES), loss=LOSS, workers=0, learning_rate=1.0, **SETTINGS)
 
 
 def test_settings_that_sparse_embeddings_do_not_support_are_named() -> None:
     changing = torch.nn.Sequential(torch.nn.Embedding(200, 1, max_norm=1.0, sparse=True))
     with pytest.raises(ps.ParamserverError, match=r"0: max_norm = 1 .*sparse=True"):
-        train(changing, LOSS, (IDS, VALUES), workers=0, **SETTINGS)
+        ps.train(changing, (IDS, VALUES), loss=LOSS, workers=0, **SETTINGS)
     with pytest.raises(ps.ParamserverError, match=r"table_max_rows cannot be combined with item\.weight"):
-        train(module(Factors), LOSS, (IDS, VALUES), workers=0, table_max_rows=100, **SETTINGS)
+        ps.train(module(Factors), (IDS, VALUES), loss=LOSS, workers=0, table_max_rows=100, **SETTINGS)
     with pytest.raises(ps.ParamserverError, match="local_steps"):
-        train(module(Factors), LOSS, (IDS, VALUES), workers=0, local_steps=10, **SETTINGS)
+        ps.train(module(Factors), (IDS, VALUES), loss=LOSS, workers=0, local_steps=10, **SETTINGS)

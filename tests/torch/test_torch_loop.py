@@ -15,7 +15,6 @@ from torch.utils.data import Subset, TensorDataset  # noqa: E402
 
 import paramserver as ps  # noqa: E402
 from paramserver.torch import load  # noqa: E402
-from tests.torch.on_server import train  # noqa: E402
 
 torch.manual_seed(0)
 X = torch.randn(60, 5)
@@ -53,30 +52,26 @@ def test_the_loss_can_use_the_module(workers: int) -> None:
         return lambda output, target: LOSS(output, target) + 0.05 * sum(p.pow(2).sum() for p in module.parameters())
 
     ours, theirs = net(), net()
-    train(ours, with_penalty(ours), (X, Y), **FULL_BATCH | {"workers": workers})
+    ps.train(ours, (X, Y), loss=with_penalty(ours), **FULL_BATCH | {"workers": workers})
     assert_same(ours, plain_loop(theirs, with_penalty(theirs)))
 
 
-def test_submodules_in_evaluation_mode_stay_in_it(
-    either: Any,
-) -> None:
+def test_submodules_in_evaluation_mode_stay_in_it() -> None:
     def prepare(module: Any) -> None:
         module.train()
         module[1].eval()
 
     ours = net()
     prepare(ours)
-    either(ours, LOSS, (X, Y), **FULL_BATCH)
+    ps.train(ours, (X, Y), loss=LOSS, **FULL_BATCH)
     assert_same(ours, plain_loop(net(), prepare=prepare))
     assert ours.training
     assert not ours[1].training
 
 
-def test_a_module_in_evaluation_mode_is_trained_in_training_mode(
-    either: Any,
-) -> None:
+def test_a_module_in_evaluation_mode_is_trained_in_training_mode() -> None:
     ours = net().eval()
-    either(ours, LOSS, (X, Y), **FULL_BATCH)
+    ps.train(ours, (X, Y), loss=LOSS, **FULL_BATCH)
     assert_same(ours, plain_loop(net()))
 
 
@@ -84,16 +79,14 @@ def test_hooks_of_parameters_are_called_or_refused() -> None:
     module = net()
     before = module[0].weight.detach().clone()
     module[0].weight.register_hook(lambda gradient: gradient * torch.tensor([1.0, 1, 0, 0, 0]))
-    train(module, LOSS, (X, Y), **FULL_BATCH)
+    ps.train(module, (X, Y), loss=LOSS, **FULL_BATCH)
     changed = (module[0].weight.detach() != before).any(dim=0)
     assert changed.tolist() == [True, True, False, False, False]
     with pytest.raises(ps.ModelError, match=r"0\.weight has a hook, which worker processes would not have"):
-        train(module, LOSS, (X, Y), **FULL_BATCH | {"workers": 1})
+        ps.train(module, (X, Y), loss=LOSS, **FULL_BATCH | {"workers": 1})
 
 
-def test_a_custom_subset_class_can_change_its_examples(
-    either: Any,
-) -> None:
+def test_a_custom_subset_class_can_change_its_examples() -> None:
     class Scaled(Subset):
         def __getitem__(self, number: int) -> Any:
             x, y = super().__getitem__(number)
@@ -103,7 +96,7 @@ def test_a_custom_subset_class_can_change_its_examples(
             return [self[number] for number in numbers]
 
     ours = net()
-    either(ours, LOSS, Scaled(TensorDataset(X, Y), range(60)), **FULL_BATCH)
+    ps.train(ours, Scaled(TensorDataset(X, Y), range(60)), loss=LOSS, **FULL_BATCH)
     assert_same(ours, plain_loop(net(), x=3 * X))
 
 
@@ -111,22 +104,20 @@ def test_a_failed_training_leaves_the_module_as_it_was() -> None:
     module = net()
     before = copy.deepcopy(module.state_dict())
     with pytest.raises(ps.JobFailed, match=r"the loss is (inf|nan)"):
-        train(
+        ps.train(
             module,
-            lambda output, target: LOSS(output, target) / (module[2].bias[0] < 0.3),
             (X, Y),
+            loss=lambda output, target: LOSS(output, target) / (module[2].bias[0] < 0.3),
             **FULL_BATCH | {"lr": 9.0},
         )
     assert all(torch.equal(tensor, before[name]) for name, tensor in module.state_dict().items())
 
 
-def test_a_result_keeps_its_module_when_the_user_trains_it_further(
-    either: Any,
-) -> None:
+def test_a_result_keeps_its_module_when_the_user_trains_it_further() -> None:
     module = net()
-    first = either(module, LOSS, (X, Y), **FULL_BATCH)
+    first = ps.train(module, (X, Y), loss=LOSS, **FULL_BATCH)
     kept = copy.deepcopy(module).eval()
-    either(module, LOSS, (X, 1 - Y), **FULL_BATCH)
+    ps.train(module, (X, 1 - Y), loss=LOSS, **FULL_BATCH)
     module.requires_grad_(False)
     assert_same(load(first), kept)
     assert (first.predict(X) == kept(X).argmax(1).numpy()).all()
@@ -134,55 +125,47 @@ def test_a_result_keeps_its_module_when_the_user_trains_it_further(
 
 def test_a_warm_start_also_loads_frozen_parameters() -> None:
     earlier, new = net(1), net(2)
-    result = train(earlier, LOSS, (X, Y), **FULL_BATCH)
+    result = ps.train(earlier, (X, Y), loss=LOSS, **FULL_BATCH)
     new[0].requires_grad_(False)
-    train(new, LOSS, (X, Y), start=result, **FULL_BATCH | {"steps": 1, "lr": 1e-9})
+    ps.train(new, (X, Y), loss=LOSS, start=result, **FULL_BATCH | {"steps": 1, "lr": 1e-9})
     for name in ("0.weight", "2.weight"):
         torch.testing.assert_close(new.state_dict()[name], earlier.state_dict()[name])
 
 
-def test_scores_leave_out_ignored_examples_and_weight_the_others(
-    either: Any,
-) -> None:
+def test_scores_leave_out_ignored_examples_and_weight_the_others() -> None:
     part = Y.clone()
     part[::2] = -100
     module = net()
-    result = either(module, LOSS, (X, part), test=(X, part), **FULL_BATCH | {"steps": 300})
+    result = ps.train(module, (X, part), loss=LOSS, test=(X, part), **FULL_BATCH | {"steps": 300})
     known = part != -100
     assert result.metrics["test_accuracy"] == (module.eval()(X).argmax(1)[known] == part[known]).float().mean()
     many, loss = torch.randn(1000, 5), nn.CrossEntropyLoss(weight=torch.tensor([1.0, 20.0]))
     labels = (many[:, 0] > 0).long()
     labels[:500] = 0
-    result = either(module, loss, (X, Y), test=(many, labels), **FULL_BATCH)
+    result = ps.train(module, (X, Y), loss=loss, test=(many, labels), **FULL_BATCH)
     assert result.metrics["test_loss"] == pytest.approx(loss(module.eval()(many), labels).item(), rel=1e-5)
 
 
-def test_a_custom_score_selects_the_best_parameters(
-    either: Any,
-) -> None:
+def test_a_custom_score_selects_the_best_parameters() -> None:
     def share_of_ones(output: Any, _: Any) -> float:
         return (output.argmax(1) == 1).float().mean().item()
 
     module = net()
     how = FULL_BATCH | {"steps": 30, "validation": (X, Y), "watch": "max ones", "metrics": {"ones": share_of_ones}}
-    result = either(module, LOSS, (X, Y), **how)
+    result = ps.train(module, (X, Y), loss=LOSS, **how)
     scores = [each.scores["ones"] for each in result.validations]
     assert result.best.scores["ones"] == max(scores) == share_of_ones(module.eval()(X), Y)
 
 
-def test_a_double_module_is_trained_in_its_precision(
-    either: Any,
-) -> None:
+def test_a_double_module_is_trained_in_its_precision() -> None:
     ours, theirs = net().double(), net().double()
-    either(ours, LOSS, (X.double(), Y), **FULL_BATCH)
+    ps.train(ours, (X.double(), Y), loss=LOSS, **FULL_BATCH)
     plain_loop(theirs, x=X.double())
     for name, tensor in theirs.state_dict().items():
         torch.testing.assert_close(ours.state_dict()[name], tensor, rtol=1e-9, atol=1e-12)
 
 
-def test_a_module_that_needs_gradients_for_its_output_has_test_scores(
-    either: Any,
-) -> None:
+def test_a_module_that_needs_gradients_for_its_output_has_test_scores() -> None:
     class Slope(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -193,7 +176,7 @@ def test_a_module_that_needs_gradients_for_its_output_has_test_scores(
             [slope] = torch.autograd.grad(self.layer(x).tanh().sum(), x, create_graph=True)
             return slope
 
-    result = either(Slope(), nn.MSELoss(), (X, X), test=(X, X), **FULL_BATCH)
+    result = ps.train(Slope(), (X, X), loss=nn.MSELoss(), test=(X, X), **FULL_BATCH)
     assert np.isfinite(result.metrics["test_loss"])
 
 
@@ -241,24 +224,20 @@ def test_anything_that_would_train_differently_from_a_plain_loop_is_refused(
     module: Any, loss: Any, x: Any, message: str
 ) -> None:
     with pytest.raises(ps.RequestError, match=message):
-        train(module, loss, (x, Y), **FULL_BATCH)
+        ps.train(module, (x, Y), loss=loss, **FULL_BATCH)
 
 
-def test_equal_values_in_float64_are_no_loss_of_precision(
-    either: Any,
-) -> None:
+def test_equal_values_in_float64_are_no_loss_of_precision() -> None:
     targets = torch.full((60, 1), 0.1, dtype=torch.float64)
-    either(nn.Linear(5, 1), nn.MSELoss(), (X.double(), targets), **FULL_BATCH)
+    ps.train(nn.Linear(5, 1), (X.double(), targets), loss=nn.MSELoss(), **FULL_BATCH)
 
 
-def test_data_without_examples_are_refused(
-    either: Any,
-) -> None:
+def test_data_without_examples_are_refused() -> None:
     everything = TensorDataset(X, Y)
     with pytest.raises(ps.RequestError, match="the training data have no examples"):
-        either(net(), LOSS, Subset(everything, []), **FULL_BATCH)
+        ps.train(net(), Subset(everything, []), loss=LOSS, **FULL_BATCH)
     with pytest.raises(ps.RequestError, match="the validation data have no examples"):
-        either(net(), LOSS, everything, validation=Subset(everything, []), **FULL_BATCH)
+        ps.train(net(), everything, loss=LOSS, validation=Subset(everything, []), **FULL_BATCH)
 
 
 @pytest.mark.filterwarnings("default")
@@ -271,15 +250,13 @@ def test_a_part_without_gradient_is_named(caplog: pytest.LogCaptureFixture) -> N
         def forward(self, x: Any) -> Any:
             return self.a(x)
 
-    train(TwoHeads(), LOSS, (X, Y), **FULL_BATCH)
+    ps.train(TwoHeads(), (X, Y), loss=LOSS, **FULL_BATCH)
     assert "the loss does not depend on b.weight and others" in caplog.text
 
 
-def test_the_cosine_schedule_matches_pytorch(
-    either: Any,
-) -> None:
+def test_the_cosine_schedule_matches_pytorch() -> None:
     ours, theirs = net(), net()
-    either(ours, LOSS, (X, Y), schedule="cosine", **FULL_BATCH)
+    ps.train(ours, (X, Y), loss=LOSS, schedule="cosine", **FULL_BATCH)
     optimizer = torch.optim.SGD(theirs.parameters(), lr=0.1)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=20)
     for _ in range(20):

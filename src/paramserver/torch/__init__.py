@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, Literal
 
 from paramserver.client.connection.client import Client
-from paramserver.client.defaults import shards_of_module
 from paramserver.models.loading.access import Access
 from paramserver.torch.replica import script
 from paramserver.torch.replica.peers import Alone, Peers
@@ -46,17 +45,12 @@ from paramserver.torch.model.arithmetic import ask_for_determinism, sample
 from paramserver.torch.model.module import TorchModule
 from paramserver.torch.model.objective import Objective
 from paramserver.torch.model.random_numbers import seeded
-from paramserver.torch.one_call.call import run_loop
-from paramserver.torch.one_call.identity import MODEL, RECIPE
-from paramserver.torch.one_call.loaders import batch_rows, count_batches, loaders_of
-from paramserver.torch.one_call.optimizers import optimizer_class, unpack, with_schedule
-from paramserver.torch.one_call.recipe import Length, Recipe, divide_settings, parameters_of, watched_score
 
 # A DataLoader forks its workers while our connections are open. They never use gRPC, whose handlers would start its
 # threads again in each of them, and have crashed there. gRPC reads this when it opens its first connection.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
-__all__ = ["LocalSteps", "Model", "Run", "Step", "Variables", "join", "load", "train"]
+__all__ = ["LocalSteps", "Model", "Run", "Step", "Variables", "join", "load"]
 
 
 def join(
@@ -129,124 +123,6 @@ def join(
     return Run(tracked, vector, peers, shards, script.restart)
 
 
-def train(
-    module: torch.nn.Module,
-    loss: Callable[[Any, Any], Any] | None,
-    data: Any,
-    *,
-    optimizer: Any = "Adam",
-    scheduler: Any = None,
-    schedule: Any = "constant",
-    warmup_steps: int = 0,
-    clip_norm: float = 0.0,
-    epochs: float | None = None,
-    steps: int | None = None,
-    batch_size: int | None = None,
-    shards: int | None = None,
-    seed: int = 0,
-    validation: Any = None,
-    test: Any = None,
-    metrics: Mapping[str, Callable[[Any, Any], Any]] | None = None,
-    watch: str = "loss",
-    early_stopping: int = 0,
-    device: str = "",
-    amp: bool = False,
-    workers: int | None = None,
-    server: Server | None = None,
-    run: str | Path | Literal[False] | None = None,
-    progress: ProgressArgument = None,
-    **settings: Any,
-) -> Result:
-    """Train a module in an ordinary loop on top of `join`. Afterwards, the module has the trained parameters.
-
-    For `async`, `ssp`, embeddings with `sparse=True` and privacy, pass the module to `paramserver.train` instead.
-
-    Example:
-        >>> import torch
-        >>> from paramserver.torch import train
-        >>> X = torch.linspace(-1, 1, 40).reshape(40, 1)
-        >>> model = torch.nn.Linear(1, 1)
-        >>> result = train(model, torch.nn.MSELoss(), (X, 2 * X + 1), optimizer="SGD", lr=0.5, epochs=30)
-        >>> round(model.weight.item(), 2), round(model.bias.item(), 2)
-        (2.0, 1.0)
-
-    Args:
-        module: the module. Parts that are in evaluation mode while the module is in training mode stay so.
-        loss: a function of the output and the target; None if the module returns its own loss, as Hugging Face models
-            do. Either may return `{"loss": mean, "denominator": count}` to state how shards are weighted.
-        data: a `DataLoader`, which is used as it is, or a `Dataset` or tensors (X, y), which are shuffled. The target
-            is the last element of each example, or `labels` in a dict. Several inputs are passed to `forward` as
-            positional arguments, and a dict as keyword arguments. Strings in y become the class numbers 0, 1, 2, … in
-            alphabetical order.
-        optimizer: an optimizer, several of them, or what `configure_optimizers` returns in Lightning. Or a class or
-            its name in `torch.optim`, with its options among the other arguments: `optimizer="SGD", lr=0.1`.
-        scheduler: a scheduler or a list of them, called after every step. For one that counts epochs, pass
-            `{"scheduler": scheduler, "interval": "epoch"}`. `ReduceLROnPlateau` is called after every validation.
-        schedule: instead of a scheduler, "linear" or "cosine" lets the learning rate fall to 0 at the end.
-        warmup_steps: the number of steps before that, in which the learning rate rises linearly.
-        clip_norm: the largest norm of a gradient; 0 for no limit.
-        epochs: the number of passes over the data; 10 if `steps` is not given either.
-        steps: the number of batches, instead of `epochs`.
-        batch_size: the rows of a step, unless `data` is a `DataLoader`; 256 by default, and 0 for all rows.
-        shards: the number of parts of a batch, see `join`. By default 4, and fewer for batches below 128 rows.
-        seed: decides the order of the rows and all other random numbers of the training.
-        validation: data of the same kind, on which the module is scored after every epoch. The module gets the
-            parameters with the best score. A number such as 0.2 holds out this share of the rows of `data`.
-        test: like `validation`, but scored at the end of training.
-        metrics: your own scores, as in `{"f1": f1}`: functions of the outputs for all examples and their targets.
-        watch: the validation score that decides which parameters are the best, such as "accuracy" or "max f1".
-        early_stopping: stop after this many epochs without a better score; 0 never does.
-        device: such as "cuda:1". By default, every process uses a GPU if there is one.
-        amp: whether to compute in bfloat16 where PyTorch considers it safe, as `torch.autocast` does.
-        workers: the number of processes on this machine, including this one. The others get a copy of the arguments,
-            and join as soon as they have started. Each computes on one thread, so the result has the same bits for
-            any number. By default, this process trains alone, with all its threads. Ignored with a server.
-        server: the address of a running server. Every process that runs this script with it takes part. Under
-            `paramserver launch`, torchrun or srun, it is found without this argument.
-        run: a directory for the state and the trained module. The same call continues an interrupted run, also with
-            more epochs. With a server, that server keeps the state.
-        progress: True shows the progress. A function, or a list of them, gets an `Update` after every step and every
-            validation, when the module has the current parameters. If one returns True, this process stops.
-            With `local_steps`, it sees the copy of one shard, and stopping waits for the next exchange.
-        settings: options of an optimizer that is given by its class or name, and of `join`, such as `local_steps`.
-
-    Raises:
-        RequestError: if the module, the data or a setting cannot be used.
-        JobFailed: if the gradient is no longer finite. Errors of your own code are raised as they are.
-    """
-    check_may_start("train()")
-    check_module(module, loss)
-    options, join_options = divide_settings(settings, module, optimizer, train, join)
-    with seeded(seed):
-        loaders = loaders_of(data, {"validation": validation, "test": test}, batch_size, seed)
-        rows, per_epoch = batch_rows(loaders["training"]), count_batches(loaders["training"])
-    length, watched = Length.of(epochs, steps, per_epoch), watched_score(watch)
-    if (kind := optimizer_class(optimizer)) is not None:
-        optimizer = kind(parameters_of(module, loss), **options)
-    if not isinstance(schedule, str) and scheduler is None:
-        scheduler, schedule = schedule, "constant"
-    optimizers, schedulers = unpack(optimizer, scheduler, watched.name)
-    with with_schedule(optimizers, schedulers, schedule, warmup_steps, length.steps) as schedulers:
-        recipe = Recipe(
-            module=module,
-            objective=Objective(loss, amp, metrics),
-            loaders=loaders,
-            optimizers=optimizers,
-            schedulers=schedulers,
-            length=length,
-            rows=rows,
-            shards=shards_of_module(rows, rows) if shards is None else shards,
-            seed=seed,
-            clip_norm=clip_norm,
-            device=device,
-            watch=watched,
-            early_stopping=early_stopping,
-            join=join,
-            join_options=join_options,
-        )
-        return run_loop(recipe, progress, workers, Path(run) if run else None, server)
-
-
 def load(
     run: str | Path | Result | None = None, *, server: Server | None = None, base: str | Path | None = None
 ) -> torch.nn.Module:
@@ -255,11 +131,12 @@ def load(
     Example:
         >>> from tempfile import TemporaryDirectory
         >>> import torch
-        >>> from paramserver.torch import load, train
+        >>> import paramserver as ps
+        >>> from paramserver.torch import load
         >>> X = torch.linspace(-1, 1, 40).reshape(40, 1)
         >>> model = torch.nn.Linear(1, 1)
         >>> with TemporaryDirectory() as run:
-        ...     result = train(model, torch.nn.MSELoss(), (X, 2 * X + 1), epochs=1, run=run)
+        ...     result = ps.train(model, (X, 2 * X + 1), loss=torch.nn.MSELoss(), epochs=1, run=run)
         ...     loaded = load(run)
         >>> torch.equal(loaded.weight, model.weight)
         True
@@ -276,10 +153,6 @@ def load(
     """
     if server is not None:
         return _on_server(server, str(run or ""), Access.if_named(base))
-    if isinstance(run, str | Path) and any(Path(run, name).exists() for name in (RECIPE, MODEL)):
-        run = Path(run, MODEL)
-        if not run.exists():
-            raise NotReady(f"the run in {run.parent} was interrupted: continue it with the same call of train")
     trained = run.model if isinstance(run, Result) else load_trained(run or "")
     if trained is None or not isinstance(trained.model, TorchModule):
         description = "no trained model" if trained is None else f"a {type(trained.model).__name__}"

@@ -14,7 +14,6 @@ from paramserver.client.defaults import RATES
 from paramserver.tabular.saved_model import read_saved
 from paramserver.torch.model.arguments import (
     check_examples,
-    check_loss_parameters,
     check_module,
     take_batch_size,
     take_untrained,
@@ -44,7 +43,6 @@ def train_module(
         )
     loss, device, amp, metrics = (settings.pop(key, None) for key in ("loss", "device", "amp", "metrics"))
     check_module(module, loss)
-    check_loss_parameters(module, loss)
     settings = _by_name(with_canonical_names(settings))
     if any(parameter.dtype == torch.float64 for parameter in module.parameters()):
         settings.setdefault("dtype", "float64")
@@ -85,8 +83,8 @@ def _by_name(settings: dict[str, Any]) -> dict[str, Any]:
         if _is_of_torch_optim(value):
             raise RequestError(
                 f"{key} is an object of PyTorch, which the server cannot run. Give a name and settings, such as "
-                "optimizer='adamw', learning_rate=0.001, schedule='cosine', or keep your objects and call "
-                "paramserver.torch.train(module, loss, data, optimizer=…, scheduler=…)"
+                "optimizer='adamw', learning_rate=0.001, schedule='cosine', or keep your objects in your own loop "
+                "with paramserver.torch.join(module, optimizer, scheduler)"
             )
     name = settings.get("optimizer")
     return settings | {"optimizer": name.lower()} if isinstance(name, str) and name.lower() in RATES else settings

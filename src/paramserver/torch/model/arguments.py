@@ -82,14 +82,8 @@ def check_module(module: Any, loss: Any) -> None:
             "the loss has reduction='sum', so the length of a step would depend on the number of shards: use 'mean', "
             "with the learning rate multiplied by the number of examples in a batch"
         )
-
-
-def check_loss_parameters(module: torch.nn.Module, loss: Any) -> None:
-    """Refuse a loss with parameters of its own, which the server would not have."""
-    if not isinstance(loss, torch.nn.Module):
-        return
     own = {*module.parameters()}
-    for name, parameter in loss.named_parameters():
+    for name, parameter in loss.named_parameters() if isinstance(loss, torch.nn.Module) else ():
         if parameter.requires_grad and parameter not in own:
             raise RequestError(
                 f"the loss has the parameter {name!r}, which would not be trained: compute the loss in forward(), and "

@@ -212,11 +212,12 @@ def _of_loader(loader: DataLoader[Any], has_targets: bool) -> TorchExamples:
     examples = examples_of(loader.dataset, has_targets)
     if loader.collate_fn is not default_collate:
         examples = TorchExamples(loader.dataset, None, loader.collate_fn)
-    if (rows := rows_of_loader(loader)) is None:
+    if (rows := _rows_of_loader(loader)) is None:
         what = "a batch_sampler" if loader.batch_size is None else f"a {type(loader.sampler).__name__}"
         raise DataError(
             f"the DataLoader has {what}, but with the optimizer on the server, an epoch has every example once: leave "
-            "it out and set epochs or steps, or use paramserver.torch.train, which follows any sampler"
+            "it out and set epochs or steps, or write your own loop with paramserver.torch.join, which follows any "
+            "sampler"
         )
     return (
         examples
@@ -225,7 +226,7 @@ def _of_loader(loader: DataLoader[Any], has_targets: bool) -> TorchExamples:
     )
 
 
-def rows_of_loader(loader: DataLoader[Any]) -> NDArray[np.int64] | None:
+def _rows_of_loader(loader: DataLoader[Any]) -> NDArray[np.int64] | None:
     """Return the rows of the dataset that every epoch of a loader has; None if they depend on its sampler."""
     sampler: Any = loader.sampler
     if loader.batch_size is None:

@@ -33,13 +33,9 @@ def evaluation_note(module: torch.nn.Module, parts: Sequence[str]) -> str:
 
 def allow_single_rows(module: torch.nn.Module) -> list[Any]:
     """Let the batch normalisations of a module take a batch of one row. Return the handles of their hooks."""
-    return [part.register_forward_pre_hook(_normalise_single) for part in batch_norms(module)]
-
-
-def batch_norms(module: torch.nn.Module) -> list[torch.nn.Module]:
-    """Return the batch normalisations that have running statistics."""
     kind = torch.nn.modules.batchnorm._BatchNorm
-    return [part for part in module.modules() if isinstance(part, kind) and part.track_running_stats]
+    norms = [part for part in module.modules() if isinstance(part, kind) and part.track_running_stats]
+    return [part.register_forward_pre_hook(_normalise_single) for part in norms]
 
 
 def _normalise_single(part: torch.nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:

@@ -6,9 +6,6 @@ import hashlib
 import logging
 import os
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
 from pathlib import Path
 from typing import NoReturn
 
@@ -21,8 +18,6 @@ log = logging.getLogger(__name__)
 
 #: The script may change its working directory later.
 _STARTED_IN = os.getcwd()
-
-_may_restart = ContextVar("may_restart", default=True)
 
 
 def _file() -> Path | None:
@@ -54,24 +49,12 @@ def identity() -> dict[str, str]:
     }
 
 
-@contextmanager
-def without_restart() -> Iterator[None]:
-    """Make `restart` raise in this block, for a loop that can join again by itself."""
-    token = _may_restart.set(False)
-    try:
-        yield
-    finally:
-        _may_restart.reset(token)
-
-
 def restart(reason: str) -> NoReturn:
     """Replace this process with a new start of the same command.
 
     Raises:
-        FellBehind: if there is no script or the system cannot do this, and inside `without_restart`.
+        FellBehind: if there is no script or the system cannot do this.
     """
-    if not _may_restart.get():
-        raise FellBehind(reason)
     if _file() is None:
         raise FellBehind(f"{reason}. Create the model again and call join, which continues from the current step")
     log.warning("%s: starting the script again, to join at the current step", reason)

@@ -1,1 +1,0 @@
-"""Training a PyTorch module in one call: as an ordinary loop on top of `join`, or with the optimizer on the server."""
