@@ -1,6 +1,6 @@
 """Compares `paramserver.torch.join` with `DistributedDataParallel` over gloo: `python -m benchmarks.pytorch --help`.
 
-Both train with two processes of one thread each, see `pytorch_loops.py`. It needs PyTorch (`make frameworks`) and,
+Both train with two processes of one thread each, see `pytorch_loops.py`. It needs PyTorch (`make test-all`) and,
 for two machines, namespaces (`benchmarks.machines`). Our traffic is encrypted, and that of gloo is not. Takes about
 three minutes on an idle machine with two cores.
 """

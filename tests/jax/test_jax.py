@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-jax = pytest.importorskip("jax", reason="needs JAX: make frameworks")
+jax = pytest.importorskip("jax", reason="needs JAX: make test-all")
 
 import paramserver as ps  # noqa: E402
 from paramserver.jax import train  # noqa: E402

@@ -20,7 +20,7 @@ from grpc_reflection.v1alpha import reflection_pb2
 from paramserver import Client, LocalCluster
 from paramserver.launch.script.launcher import Launcher
 from paramserver.server.rpc.permissions import PERMISSIONS, check_role
-from paramserver.torch.replica.replica import Replica, loop_job
+from paramserver.torch.loop.replica.replica import Replica, loop_job
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import KeyServiceStub, LoopServiceStub
 from paramserver.wire.errors import NotAllowed, RequestError

@@ -10,13 +10,13 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 
-pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
+pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 import torch
 
 import paramserver as ps
+from paramserver.torch.arithmetic import ask_for_determinism, sample
 from paramserver.torch.model import module as torch_module
-from paramserver.torch.model.arithmetic import ask_for_determinism, sample
 from paramserver.worker.arithmetic import describe_platform
 
 CPU = torch.device("cpu")
@@ -24,7 +24,7 @@ X, Y = np.ones((8, 3), np.float32), np.ones((8, 1), np.float32)
 
 PRINT_HASH = """
 import torch
-from paramserver.torch.model.arithmetic import sample
+from paramserver.torch.arithmetic import sample
 from paramserver.worker.arithmetic import describe_platform
 print(describe_platform().arithmetic, describe_platform(sample(torch.device("cpu"))).arithmetic)
 """

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
+pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 import paramserver as ps
 from tests.processes.cluster import DEADLINE_S, Cluster, until

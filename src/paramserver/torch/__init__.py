@@ -14,9 +14,9 @@ from typing import Any, Literal
 
 from paramserver.client.connection.client import Client
 from paramserver.models.loading.access import Access
-from paramserver.torch.replica import script
-from paramserver.torch.replica.peers import Alone, Peers
-from paramserver.torch.replica.replica import Replica, loop_job
+from paramserver.torch.loop.replica import script
+from paramserver.torch.loop.replica.peers import Alone, Peers
+from paramserver.torch.loop.replica.replica import Replica, loop_job
 from paramserver.training.progress.callbacks import ProgressArgument
 from paramserver.training.results.result import Result
 from paramserver.training.results.trained_model import load as load_trained
@@ -34,6 +34,7 @@ except ImportError:
 from paramserver.models.loading.file_versions import check_code
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.loading.user_code import check_may_start
+from paramserver.torch.arithmetic import ask_for_determinism, sample
 from paramserver.torch.loop.local_run import LocalRun
 from paramserver.torch.loop.objects import Objects, Variables
 from paramserver.torch.loop.outer_step import LocalSteps, OuterStep
@@ -41,7 +42,6 @@ from paramserver.torch.loop.run import Run
 from paramserver.torch.loop.step import Step
 from paramserver.torch.loop.vector import GradientVector
 from paramserver.torch.model.arguments import Model, check_module, trainable
-from paramserver.torch.model.arithmetic import ask_for_determinism, sample
 from paramserver.torch.model.module import TorchModule
 from paramserver.torch.model.objective import Objective
 from paramserver.torch.model.random_numbers import seeded

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-ray = pytest.importorskip("ray", reason="needs Ray: make frameworks")
+ray = pytest.importorskip("ray", reason="needs Ray: make test-all")
 
 from ray.cluster_utils import Cluster  # noqa: E402
 

@@ -16,7 +16,7 @@ from paramserver.wire.errors import RequestError
 from tests.processes.cluster import listens, subprocess_env, until
 from tests.torch.loop.conftest import Scripts
 
-pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
+pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 POINTS = Path(__file__).with_name("points.py")
 

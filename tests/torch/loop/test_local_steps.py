@@ -11,7 +11,7 @@ import pytest
 from tests.torch.loop.conftest import Scripts
 from tests.torch.loop.test_recovery import POINTS, release_step, waiting_at
 
-pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
+pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 import torch
 from torch import nn

@@ -11,7 +11,7 @@ import pytest
 from tests.torch.loop.conftest import Scripts
 from tests.torch.loop.test_recovery import release_step, waiting_at
 
-torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
+torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 FOLDER = Path(__file__).with_name("projects")
 

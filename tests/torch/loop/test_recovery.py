@@ -11,7 +11,7 @@ import pytest
 from tests.processes.cluster import Control, until
 from tests.torch.loop.conftest import Script, Scripts
 
-pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
+pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 POINTS = Path(__file__).with_name("points.py")
 

@@ -13,7 +13,7 @@ import pytest
 
 from paramserver.wire.errors import RequestError, StateError
 
-torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
+torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 from torch import nn  # noqa: E402
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset  # noqa: E402

@@ -15,7 +15,7 @@ from tests.interruptions import PACE, interrupt_and_repeat
 from tests.processes import forked
 from tests.processes.cluster import subprocess_env
 
-torch = pytest.importorskip("torch")
+torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 from paramserver.torch import load  # noqa: E402
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
+torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 import paramserver as ps  # noqa: E402
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
+torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 from torch.utils._python_dispatch import TorchDispatchMode  # noqa: E402
 

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
+torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 from torch.utils.data import DataLoader, RandomSampler, SubsetRandomSampler  # noqa: E402
 
@@ -475,7 +475,7 @@ def test_several_gpus_are_assigned_round_robin(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_the_example_learns(tmp_path: Path) -> None:
-    root = Path(__file__).parents[2]
+    root = Path(__file__).parents[3]
     code = (root / "examples/digits_net.py").read_text(encoding="utf-8")
     done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr

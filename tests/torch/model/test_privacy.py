@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-torch = pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
+torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 from torch import nn  # noqa: E402
 
 import paramserver as ps  # noqa: E402

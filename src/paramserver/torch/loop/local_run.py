@@ -18,10 +18,10 @@ from paramserver.torch.loop.batches import Batches
 from paramserver.torch.loop.digest import digest
 from paramserver.torch.loop.objects import Objects, read
 from paramserver.torch.loop.outer_step import OuterStep
+from paramserver.torch.loop.replica.peers import Peers, Totals
 from paramserver.torch.loop.run import Run
 from paramserver.torch.loop.step import Step
 from paramserver.torch.loop.vector import GradientVector
-from paramserver.torch.replica.peers import Peers, Totals
 from paramserver.wire.errors import RequestError
 
 log = logging.getLogger(__name__)

@@ -15,10 +15,10 @@ from torch.utils.data import DataLoader
 from paramserver.torch.loop.batches import Batches, check_loader
 from paramserver.torch.loop.digest import digest
 from paramserver.torch.loop.objects import Objects, read
+from paramserver.torch.loop.replica.peers import FellBehind, Peers
 from paramserver.torch.loop.seeds import seed_all, seed_of
 from paramserver.torch.loop.step import Step
 from paramserver.torch.loop.vector import GradientVector
-from paramserver.torch.replica.peers import FellBehind, Peers
 from paramserver.wire.errors import RequestError, StateError
 
 log = logging.getLogger(__name__)

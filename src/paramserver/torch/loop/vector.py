@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from paramserver.torch.loop.objects import Objects
-from paramserver.torch.replica.peers import Totals
+from paramserver.torch.loop.replica.peers import Totals
 from paramserver.wire.errors import RequestError
 from paramserver.wire.tensors.layout import Array, Layout, is_finite
 

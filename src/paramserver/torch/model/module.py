@@ -20,7 +20,7 @@ from paramserver.models.examples import tree_map
 from paramserver.models.framework_model import FrameworkModel, Sample, blocks_of
 from paramserver.models.loading.session_objects import on_disk
 from paramserver.models.model import Params
-from paramserver.torch.model.arithmetic import ask_for_determinism, sample
+from paramserver.torch.arithmetic import ask_for_determinism, sample
 from paramserver.torch.model.embeddings import (
     SparseEmbeddings,
     sparse_weights,

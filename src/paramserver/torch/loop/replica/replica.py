@@ -16,8 +16,8 @@ from paramserver.client.connection.client import ENDED, Client
 from paramserver.client.connection.retry import open_channel
 from paramserver.launch.script import notes
 from paramserver.models.framework_model import Sample
-from paramserver.torch.replica.peers import FellBehind, State, Totals
-from paramserver.torch.replica.session import Assigned, ReplicaSession
+from paramserver.torch.loop.replica.peers import FellBehind, State, Totals
+from paramserver.torch.loop.replica.session import Assigned, ReplicaSession
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import LoopServiceStub
 from paramserver.wire.errors import Busy, JobFailed, NotReady, NotSaved, RequestError, Unreachable, from_rpc_error

@@ -12,7 +12,7 @@ from typing import NoReturn
 from paramserver.launch.script.notes import NOTES_VARIABLE
 from paramserver.launch.script.ranks import server_of_script
 from paramserver.system.processes import start_again
-from paramserver.torch.replica.peers import FellBehind
+from paramserver.torch.loop.replica.peers import FellBehind
 
 log = logging.getLogger(__name__)
 
