@@ -16,6 +16,7 @@ import torch
 
 import paramserver as ps
 from paramserver.torch.arithmetic import ask_for_determinism, sample
+from paramserver.torch.loop import join as torch_join
 from paramserver.torch.model import module as torch_module
 from paramserver.worker.arithmetic import describe_platform
 
@@ -85,16 +86,12 @@ def test_only_a_gpu_changes_the_settings_of_pytorch() -> None:
 
 
 def test_modules_and_loops_request_determinism_unless_they_use_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    import paramserver.torch
-
     asked: list[object] = []
-    for owner in (torch_module, paramserver.torch):
+    for owner in (torch_module, torch_join):
         monkeypatch.setattr(owner, "ask_for_determinism", asked.append)
     net = torch.nn.Linear(3, 1)
     for local_steps in (1, 5):
-        assert not [
-            *paramserver.torch.join(net, torch.optim.SGD(net.parameters(), 0.1), local_steps=local_steps).epochs(0)
-        ]
+        assert not [*torch_join.join(net, torch.optim.SGD(net.parameters(), 0.1), local_steps=local_steps).epochs(0)]
         assert asked == [CPU]
     ps.train(net, (X, Y), loss=torch.nn.MSELoss(), steps=2, workers=0)
     assert asked[1:2] == [CPU]

@@ -1,4 +1,4 @@
-"""`paramserver.train` for a PyTorch module: the server has the parameters and the optimizer."""
+"""A module whose parameters and optimizer are on the server: `paramserver.train` trains it, and `load` returns it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,11 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
+from paramserver.client.connection.client import Client
 from paramserver.client.defaults import RATES
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.file_versions import check_code
+from paramserver.models.loading.model_names import load_model
 from paramserver.tabular.saved_model import read_saved
 from paramserver.torch.model.arguments import (
     check_examples,
@@ -22,10 +26,13 @@ from paramserver.torch.model.arguments import (
 from paramserver.torch.model.examples import examples_of
 from paramserver.torch.model.module import TorchModule, set_state
 from paramserver.training.results.result import Result
+from paramserver.training.results.trained_model import load as load_trained
 from paramserver.training.settings.framework_names import with_canonical_names
-from paramserver.training.settings.private_calls import PrivateCall, check_separate
+from paramserver.training.settings.private_calls import PrivateCall, check_separate, remember
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.privacy import REPEATED_ROWS
+from paramserver.wire.job.schema import Job
+from paramserver.wire.transport.address import Server
 
 
 def train_module(
@@ -95,3 +102,61 @@ def _is_of_torch_optim(value: Any) -> bool:
         return any(map(_is_of_torch_optim, value.values() if isinstance(value, dict) else value))
     kind = value if isinstance(value, type) else type(value)
     return issubclass(kind, torch.optim.Optimizer | torch.optim.lr_scheduler.LRScheduler)
+
+
+def load(
+    run: str | Path | Result | None = None, *, server: Server | None = None, base: str | Path | None = None
+) -> torch.nn.Module:
+    """Return a trained module in evaluation mode, with all its layers.
+
+    Example:
+        >>> from tempfile import TemporaryDirectory
+        >>> import torch
+        >>> import paramserver as ps
+        >>> from paramserver.torch import load
+        >>> X = torch.linspace(-1, 1, 40).reshape(40, 1)
+        >>> model = torch.nn.Linear(1, 1)
+        >>> with TemporaryDirectory() as run:
+        ...     result = ps.train(model, (X, 2 * X + 1), loss=torch.nn.MSELoss(), epochs=1, run=run)
+        ...     loaded = load(run)
+        >>> torch.equal(loaded.weight, model.weight)
+        True
+
+    Args:
+        run: a result or a run directory. With `server`, the name or id of a job; by default the current job.
+        server: the address of a server whose job names a `Model`. The module gets the parameters
+            with the best validation score so far, or the current ones if there was no validation yet.
+        base: with `server`, the folder with the file that the job names. No code runs unless you pass it.
+
+    Raises:
+        RequestError: if there is no trained model, or it is not a PyTorch module.
+        NotReady: if the server has no parameters yet.
+    """
+    if server is not None:
+        return _on_server(server, str(run or ""), Access.if_named(base))
+    trained = run.model if isinstance(run, Result) else load_trained(run or "")
+    if trained is None or not isinstance(trained.model, TorchModule):
+        description = "no trained model" if trained is None else f"a {type(trained.model).__name__}"
+        raise RequestError(f"the run has {description}, and not a module of PyTorch")
+    module = trained.model.trained(trained.theta)
+    if trained.job.privacy is not None:
+        remember(trainable(module), None if isinstance(run, Result) else run)
+    return module
+
+
+def _on_server(server: Server, name: str, access: Access) -> torch.nn.Module:
+    """Return the module of a job of a server."""
+    with Client(server) as client:
+        status = client.status(name)
+        if status.job_json and Job.from_json(status.job_json).is_loop:
+            raise RequestError(
+                f"the server at {client.address} has no module, because it runs a training loop: run the same script, "
+                "which gets the current state when it joins"
+            )
+        status, theta, _ = client.result(name)
+    job = Job.from_json(status.job_json)
+    check_code(job, job.task.use, access)
+    model = load_model(job.task.use, job.task.options, access)
+    if not isinstance(model, TorchModule):
+        raise RequestError(f"the server trains a {type(model).__name__}, and not a module of PyTorch")
+    return model.trained(theta, min(status.clock))

@@ -72,7 +72,7 @@ class Scripts(Cluster):
         """Start a script, alone or with the server at an address. With None, it looks for a launcher."""
         log = self.folder / f"script-{len(self.scripts)}.txt"
         environment = {**os.environ, **({} if server is None else {"PARAMSERVER_SERVER": server}), **environment}
-        _CONTEXT.set_forkserver_preload(["torch._dynamo", "paramserver.torch", __name__])
+        _CONTEXT.set_forkserver_preload(["torch._dynamo", "paramserver.torch.loop.join", __name__])
         process = _CONTEXT.Process(target=_run, args=(str(script), self.folder, log, environment))
         process.start()
         self.scripts.append(Script(process, log))

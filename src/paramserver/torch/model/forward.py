@@ -95,6 +95,6 @@ class Mover:
                     )
             return moved
 
-        certificate = tree_map(move, tree)
+        on_device = tree_map(move, tree)
         self._is_precise = True
-        return certificate
+        return on_device

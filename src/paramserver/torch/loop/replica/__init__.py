@@ -1,1 +1,4 @@
-"""A worker inside a user's training loop. Every process holds the whole state, and the server only adds vectors."""
+"""Connects a user's loop to the other processes of its run. The server only adds their vectors.
+
+Nothing here imports PyTorch.
+"""

@@ -13,17 +13,15 @@ from paramserver.launch.script.notes import NOTES_VARIABLE
 from paramserver.launch.script.ranks import server_of_script
 from paramserver.system.processes import start_again
 from paramserver.torch.loop.replica.peers import FellBehind
+from paramserver.torch.loop.replica.start_folder import STARTED_IN
 
 log = logging.getLogger(__name__)
-
-#: The script may change its working directory later.
-_STARTED_IN = os.getcwd()
 
 
 def _file() -> Path | None:
     """Return the main file of this program; None in a notebook or at the prompt."""
     name = getattr(sys.modules["__main__"], "__file__", None)
-    return None if name is None or "ipykernel" in sys.modules else Path(_STARTED_IN, name)
+    return None if name is None or "ipykernel" in sys.modules else Path(STARTED_IN, name)
 
 
 def _arguments() -> list[str]:
@@ -60,6 +58,6 @@ def restart(reason: str) -> NoReturn:
     log.warning("%s: starting the script again, to join at the current step", reason)
     sys.stdout.flush()
     sys.stderr.flush()
-    os.chdir(_STARTED_IN)
+    os.chdir(STARTED_IN)
     start_again(is_supervised=NOTES_VARIABLE in os.environ)
     raise FellBehind(f"{reason}. On this system, only `paramserver launch` can restart a script: start it again")
