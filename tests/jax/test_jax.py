@@ -128,14 +128,14 @@ def test_a_loss_that_states_its_denominator_gives_the_gradient_of_the_whole_batc
     assert not any("may differ" in note for note in result.data.notes)
 
 
-@pytest.mark.filterwarnings("default:.*may differ")
-@pytest.mark.parametrize("is_weighted", [False, True])
-def test_only_a_loss_that_is_not_a_mean_over_rows_gets_a_note_even_with_dropout(is_weighted: bool) -> None:
+def test_only_a_loss_that_is_not_a_mean_over_rows_is_asked_for_its_denominator_even_with_dropout() -> None:
     def dropped(w: Any, x: Any, weights: Any, key: Any) -> Any:
-        return weighted(w, x * jax.random.bernoulli(key, 0.5, x.shape), weights if is_weighted else 0 * weights + 1)
+        return weighted(w, x * jax.random.bernoulli(key, 0.5, x.shape), weights)
 
-    _, result = train(dropped, np.ones(5, np.float32), (X, WEIGHTS), shards=4, **ONE_STEP)
-    assert any('"denominator": count' in note for note in result.data.notes) == is_weighted
+    start = np.ones(5, np.float32)
+    assert train(dropped, start, (X, 0 * WEIGHTS + 1), shards=4, **ONE_STEP)[1].data.notes == ()
+    with pytest.raises(ps.ParamserverError, match='"denominator": count'):
+        train(dropped, start, (X, WEIGHTS), shards=4, **ONE_STEP)
 
 
 def test_a_pair_is_not_mistaken_for_a_loss_and_its_denominator() -> None:

@@ -9,54 +9,68 @@ from collections.abc import Callable
 import numpy as np
 from numpy.typing import NDArray
 
+from paramserver.models.denominators import STATE_DENOMINATOR
 from paramserver.models.framework_model import FrameworkModel
-from paramserver.models.model import (
-    Params,
-)
+from paramserver.models.model import Params
+from paramserver.wire.errors import ModelError
 from paramserver.wire.job.schema import Job
 from paramserver.worker.data.job_data import JobData
 
-NOT_ADDITIVE = "the losses of two half batches do not combine to the loss of both"
 #: Relative differences below this may come from rounding.
 _TOLERANCE = 1e-4
 #: The steps after which `check_additive` runs. At first, all examples may have the same loss, which would hide a fault.
-CHECKED_STEPS = (0, 16)
+_CHECKED_STEPS = (0, 4, 16, 64)
 #: Number of shards that it checks, and the maximum number of rows from each.
 _CHECKED_SHARDS, _CHECKED_ROWS = 4, 64
 
 
-def inexact_loss_note(reason: str) -> str:
-    """Return the note for a loss that depends on the number of shards."""
-    return (
-        f"{reason}, so a step may differ from the gradient of the whole batch: let the loss return "
-        '{"loss": mean, "denominator": count}, or set shards=1'
-    )
-
-
 def last_denominator(job: Job, model: FrameworkModel, samples: int) -> float | None:
-    """Return the denominator of the model's last loss; None if the shard counts by its number of samples."""
+    """Return the denominator of the model's last loss; None if the shard counts by its number of samples.
+
+    Raises:
+        ModelError: if the loss needs a denominator and states none.
+    """
     denominator, doubt = model.last_denominator()
-    is_mean = job.train.reduce == "mean" and not job.train.is_robust
     if denominator == 0:
         warnings.warn(
             "a shard's part of a batch has no target that counts, so it adds nothing to the gradient: if this is "
             "unexpected, check the masks and the ignored labels",
             stacklevel=1,
         )
-    elif doubt and job.data.shards > 1:
-        warnings.warn(inexact_loss_note(doubt), stacklevel=1)
-    return denominator if is_mean and denominator != samples else None
+    elif doubt and _combines_losses(job):
+        _ask_for_denominator(job, doubt)
+    return denominator if _is_mean(job) and denominator != samples else None
+
+
+def _is_mean(job: Job) -> bool:
+    return job.train.reduce == "mean" and not job.train.is_robust
+
+
+def _combines_losses(job: Job) -> bool:
+    """Return whether losses of parts are averaged: those of shards, or those of the blocks of held-out data."""
+    return job.data.shards > 1 or bool(job.data.validation or job.data.test)
+
+
+def _ask_for_denominator(job: Job, reason: str) -> None:
+    """Raise if a denominator would change the steps. If it would change only the scores, warn."""
+    if job.data.shards > 1 and _is_mean(job):
+        raise ModelError(
+            f"{reason}, so a step of {job.data.shards} shards would differ from the gradient of the whole batch: "
+            f"{STATE_DENOMINATOR}. If the loss is not such a mean, set shards=1, or state len(labels) to accept the "
+            "difference"
+        )
+    warnings.warn(f"{reason}, so the loss may differ from that of all rows at once: {STATE_DENOMINATOR}", stacklevel=1)
 
 
 def check_additive(model: FrameworkModel, data: JobData, theta: Params, shard: int, step: int, rows: int) -> None:
-    """In a few steps, warn if the losses of shards do not combine to the loss of a whole batch of `rows` examples."""
+    """In a few steps, check that the losses of shards combine to the loss of a whole batch of `rows` examples.
+
+    Raises:
+        ModelError: if they do not, and the loss states no denominator.
+    """
+    stated, doubt = model.last_denominator()
     # A loss that is in doubt has a warning already.
-    if (
-        step not in CHECKED_STEPS
-        or shard >= _CHECKED_SHARDS
-        or data.job.data.shards == 1
-        or model.last_denominator()[1]
-    ):
+    if step not in _CHECKED_STEPS or shard >= _CHECKED_SHARDS or doubt or not _combines_losses(data.job):
         return
     opened = data.shard(shard)
     if not (half := min(max(2, rows), opened.rows, _CHECKED_ROWS) // 2):
@@ -67,19 +81,27 @@ def check_additive(model: FrameworkModel, data: JobData, theta: Params, shard: i
 
     chosen = np.random.default_rng([shard, step]).choice(opened.rows, 2 * half, replace=False)
     try:
-        if is_additive(loss_of, chosen):
+        if _is_additive(loss_of, chosen):
             return
-        # A dataset may augment or pad its examples, so that a position does not keep its random numbers.
+        # A `collate_fn` may mix or pad the examples, so that a position does not keep its random numbers.
         examples = opened.batch_of(chosen, step).examples
         if examples is not None and not examples.are_in_memory and loss_of(chosen) != loss_of(chosen, step + 1):
             return
     except Exception:
         # Training itself never sees these batches, so their errors must not end it.
         return
-    warnings.warn(inexact_loss_note(NOT_ADDITIVE), stacklevel=1)
+    reason = "the losses of two half batches do not combine to the loss of both"
+    if stated is None:
+        _ask_for_denominator(data.job, reason)
+    elif data.job.data.shards > 1:
+        warnings.warn(
+            f"{reason}, even with their denominators, so a step may differ from the gradient of the whole batch: to "
+            "avoid this, set shards=1",
+            stacklevel=1,
+        )
 
 
-def is_additive(loss_of: Callable[[NDArray[np.int64]], tuple[float, float]], rows: NDArray[np.int64]) -> bool:
+def _is_additive(loss_of: Callable[[NDArray[np.int64]], tuple[float, float]], rows: NDArray[np.int64]) -> bool:
     """Return whether the losses of two halves of a batch, weighted by their denominators, give the loss of the whole.
 
     For halves a and b, this compares the batches ab and ba with aa and bb. Every row has the same positions on both

@@ -10,6 +10,12 @@ import numpy as np
 
 from paramserver.wire.errors import ModelError
 
+#: How to state a denominator, for the end of a message.
+STATE_DENOMINATOR = (
+    'let the loss return {"loss": mean, "denominator": count}, where count is what it is a mean over: mask.sum(), '
+    "(labels != -100).sum() or weight[labels].sum()"
+)
+
 
 def split_loss(result: Any) -> tuple[Any, Any]:
     """Return the loss and its denominator from the result of a loss function; None if it states no denominator.

@@ -64,7 +64,7 @@ class FrameworkModel(ABC):
         return batch.kind == "classes"
 
     def last_denominator(self) -> tuple[float | None, str]:
-        """Return the denominator of the last loss from `loss_and_grad` (None if unknown) and any reason to doubt it."""
+        """Return the denominator of the last loss from `loss_and_grad`; or None, and any sign that it needs one."""
         return None, ""
 
     def loss_without_gradient(self, _params: Any, _batch: Batch, /) -> tuple[float, float] | None:

@@ -16,7 +16,15 @@ from paramserver.wire.errors import RequestError, StateError
 torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 from torch import nn  # noqa: E402
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset  # noqa: E402
+from torch.nn.functional import cross_entropy  # noqa: E402
+from torch.utils.data import (  # noqa: E402
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SubsetRandomSampler,
+    TensorDataset,
+)
 
 from paramserver.torch import Variables, join  # noqa: E402
 from paramserver.torch.loop.batches import part_sizes  # noqa: E402
@@ -55,14 +63,64 @@ def test_an_unused_parameter_has_no_gradient_and_a_partly_used_one_has_the_corre
     torch.testing.assert_close([p.grad for p in model[:2].parameters()], [p.grad for p in plain[:2].parameters()])
 
 
-def test_a_part_without_targets_contributes_nothing() -> None:
-    model, labels = nn.Linear(3, 2), torch.tensor([-100] * 5 + [0, 1] * 5 + [1])
+LABELS = torch.tensor([0] * 5 + [1, 2] * 5 + [0])
+WEIGHT = torch.tensor([1.0, 2.0, 9.0])
+
+
+@pytest.mark.parametrize(
+    ("loss", "weight"),
+    [
+        (lambda out, y: cross_entropy(out, y.where(y > 0, -100)), lambda y: (y > 0).sum()),
+        (lambda out, y: cross_entropy(out, y, ignore_index=2, label_smoothing=0.1) / 2, lambda y: (y != 2).sum()),
+        (lambda out, y: cross_entropy(out[y > 0], y[y > 0]), lambda y: (y > 0).sum()),
+        (nn.CrossEntropyLoss(WEIGHT), lambda y: WEIGHT[y].sum()),
+    ],
+    ids=["padding", "ignore_index", "selected", "class weights"],
+)
+def test_an_uneven_cross_entropy_is_asked_for_its_weight_and_is_right_with_it(loss: Any, weight: Any) -> None:
+    def gradient(weight: Any, shards: int) -> Any:
+        model = copy.deepcopy(plain)
+        for step in join(model, shards=shards).steps(DataLoader(TensorDataset(X, LABELS), batch_size=16)):
+            for x, y in step:
+                step.backward(loss(model(x), y), weight=weight(y))
+        return model.weight.grad
+
+    plain = nn.Linear(3, 3)
+    with pytest.raises(RequestError, match=r"as in step\.backward\(loss, weight="):
+        gradient(lambda _: None, shards=4)
+    stated, whole = gradient(weight, shards=4), gradient(lambda _: None, shards=1)
+    loss(plain(X), LABELS).backward()
+    torch.testing.assert_close([stated, whole], [plain.weight.grad] * 2)
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        lambda out, y: cross_entropy(out, y, label_smoothing=0.1) + 0 * cross_entropy(out, 2 - y),
+        lambda out, y: cross_entropy(out, y, WEIGHT, reduction="none").mean(),
+        lambda out, y: cross_entropy(out[..., None].expand(-1, -1, 5), y[:, None].expand(-1, 5)),
+    ],
+    ids=["two terms", "weighted rows", "tokens"],
+)
+def test_a_cross_entropy_over_rows_needs_no_weight(loss: Any) -> None:
+    model = nn.Linear(3, 3)
     plain = copy.deepcopy(model)
-    for step in join(model).steps(DataLoader(TensorDataset(X, labels), batch_size=16)):
+    for step in join(model).steps(DataLoader(TensorDataset(X, LABELS), batch_size=16)):
         for x, y in step:
-            step.backward(nn.functional.cross_entropy(model(x), y), weight=(y != -100).sum())
-    nn.functional.cross_entropy(plain(X), labels).backward()
+            step.backward(loss(model(x), y))
+    loss(plain(X), LABELS).backward()
     torch.testing.assert_close(model.weight.grad, plain.weight.grad)
+
+
+def test_the_loader_decides_which_rows_are_trained_on() -> None:
+    def rows_seen(**options: Any) -> list[int]:
+        steps = join(nn.Linear(3, 1)).steps(DataLoader(range(70), **options))
+        return [row for step in steps for part in step for row in part.tolist()]
+
+    assert sorted(rows_seen(batch_size=8, sampler=SubsetRandomSampler(range(30)))) == [*range(30)]
+    assert len(rows_seen(batch_size=8, sampler=RandomSampler(range(70), True, 200))) == 200
+    assert rows_seen(batch_size=16, drop_last=True) == [*range(64)]
+    assert rows_seen(batch_sampler=[[3, 1], [2]]) == [3, 1, 2]
 
 
 def test_a_grad_scaler_skips_a_step_in_which_one_part_overflows() -> None:

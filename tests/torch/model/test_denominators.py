@@ -1,8 +1,9 @@
-"""A step has the gradient of the whole batch, whatever the loss averages over and however many shards there are."""
+"""A step has the gradient of the whole batch on any number of shards, or the loss is asked for its denominator."""
 
 from __future__ import annotations
 
 import copy
+import re
 from typing import Any
 
 import pytest
@@ -35,18 +36,39 @@ def each(scores: Any, labels: Any) -> Any:
     return functional.cross_entropy(scores, labels, reduction="none")
 
 
+def stating(loss: Any, count: Any) -> Any:
+    """Return a loss that states its denominator, which is a function of the labels."""
+    return lambda scores, y: {"loss": loss(scores, y), "denominator": count(y)}
+
+
+def known(labels: Any) -> Any:
+    return (labels >= 0).sum()
+
+
+#: Losses that need no statement.
 LOSSES: dict[str, Any] = {
     "plain": lambda scores, y: functional.cross_entropy(scores[..., 0], y[:, 0].clamp(min=0)),
+    "all tokens": lambda scores, y: functional.cross_entropy(scores, y.clamp(min=0), label_smoothing=0.1),
     "rows": lambda scores, y: each(scores, y).mean(),
-    "weighted": lambda scores, y: functional.cross_entropy(scores[..., 0], y[:, 0].clamp(min=0), WEIGHT),
+    "weighted": nn.CrossEntropyLoss(WEIGHT),
     "ignored": nn.CrossEntropyLoss(),
     "smoothed": nn.CrossEntropyLoss(WEIGHT + 0.5, label_smoothing=0.1),
-    "nll": lambda scores, y: nn.NLLLoss(ignore_index=0)(scores.log_softmax(1), y.clamp(min=0)) / 2,
-    "divided": lambda scores, y: each(scores, y).sum() / (y >= 0).sum(),
-    "selected": lambda scores, y: each(scores, y)[y >= 0].mean(),
-    "squared": lambda scores, y: functional.mse_loss(scores[:, 0][y >= 0], y[y >= 0].float()),
-    "shifted": None,
+    "nll": nn.NLLLoss(WEIGHT),
 }
+
+#: Losses that must state their denominator, and that denominator.
+MASKED: dict[str, tuple[Any, Any]] = {
+    "function": (functional.cross_entropy, known),
+    "weighted": (
+        lambda scores, y: functional.cross_entropy(scores[..., 0], y[:, 0].clamp(min=0), WEIGHT),
+        lambda y: WEIGHT[y[:, 0].clamp(min=0)].sum(),
+    ),
+    "ignore_index": (lambda scores, y: nn.NLLLoss(ignore_index=0)(scores, y.clamp(min=0)) / 2, lambda y: (y > 0).sum()),
+    "divided": (lambda scores, y: each(scores, y).sum() / known(y), known),
+    "selected": (lambda scores, y: each(scores, y)[y >= 0].mean(), known),
+    "squared": (lambda scores, y: functional.mse_loss(scores[:, 0][y >= 0], y[y >= 0].float()), known),
+}
+REQUEST = r'return \{"loss": mean, "denominator": count\}'
 
 
 def examples(seed: int) -> tuple[Any, Any]:
@@ -78,15 +100,62 @@ pytestmark = pytest.mark.filterwarnings("default:a shard's part of a batch has n
 
 
 @pytest.mark.parametrize("name", LOSSES)
-def test_a_step_on_1_to_16_shards_has_the_gradient_of_the_whole_batch(name: str) -> None:
-    for shards in range(1, 17) if name in ("plain", "weighted", "ignored") else (3, 16):
+def test_a_step_has_the_gradient_of_the_whole_batch(name: str) -> None:
+    for shards in (1, 3, 16):
         ids, labels = examples(seed=shards)
         check_step(Tagger(), LOSSES[name], ids, labels, shards=shards)
+
+
+@pytest.mark.parametrize("shards", [3, 16])
+@pytest.mark.parametrize("name", MASKED)
+def test_a_masked_or_weighted_loss_is_asked_for_its_denominator_and_is_right_with_it(name: str, shards: int) -> None:
+    ids, labels = examples(seed=shards)
+    with pytest.raises(ps.ParamserverError, match=REQUEST):
+        ps.train(Tagger(), (ids, labels), loss=MASKED[name][0], shards=shards, **STEP)
+    check_step(Tagger(), stating(*MASKED[name]), ids, labels, shards=shards)
+
+
+def test_a_module_with_its_own_loss_over_padded_labels_is_asked_for_its_denominator() -> None:
+    class Stating(Tagger):
+        def forward(self, ids: Any, labels: Any = None) -> Any:
+            return {"loss": super().forward(ids, labels), "denominator": known(labels[:, 1:])}
+
+    ids, labels = examples(0)
+    with pytest.raises(ps.ParamserverError, match=f"ignored labels.*{REQUEST}"):
+        check_step(Tagger(), None, ids, labels, shards=3)
+    check_step(Stating(), None, ids, labels, shards=3)
+    check_step(Tagger(), None, ids, labels.clamp(min=0), shards=3)
+
+
+def test_one_row_of_a_weighted_class_is_noticed_in_any_step() -> None:
+    x, y = torch.randn(4000, 3), torch.arange(4000) // 3999
+    criterion = nn.CrossEntropyLoss(torch.tensor([1.0, 4000.0]), label_smoothing=0.1)
+    settings = STEP | {"batch_size": 40, "steps": 100, "shards": 2, "lr": 0.001}
+    with pytest.raises(ps.ParamserverError, match=f"class weights.*{REQUEST}"):
+        ps.train(nn.Linear(3, 2), (x, y), loss=lambda scores, y: criterion(scores, y) / 2, **settings)
+
+
+@pytest.mark.parametrize("is_sparse", [False, True])
+def test_a_masked_mean_is_noticed_despite_augmentation_and_embedding_tables(is_sparse: bool) -> None:
+    ids, labels = examples(0)
+
+    class Shifted(torch.utils.data.Dataset):  # type: ignore[misc,name-defined]
+        def __len__(self) -> int:
+            return ROWS
+
+        def __getitem__(self, row: int) -> Any:
+            return (ids[row] + torch.randint(9, ())) % 9, labels[row]
+
+    with pytest.raises(ps.ParamserverError, match=f"two half batches.*{REQUEST}"):
+        ps.train(Tagger(is_sparse), Shifted(), loss=MASKED["selected"][0], shards=2, **STEP)
+    result = ps.train(Tagger(is_sparse), Shifted(), loss=LOSSES["rows"], shards=2, **STEP | {"steps": 5})
+    assert result.data.notes == ()
 
 
 def test_embedding_tables_have_the_gradient_of_the_whole_batch() -> None:
     ids, labels = examples(0)
     check_step(Tagger(sparse=True), LOSSES["ignored"], ids, labels, shards=16)
+    check_step(Tagger(sparse=True), stating(*MASKED["selected"]), ids, labels, shards=16)
 
 
 def test_several_servers_and_workers_give_identical_parameters() -> None:
@@ -116,52 +185,46 @@ def test_steps_without_any_target_do_not_reach_the_target_loss() -> None:
     assert any("no target that counts" in note for note in result.data.notes)
 
 
-def test_a_loss_of_zero_by_zero_is_not_blamed_on_the_learning_rate() -> None:
-    def by_row(scores: Any, y: Any) -> Any:
-        return (each(scores, y).sum(1) / (y >= 0).sum(1)).mean()
-
-    with pytest.raises(ps.ParamserverError, match="the loss is 0/0") as caught:
-        ps.train(Tagger(), examples(0), loss=by_row, **STEP)
-    assert "learning_rate" not in str(caught.value)
-
-
-def hidden(scores: Any, y: Any) -> Any:
-    """Return a masked mean in a form that is not recognised."""
-    return (each(scores, y) / (y >= 0).sum().clamp(min=1)).sum()
-
-
-def stated(scores: Any, y: Any) -> Any:
-    return {"loss": hidden(scores, y), "denominator": (y >= 0).sum()}
-
-
-@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor that is not a leaf")
-@pytest.mark.parametrize("is_compiled", [False, True])
-def test_a_loss_can_state_its_denominator(is_compiled: bool) -> None:
+def test_a_loss_of_zero_by_zero_is_explained() -> None:
     ids, labels = examples(0)
-    check_step(Tagger(), torch.compile(stated, backend="aot_eager") if is_compiled else stated, ids, labels, shards=8)
+    with pytest.raises(ps.ParamserverError, match=f"0/0, a mean over no targets.*{REQUEST}"):
+        ps.train(Tagger(), (ids, 0 * labels - 100), loss=MASKED["divided"][0], shards=1, **STEP)
 
 
-@pytest.mark.parametrize("loss", [LOSSES["divided"], LOSSES["squared"], stated, None])
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor that is not a leaf")
+def test_a_compiled_loss_is_asked_for_its_denominator_and_can_state_it() -> None:
+    ids, labels = examples(0)
+    with pytest.raises(ps.ParamserverError, match=REQUEST):
+        check_step(Tagger(), torch.compile(MASKED["divided"][0], backend="aot_eager"), ids, labels, shards=2)
+    check_step(Tagger(), torch.compile(stating(*MASKED["divided"]), backend="aot_eager"), ids, labels, shards=8)
+
+
+@pytest.mark.parametrize("loss", [LOSSES["weighted"], stating(*MASKED["squared"])], ids=["counted", "stated"])
 def test_the_validation_loss_is_that_of_all_rows_at_once(loss: Any) -> None:
     ids, labels = (torch.cat(parts) for parts in zip(*map(examples, range(16)), strict=True))
     # Only few targets count in the first block of rows, and none in the second.
     labels[10:512] = -100
-    data = [{"ids": a, "labels": b} for a, b in zip(ids, labels, strict=True)] if loss is None else (ids, labels)
     module = Tagger()
-    result = ps.train(module, data, loss=loss, test=data, shards=1, **STEP)
+    result = ps.train(module, (ids, labels), loss=loss, test=(ids, labels), shards=1, **STEP)
     assert result.metrics["test_loss"] == pytest.approx(whole_loss(module, loss, ids, labels).item(), rel=1e-5)
 
 
 @pytest.mark.filterwarnings("default:.*may differ")
-@pytest.mark.parametrize(
-    "loss",
-    [
-        lambda scores, y: functional.cross_entropy(scores, y) + scores.square().mean(),
-        lambda scores, y: functional.cross_entropy(scores, y).exp(),
-        lambda scores, y: (scores[:, 0].square() * (y >= 0)).mean() / (y >= 0).float().mean().clamp(min=0.01),
-    ],
-    ids=["two denominators", "unknown denominator", "mean divided by a mean"],
-)
-def test_a_loss_that_cannot_be_combined_exactly_gets_a_note(loss: Any) -> None:
-    result = ps.train(Tagger(), examples(0), loss=loss, shards=4, **STEP)
-    assert any("set shards=1" in note for note in result.data.notes)
+@pytest.mark.parametrize("name", ["function", "selected"])
+def test_one_shard_needs_a_denominator_only_for_held_out_data(name: str) -> None:
+    data, loss = examples(0), MASKED[name][0]
+    check_step(Tagger(), loss, *data, shards=1)
+    (note,) = ps.train(Tagger(), data, loss=loss, test=data, shards=1, **STEP).data.notes
+    assert re.search(REQUEST, note)
+
+
+@pytest.mark.filterwarnings("default:.*may differ")
+def test_a_loss_that_no_denominator_makes_exact_trains_with_a_note_once_it_states_one() -> None:
+    def root(scores: Any, y: Any) -> Any:
+        return each(scores, y).mean().sqrt()
+
+    with pytest.raises(ps.ParamserverError, match=r"set shards=1, or state len\(labels\)"):
+        ps.train(Tagger(), examples(0), loss=root, shards=2, **STEP)
+    (note,) = ps.train(Tagger(), examples(0), loss=stating(root, len), shards=2, **STEP).data.notes
+    assert "set shards=1" in note

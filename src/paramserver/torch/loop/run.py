@@ -143,7 +143,7 @@ class Run:
                 batches.prefetch(position.index, self._own)
                 self._own, self._loaded, self._passes = set(), {}, 0
                 self._seed("step", position.number)
-                step = Step(position.number, position.index, partial(self._parts, batches))
+                step = Step(position.number, position.index, partial(self._parts, batches), self._shards > 1)
                 position.index, position.number = position.index + 1, position.number + 1
                 yield step
                 self._check_step_ended()

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from paramserver.torch.cross_entropy import UNEVEN, backward_is_uneven
 from paramserver.wire.errors import RequestError
 
 
@@ -23,9 +24,13 @@ class Step:
         loss: after the inner loop, the mean loss of the whole batch; NaN if you did not use `backward`.
     """
 
-    def __init__(self, number: int, index: int, parts: Callable[[Step], Iterator[Any]]) -> None:
+    def __init__(
+        self, number: int, index: int, parts: Callable[[Step], Iterator[Any]], weighs_parts: bool = False
+    ) -> None:
         self.number, self.index, self.loss = number, index, math.nan
         self._parts = parts
+        #: Whether the gradient of the batch is a weighted mean of those of several parts.
+        self._weighs_parts = weighs_parts
         #: The rows of the current part; None between parts.
         self._rows: int | None = None
         #: The sum of its losses, and their weight; None before its first `backward`.
@@ -49,10 +54,12 @@ class Step:
             scaler: a `torch.amp.GradScaler` that scales the loss first.
 
         Raises:
-            RequestError: outside the loop over the step, or if the weight is invalid.
+            RequestError: outside the loop over the step, if the weight is invalid, or if a cross entropy needs a
+                weight and has none.
         """
         if self._rows is None:
             raise RequestError("step.backward belongs inside the loop over the parts: `for batch in step:`")
+        is_in_doubt = weight is None and self._weighs_parts
         weight = float(self._rows if weight is None else weight)
         if not 0 <= weight < math.inf:
             raise RequestError(f"weight is {weight}; a finite number of 0 or more is expected")
@@ -62,8 +69,16 @@ class Step:
                 f"backward was called with the weights {earlier_weight:g} and {weight:g} for the same part. Use a "
                 "second `for batch in step:` for a loss that is a mean over something else"
             )
-        # Also with weight 0: a plain loop would leave zeros in `.grad`, not None.
-        (loss if scaler is None else scaler.scale(loss)).backward()
+        scaled = loss if scaler is None else scaler.scale(loss)
+        if not is_in_doubt:
+            # Also with weight 0: a plain loop would leave zeros in `.grad`, not None.
+            scaled.backward()
+        elif backward_is_uneven(scaled, self._rows):
+            raise RequestError(
+                f"{UNEVEN}, so the parts of a batch cannot be weighted by their rows. Pass what the loss is a mean "
+                "over, as in step.backward(loss, weight=(labels != -100).sum()) or weight=class_weights[labels].sum(). "
+                "If it is a mean over the rows after all, pass weight=step.rows"
+            )
         self._result = before + loss.item(), weight
 
     def _begin_part(self, rows: int) -> None:

@@ -82,11 +82,21 @@ class TorchExamples(Examples):
                 lambda all_: all_[index] if isinstance(all_, torch.Tensor) else torch.from_numpy(all_[chosen]),
                 self._source,
             )
-        numbers = chosen.tolist()
+        return self._collate(self._items(chosen.tolist()))
+
+    def _items(self, numbers: list[int]) -> Any:
         if hasattr(self._source, "__getitems__"):
-            items = self._source.__getitems__(numbers)
-        else:
-            items = [self._source[number] for number in numbers]
+            return self._source.__getitems__(numbers)
+        return [self._source[number] for number in numbers]
+
+    def take_each_seeded(self, rows: NDArray[np.int64]) -> Any:
+        """Return a batch in which each example has the same random transforms as in any other such batch."""
+        if self._collate is None:
+            return self.take(rows)
+        items = []
+        for number in (rows if self._rows is None else self._rows[rows]).tolist():
+            with seeded(number):
+                items += self._items([number])
         return self._collate(items)
 
     def take_seeded(self, rows: NDArray[np.int64]) -> Any:

@@ -28,7 +28,7 @@ class Forward:
 
     def __init__(self, module: torch.nn.Module) -> None:
         self._module, plain = module, without_compiler(module)
-        #: The same without `torch.compile`, whose graph hides the terms of a loss.
+        #: The same without `torch.compile`, for passes that would make it compile again.
         self.uncompiled: Forward = self if plain is module else Forward(plain)
         self.device_type = next(plain.parameters(), torch.empty(0)).device.type
         try:

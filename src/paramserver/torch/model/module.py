@@ -16,6 +16,7 @@ import torch
 from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
+from paramserver.models.denominators import STATE_DENOMINATOR
 from paramserver.models.examples import tree_map
 from paramserver.models.framework_model import FrameworkModel, Sample, blocks_of
 from paramserver.models.loading.session_objects import on_disk
@@ -38,7 +39,7 @@ from paramserver.torch.model.layers import (
 from paramserver.torch.model.objective import Objective, as_numpy, output_tensor
 from paramserver.torch.model.random_numbers import seeded
 from paramserver.torch.model.vmap import stacked_gradients
-from paramserver.wire.errors import ModelError
+from paramserver.wire.errors import ModelError, NotFinite
 from paramserver.wire.tensors.embeddings import Keys, Table
 
 #: A buffer of batch normalisation that only counts the steps.
@@ -168,6 +169,7 @@ class TorchModule(FrameworkModel):
 
         Raises:
             ModelError: if the module changes another buffer, which would be lost.
+            NotFinite: if a loss without a denominator is NaN.
         """
         placed, keys = self._on_device(), dict[str, Keys]()
         if placed.embeddings.weights:
@@ -181,6 +183,8 @@ class TorchModule(FrameworkModel):
             if keys and not math.isfinite(loss):
                 placed.embeddings.check(lambda: self._backward(placed, batch))
         self._step = None
+        if math.isnan(loss) and self._denominator[0] is None and not self._objective.is_built_in:
+            raise NotFinite(f"the loss is nan. If it is 0/0, a mean over no targets, {STATE_DENOMINATOR}")
         grad, out = Params(), out or {}
         for name, like in params.items():
             tensor = placed.tensors.get(name)
@@ -234,20 +238,25 @@ class TorchModule(FrameworkModel):
         return gradients and {name: as_numpy(values) for name, values in gradients.items()}
 
     def last_denominator(self) -> tuple[float | None, str]:
-        """Return the denominator of the last loss from `loss_and_grad`, and any reason to doubt it."""
+        """See `FrameworkModel`."""
         return self._denominator
 
     def loss_without_gradient(self, params: Params, batch: Batch, /) -> tuple[float, float] | None:
-        """Return the loss of a batch in evaluation mode, and its denominator; None if they need no check.
-
-        PyTorch's own losses need none. With tables, a worker has only the rows of one batch, so it cannot check.
-        """
-        if self._objective.is_built_in or self._on_device().embeddings.weights:
+        """Return the loss of a batch in evaluation mode, and its denominator; None for PyTorch's own losses."""
+        if self._objective.is_built_in:
             return None
-        placed = self._with_parameters(params)
+        placed = self._on_device()
+        # A worker has only some rows of a table, and the initial values serve the check just as well.
+        placed.embeddings.release()
+        placed.copy(params, without=placed.embeddings.weights)
         placed.module.eval()
         with seeded(batch.seed):
-            return self._objective.loss_and_denominator(placed.forward, *self._inputs(placed, batch), batch.n)
+            if isinstance(batch.examples, TorchExamples):
+                inputs, target = self._objective.split(placed.moved(batch.examples.take_each_seeded(batch.x)))
+            else:
+                inputs, target = self._inputs(placed, batch)
+            loss, denominator, _ = self._objective.compute(placed.forward.uncompiled, inputs, target)
+        return float(loss.detach()), batch.n if denominator is None else denominator
 
     def _backward(self, placed: _OnDevice, batch: Batch) -> float:
         """Compute the gradients of a batch in training mode, and return its loss; 0 if no target counts."""
@@ -256,10 +265,9 @@ class TorchModule(FrameworkModel):
         check = nullcontext() if self._is_checked else placed.checking()
         with seeded(batch.seed), check:
             inputs, target = self._inputs(placed, batch)
-            loss, self._denominator = self._objective.for_step(placed.forward, inputs, target, batch.n)
-            if not self._denominator[0]:
+            loss, self._denominator = self._objective.backward(placed.forward, inputs, target, batch.n)
+            if self._denominator[0] == 0:
                 return 0.0
-            torch.autograd.backward(loss)
         for name, tensor in placed.tensors.items():
             if tensor.grad is not None and tensor.grad.is_sparse and name not in placed.embeddings.weights:
                 # For example, the gradient of `functional.embedding` with `sparse=True`.
@@ -274,7 +282,7 @@ class TorchModule(FrameworkModel):
                     "would still change: freeze such parameters with requires_grad_(False)",
                     stacklevel=1,
                 )
-        return float(loss.detach())
+        return loss
 
     def evaluate(self, params: Params, batch: Batch) -> tuple[float, dict[str, float]]:
         """Return the loss and the scores of a batch in evaluation mode, block by block.

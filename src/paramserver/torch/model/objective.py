@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,14 +13,11 @@ from torch.nn import functional
 
 from paramserver.models.denominators import checked_denominator, split_loss
 from paramserver.models.framework_model import scores_of
-from paramserver.torch.model.denominator import denominator_of, divides_by_zero, graph_without_values, terms_of
+from paramserver.torch.cross_entropy import UNEVEN, backward_is_uneven
 from paramserver.torch.model.examples import split
 from paramserver.torch.model.forward import Forward
-from paramserver.torch.model.random_numbers import seeded
 from paramserver.wire.errors import ModelError
 
-#: The usual label of targets that the loss ignores.
-_IGNORED = -100
 #: Above this output, a binary loss predicts "true".
 _THRESHOLDS: dict[Any, float] = {
     torch.nn.BCEWithLogitsLoss: 0.0,
@@ -38,7 +34,7 @@ class Computed(NamedTuple):
     """What a forward pass returns."""
 
     loss: torch.Tensor
-    #: None unless the loss states it.
+    #: None unless the loss states it, or is one of PyTorch's classes that count their targets.
     denominator: float | None
     output: Any
 
@@ -61,10 +57,6 @@ class Objective:
         self.loss, self.amp, self.metrics = loss, amp, metrics or {}
         #: Whether evaluation needs autograd, for example because the module computes a differential equation.
         self._needs_gradients = False
-        #: The smallest denominator among the terms of the first loss, divided by the largest.
-        self._ratio: float | None = None
-        #: Whether the last loss of a step had a graph that hides its terms, as that of `torch.compile` does.
-        self._is_opaque = False
 
     def __reduce__(self) -> tuple[Any, ...]:
         # What this process has learnt about the loss is left out.
@@ -103,50 +95,27 @@ class Objective:
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
             description = f"shape {tuple(loss.shape)}" if isinstance(loss, torch.Tensor) else type(loss).__name__
             raise ModelError(f"the loss is of {description}; a single number is expected, such as loss.mean()")
-        return Computed(loss, None if stated is None else checked_denominator(stated), output)
+        return Computed(loss, self._count(target) if stated is None else checked_denominator(stated), output)
 
-    def for_step(self, forward: Forward, inputs: Any, target: Any, rows: int) -> tuple[torch.Tensor, tuple[float, str]]:
-        """Return the loss of a training batch, and its denominator together with any reason to doubt it.
+    def _count(self, target: Any) -> float | None:
+        """Return the denominator of PyTorch's `CrossEntropyLoss` or `NLLLoss`; None for any other loss."""
+        is_counting = self.is_built_in and isinstance(self.loss, torch.nn.CrossEntropyLoss | torch.nn.NLLLoss)
+        if not is_counting or target.is_floating_point():
+            return None
+        loss: Any = self.loss
+        counted = target[target != loss.ignore_index].long()
+        return counted.numel() if loss.weight is None else float(loss.weight.to(counted.device)[counted].sum())
 
-        Raises:
-            ModelError: if only a part of the loss is a mean over nothing.
-        """
-        loss, stated, _ = self.compute(forward, inputs, target)
-        denominator = self._find_denominator(loss, target, rows) if stated is None else (stated, "")
-        if denominator[0] and math.isnan(loss.detach()) and divides_by_zero(loss):
-            raise ModelError(
-                "the loss is 0/0: a part of it is a mean over no targets, for example over a row whose labels are "
-                "all masked or ignored. Remove such rows, or divide by count.clamp(min=1)"
-            )
-        return loss, denominator
-
-    def loss_and_denominator(self, forward: Forward, inputs: Any, target: Any, rows: int) -> tuple[float, float]:
-        """Return the loss of a batch, and the denominator that a step would use."""
-        loss, stated, _ = self.compute(forward.uncompiled, inputs, target)
-        if stated is None:
-            stated = rows if self._is_opaque else denominator_of(terms_of(loss), rows)
-        return float(loss.detach()), stated
-
-    def _find_denominator(self, loss: torch.Tensor, target: Any, rows: int) -> tuple[float, str]:
-        terms = terms_of(loss)
-        self._is_opaque = all(term.kind == "unknown" for term in terms)
-        denominator = denominator_of(terms, rows)
-        if not math.isfinite(denominator) or denominator < 0:
-            return rows, "the denominator of the loss is negative or not finite"
-        is_unknown = any(term.kind in ("unknown", "sum") for term in terms)
-        if is_unknown and denominator == rows and isinstance(target, torch.Tensor) and target.dtype == torch.int64:
-            ignored = target == _IGNORED
-            if ignored.any():
-                doubt = "some labels are -100, but the number of tokens that the loss averages over is unknown"
-                return 0 if ignored.all() and math.isnan(loss.detach()) else rows, doubt
-        each = [term.denominator if term.kind in ("counted", "divided") else rows for term in terms]
-        if each and denominator:
-            # If denominators have a fixed ratio, as rows and pixels do, either one weights the shards correctly.
-            ratio = min(each) / max(each)
-            self._ratio = ratio if self._ratio is None else self._ratio
-            if not math.isclose(ratio, self._ratio, rel_tol=1e-3):
-                return denominator, "the loss adds up means over different numbers of tokens, rows or weights"
-        return denominator, ""
+    def backward(self, forward: Forward, inputs: Any, target: Any, rows: int) -> tuple[float, tuple[float | None, str]]:
+        """Compute the gradients of a batch. Return its loss, and what `FrameworkModel.last_denominator` returns."""
+        loss, denominator, _ = self.compute(forward, inputs, target)
+        if denominator == 0:
+            return 0.0, (0, "")
+        if denominator is None and not self.is_built_in:
+            doubt = UNEVEN if backward_is_uneven(loss, rows) else ""
+            return float(loss.detach()), (None, doubt)
+        loss.backward()
+        return float(loss.detach()), (denominator, "")
 
     def evaluate(self, forward: Forward, blocks: Sequence[Block]) -> tuple[float, dict[str, float]]:
         """Return the loss and the scores of all blocks together. The caller sets the evaluation mode.
@@ -169,9 +138,7 @@ class Objective:
         for rows, load in blocks:
             inputs, target = load()
             loss, size, output = self.compute(forward, inputs, target)
-            if size is None:
-                size = rows if len(blocks) == 1 else self._size_of(forward, inputs, target, rows)
-            if size:
+            if size := rows if size is None else size:
                 losses.append(float(loss.detach()))
                 sizes.append(size)
             if (predicted := self._predicted(output, target)) is not None:
@@ -187,20 +154,6 @@ class Objective:
         for name, metric in self.metrics.items():
             scores[name] = float(metric(_joined(outputs), _joined(targets)))
         return float(np.average(losses, weights=sizes)) if sizes else math.nan, scores
-
-    def _size_of(self, forward: Forward, inputs: Any, target: Any, rows: int) -> float:
-        """Return the denominator of a block's loss, which is its weight in the mean loss."""
-        if not self.is_built_in:
-            # A second pass, since evaluation builds no graph. Some modules fail with one, or need its values.
-            with suppress(RuntimeError), torch.enable_grad(), graph_without_values(), seeded(0):
-                size = denominator_of(terms_of(self.compute(forward.uncompiled, inputs, target).loss), rows)
-                return size if math.isfinite(size) and not self._needs_gradients else rows
-            return rows
-        if not isinstance(self.loss, torch.nn.CrossEntropyLoss | torch.nn.NLLLoss) or target.is_floating_point():
-            return rows
-        counted = target[target != self.loss.ignore_index]
-        weight = self.loss.weight
-        return counted.numel() if weight is None else float(weight.to(counted.device)[counted].sum())
 
     def _predicted(self, output: Any, target: Any) -> tuple[NDArray[Any], ...] | None:
         """Return targets, predictions and, for classes, probabilities; None if they cannot be compared."""

@@ -1,0 +1,37 @@
+"""Notices a cross entropy that is not a mean over the rows, so that the user can be asked for its denominator.
+
+Comparing the losses of half batches finds this only by chance if a class or an ignored label is rare.
+"""
+
+from __future__ import annotations
+
+import torch
+
+#: What `backward_is_uneven` has found, for messages.
+UNEVEN = "the loss is a cross entropy with class weights, ignored labels or a varying number of targets"
+#: Maximum number of operations between the loss and a cross entropy in it, such as adding a penalty.
+_MAX_DISTANCE = 6
+
+
+def backward_is_uneven(loss: torch.Tensor, rows: int) -> bool:
+    """Call `loss.backward()`, and return whether it has a cross entropy in which the rows do not count equally."""
+    is_uneven = False
+
+    def look(of_scores: tuple[torch.Tensor | None, ...], of_result: tuple[torch.Tensor | None, ...]) -> None:
+        nonlocal is_uneven
+        # With reduction="none", the user's own code decides how much a target counts.
+        if of_scores[0] is not None and of_result[0] is not None and not of_result[0].ndim:
+            # The gradient of a target's log-probability is minus its share of the result.
+            shares = torch.atleast_2d(of_scores[0]).sum(dim=1) / -of_result[0]
+            is_regular = shares.numel() > 0 and shares.numel() % rows == 0
+            is_uneven |= not is_regular or bool((shares.min() < shares.max()) | (shares.max() == 0))
+
+    nodes, level = set(), {loss.grad_fn} - {None}
+    for _ in range(_MAX_DISTANCE):
+        nodes |= level
+        level = {each for node in level for each, _ in node.next_functions} - {None}
+    for node in nodes:
+        if node.name().startswith("NllLoss"):
+            node.register_hook(look)
+    loss.backward()
+    return is_uneven
