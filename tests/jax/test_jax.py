@@ -143,6 +143,24 @@ def test_a_pair_is_not_mistaken_for_a_loss_and_its_denominator() -> None:
         train(lambda *arguments: (loss(*arguments), 0.5), PARAMS, (X, Y), **ONE_STEP)
 
 
+def squared_error(w: Any, x: Any, y: Any) -> Any:
+    return ((x @ w - y) ** 2).mean()
+
+
+def test_a_result_names_the_framework() -> None:
+    _, result = train(squared_error, np.zeros(5, np.float32), (X, X[:, 0]), steps=2, workers=0)
+    assert [f"jax {jax.__version__} on cpu" in each for each in result.platforms] == [True]
+
+
+def test_a_function_learns_with_privacy_but_only_once() -> None:
+    how: dict[str, Any] = {"privacy": {"noise": 1.0}, "batch_size": 100, "steps": 40, "lr": 0.05, "workers": 0}
+    x = np.random.default_rng(0).normal(size=(400, 4)).astype(np.float32)
+    params, _ = train(squared_error, np.zeros(4, np.float32), (x, x[:, 0]), **how)
+    np.testing.assert_allclose(params, [1, 0, 0, 0], atol=0.3)
+    with pytest.raises(ps.RequestError, match="already trained with privacy"):
+        train(squared_error, params, (x, x[:, 0]), **how)
+
+
 NAMED = """
 import numpy as np
 from paramserver.jax import Model

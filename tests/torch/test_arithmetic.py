@@ -1,4 +1,4 @@
-"""PyTorch and JAX add their own arithmetic to a worker's hash, and a GPU gets deterministic algorithms."""
+"""PyTorch adds its own arithmetic to a worker's hash, and a GPU gets deterministic algorithms."""
 
 from __future__ import annotations
 
@@ -66,13 +66,6 @@ def test_the_sample_depends_on_no_setting_of_the_script_and_changes_none() -> No
 def test_a_result_names_the_framework() -> None:
     result = ps.train(torch.nn.Linear(3, 1), (X, Y), loss=torch.nn.MSELoss(), steps=2, workers=0)
     assert [f"torch {torch.__version__} on " in each for each in result.platforms] == [True]
-    jax = pytest.importorskip("jax")
-    from paramserver.jax import train
-
-    _, result = train(
-        lambda w, x, y: ((x @ w - y) ** 2).mean(), np.zeros((3, 1), np.float32), (X, Y), steps=2, workers=0
-    )
-    assert [f"jax {jax.__version__} on cpu" in each for each in result.platforms] == [True]
 
 
 @pytest.mark.usefixtures("_restored_settings")

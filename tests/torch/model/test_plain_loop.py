@@ -11,7 +11,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 from torch import nn  # noqa: E402
-from torch.utils.data import Subset, TensorDataset  # noqa: E402
+from torch.utils.data import ChainDataset, DataLoader, Subset, TensorDataset  # noqa: E402
 
 import paramserver as ps  # noqa: E402
 from paramserver.torch import load  # noqa: E402
@@ -157,6 +157,48 @@ def test_a_custom_score_selects_the_best_parameters() -> None:
     assert result.best.scores["ones"] == max(scores) == share_of_ones(module.eval()(X), Y)
 
 
+def test_early_stopping_gives_the_module_its_best_parameters() -> None:
+    module, how = net(), FULL_BATCH | {"steps": 1000, "early_stopping": 2}
+    result = ps.train(module, (X, Y), loss=LOSS, validation=(X, 1 - Y), **how)
+    assert (result.cause, result.best) == ("validation", result.validations[0])
+    assert LOSS(module.eval()(X), 1 - Y).item() == pytest.approx(result.best.loss)
+
+
+def test_a_loader_pads_its_examples_and_a_binary_loss_has_an_accuracy() -> None:
+    def collate(examples: list[Any]) -> Any:
+        words, labels = zip(*examples, strict=True)
+        return nn.utils.rnn.pad_sequence(words, batch_first=True), torch.stack(labels)
+
+    torch.manual_seed(0)
+    examples = [(torch.randint(1, 9, (1 + row % 7,)), Y[row].float()) for row in range(60)]
+    ours = nn.Sequential(nn.EmbeddingBag(9, 1, padding_idx=0), nn.Flatten(0))
+    theirs, loss, loader = copy.deepcopy(ours), nn.BCEWithLogitsLoss(), DataLoader(examples, 60, collate_fn=collate)
+    result = ps.train(ours, loader, loss=loss, test=loader, **FULL_BATCH | {"batch_size": 60, "shards": 3})
+    words, _ = collate(examples)
+    assert_same(ours, plain_loop(theirs, lambda output, y: loss(output, y.float()), words))
+    assert result.metrics["test_accuracy"] == pytest.approx(((theirs(words) > 0) == Y).float().mean().item())
+
+
+def test_a_module_with_noise_and_several_outputs_is_not_asked_for_a_denominator() -> None:
+    class Autoencoder(nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.encoder, self.decoder = nn.Linear(5, 3), nn.Linear(3, 5)
+
+        def forward(self, x: Any) -> Any:
+            code = self.encoder(x)
+            return self.decoder(code + 0.1 * torch.randn_like(code)), code
+
+    def loss(output: Any, x: Any) -> Any:
+        return ((output[0] - x).square().sum() + 0.01 * output[1].square().sum()) / len(x)
+
+    torch.manual_seed(0)
+    result = ps.train(Autoencoder(), (X, X), loss=loss, test=(X, X), **FULL_BATCH | {"shards": 4, "steps": 100})
+    # The best code of three numbers loses the two weakest principal components.
+    least = torch.linalg.svdvals(X - X.mean(0))[3:].square().sum().item() / len(X)
+    assert result.metrics["test_loss"] == pytest.approx(least, rel=0.25)
+
+
 def test_a_double_module_is_trained_in_its_precision() -> None:
     ours, theirs = net().double(), net().double()
     ps.train(ours, (X.double(), Y), loss=LOSS, **FULL_BATCH)
@@ -232,7 +274,9 @@ def test_equal_values_in_float64_are_no_loss_of_precision() -> None:
     ps.train(nn.Linear(5, 1), (X.double(), targets), loss=nn.MSELoss(), **FULL_BATCH)
 
 
-def test_data_without_examples_are_refused() -> None:
+def test_streams_and_data_without_examples_are_refused() -> None:
+    with pytest.raises(ps.RequestError, match="can be read only from start to end"):
+        ps.train(net(), DataLoader(ChainDataset([]), 8), loss=LOSS)
     everything = TensorDataset(X, Y)
     with pytest.raises(ps.RequestError, match="the training data have no examples"):
         ps.train(net(), Subset(everything, []), loss=LOSS, **FULL_BATCH)
@@ -252,6 +296,12 @@ def test_a_part_without_gradient_is_named(caplog: pytest.LogCaptureFixture) -> N
 
     ps.train(TwoHeads(), (X, Y), loss=LOSS, **FULL_BATCH)
     assert "the loss does not depend on b.weight and others" in caplog.text
+
+
+@pytest.mark.filterwarnings("default")
+def test_dropout_that_is_off_is_named() -> None:
+    (note,) = ps.train(net().append(nn.Dropout().eval()), (X, Y), loss=LOSS, **FULL_BATCH).data.notes
+    assert "the dropout of 3 is off" in note
 
 
 def test_the_cosine_schedule_matches_pytorch() -> None:

@@ -1,4 +1,4 @@
-"""Private training of PyTorch modules and JAX functions, compared with a loop over single examples."""
+"""Private training of PyTorch modules, compared with a loop over single examples."""
 
 from __future__ import annotations
 
@@ -72,19 +72,6 @@ def test_a_module_learns_in_worker_processes(tmp_path: Any) -> None:
 def test_modules_and_settings_that_cannot_be_private_are_refused(net: Any, loss: Any, said: str) -> None:
     with pytest.raises(ps.ParamserverError, match=said):
         ps.train(net, (X, Y), loss=loss, workers=0, **PRIVATE)
-
-
-def test_a_jax_function_learns() -> None:
-    pytest.importorskip("jax")
-    from paramserver.jax import train as train_jax
-
-    def loss(params: Any, x: Any, y: Any) -> Any:
-        return ((x @ params["w"] - y) ** 2).mean()
-
-    params, _ = train_jax(loss, {"w": np.zeros(4, np.float32)}, (X.numpy(), X[:, 0].numpy()), workers=0, **PRIVATE)
-    np.testing.assert_allclose(params["w"], [1, 0, 0, 0], atol=0.3)
-    with pytest.raises(ps.RequestError, match="already trained with privacy"):
-        train_jax(loss, params, (X.numpy(), X[:, 0].numpy()), workers=0, **PRIVATE)
 
 
 def test_examples_never_share_random_numbers_of_numpy() -> None:

@@ -1,0 +1,22 @@
+"""`paramserver.torch` offers two ways to train, and loads only the one that is used."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+
+def test_importing_train_names_the_two_ways() -> None:
+    with pytest.raises(ImportError, match=r"paramserver\.torch\.join\(model.*paramserver\.train\(module"):
+        from paramserver.torch import train  # noqa: F401
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("name", "other"), [("join", "torch.model"), ("Model", "torch.loop.run")])
+def test_one_way_loads_neither_the_other_nor_the_code_of_train(name: str, other: str) -> None:
+    pytest.importorskip("torch", reason="needs PyTorch: make test-all")
+    code = f"import sys; from paramserver.torch import {name}; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout.decode().split()
+    assert not {f"paramserver.{other}", "paramserver.training"}.intersection(loaded)
