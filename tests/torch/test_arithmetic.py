@@ -43,6 +43,7 @@ def _restored_settings(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="needs a processor with AVX2")
+@pytest.mark.long
 def test_other_kernels_of_pytorch_change_the_hash_although_numpy_is_the_same() -> None:
     environment = os.environ | {"ATEN_CPU_CAPABILITY": "default"}
     said = subprocess.run([sys.executable, "-c", PRINT_HASH], env=environment, capture_output=True, check=True)

@@ -16,6 +16,7 @@ from tests.processes.cluster import DEADLINE_S, Cluster, until
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
+@pytest.mark.long
 def test_a_gan_needs_only_initial_parameters_and_a_loop(tmp_path: Path) -> None:
     job = ps.Job.from_toml(EXAMPLES / "gan.toml")
     cluster = Cluster(tmp_path)

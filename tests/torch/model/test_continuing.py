@@ -55,6 +55,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize(("workers", "how"), [(0, signal.SIGTERM), (1, signal.SIGKILL)])
+@pytest.mark.long
 def test_the_same_script_resumes_with_identical_parameters(
     tmp_path: Path, undisturbed: Path, workers: int, how: signal.Signals
 ) -> None:

@@ -82,6 +82,7 @@ def test_rows_match_a_plain_loop_even_if_they_are_rarely_looked_up(optimizer: st
         torch.testing.assert_close(ours.state_dict()[name], tensor, rtol=1e-5, atol=1e-7)
 
 
+@pytest.mark.long
 def test_kills_do_not_change_the_result_and_the_whole_module_is_returned(tmp_path: Path) -> None:
     here, there = module(), module()
     how = SETTINGS | {"shards": 2, "validation": (IDS[:50], VALUES[:50]), "test": (IDS, VALUES)}

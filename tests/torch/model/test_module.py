@@ -474,6 +474,7 @@ def test_several_gpus_are_assigned_round_robin(monkeypatch: pytest.MonkeyPatch) 
     assert found == ["cuda:0", "cuda:1", "cuda:0"]
 
 
+@pytest.mark.long
 def test_the_example_learns(tmp_path: Path) -> None:
     root = Path(__file__).parents[3]
     code = (root / "examples/digits_net.py").read_text(encoding="utf-8")
@@ -568,6 +569,7 @@ print(train(Net(), (torch.randn(40, 4), torch.arange(40) % 2), loss=loss, worker
 """
 
 
+@pytest.mark.long
 def test_layers_of_a_script_can_have_the_names_of_submodules_of_torch(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SCRIPT)
     done = subprocess.run([sys.executable, "script.py"], cwd=tmp_path, capture_output=True, text=True, timeout=100)

@@ -53,6 +53,7 @@ def test_an_example_does_not_change_the_dropout_of_the_others() -> None:
     assert 0 < np.linalg.norm(summed(model, np.arange(50)) - summed(model, np.arange(1, 50))) <= 0.50001
 
 
+@pytest.mark.long
 def test_a_module_learns_in_worker_processes(tmp_path: Any) -> None:
     net = nn.Linear(4, 2)
     result = ps.train(net, (X, Y), loss=LOSS, workers=2, **PRIVATE)
