@@ -109,7 +109,7 @@ def test_a_different_script_is_refused_by_name_and_stop_ends_the_loop(scripts: S
     assert second.wait() == 1
     assert "script: other.py (" in second.output
     assert "model: 451 parameters (" in second.output
-    assert scripts.start("client.cli", "stop", "--server", control.address).wait(100) == 0
+    assert scripts.start("cli", "stop", "--server", control.address).wait(100) == 0
     (scripts.folder / "go-1").touch()
     assert first.wait() == 1
     assert "the job was stopped" in first.output
