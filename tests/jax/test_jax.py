@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-jax = pytest.importorskip("jax", reason="needs JAX: make frameworks")
+jax = pytest.importorskip("jax", reason="needs JAX: make test-all")
 
 import paramserver as ps  # noqa: E402
 from paramserver.jax import train  # noqa: E402
@@ -128,19 +128,37 @@ def test_a_loss_that_states_its_denominator_gives_the_gradient_of_the_whole_batc
     assert not any("may differ" in note for note in result.data.notes)
 
 
-@pytest.mark.filterwarnings("default:.*may differ")
-@pytest.mark.parametrize("is_weighted", [False, True])
-def test_only_a_loss_that_is_not_a_mean_over_rows_gets_a_note_even_with_dropout(is_weighted: bool) -> None:
+def test_only_a_loss_that_is_not_a_mean_over_rows_is_asked_for_its_denominator_even_with_dropout() -> None:
     def dropped(w: Any, x: Any, weights: Any, key: Any) -> Any:
-        return weighted(w, x * jax.random.bernoulli(key, 0.5, x.shape), weights if is_weighted else 0 * weights + 1)
+        return weighted(w, x * jax.random.bernoulli(key, 0.5, x.shape), weights)
 
-    _, result = train(dropped, np.ones(5, np.float32), (X, WEIGHTS), shards=4, **ONE_STEP)
-    assert any('"denominator": count' in note for note in result.data.notes) == is_weighted
+    start = np.ones(5, np.float32)
+    assert train(dropped, start, (X, 0 * WEIGHTS + 1), shards=4, **ONE_STEP)[1].data.notes == ()
+    with pytest.raises(ps.ParamserverError, match='"denominator": count'):
+        train(dropped, start, (X, WEIGHTS), shards=4, **ONE_STEP)
 
 
 def test_a_pair_is_not_mistaken_for_a_loss_and_its_denominator() -> None:
     with pytest.raises(ps.ParamserverError, match='a dict with "loss" and "denominator"'):
         train(lambda *arguments: (loss(*arguments), 0.5), PARAMS, (X, Y), **ONE_STEP)
+
+
+def squared_error(w: Any, x: Any, y: Any) -> Any:
+    return ((x @ w - y) ** 2).mean()
+
+
+def test_a_result_names_the_framework() -> None:
+    _, result = train(squared_error, np.zeros(5, np.float32), (X, X[:, 0]), steps=2, workers=0)
+    assert [f"jax {jax.__version__} on cpu" in each for each in result.platforms] == [True]
+
+
+def test_a_function_learns_with_privacy_but_only_once() -> None:
+    how: dict[str, Any] = {"privacy": {"noise": 1.0}, "batch_size": 100, "steps": 40, "lr": 0.05, "workers": 0}
+    x = np.random.default_rng(0).normal(size=(400, 4)).astype(np.float32)
+    params, _ = train(squared_error, np.zeros(4, np.float32), (x, x[:, 0]), **how)
+    np.testing.assert_allclose(params, [1, 0, 0, 0], atol=0.3)
+    with pytest.raises(ps.RequestError, match="already trained with privacy"):
+        train(squared_error, params, (x, x[:, 0]), **how)
 
 
 NAMED = """

@@ -1,4 +1,4 @@
-"""PyTorch and JAX add their own arithmetic to a worker's hash, and a GPU gets deterministic algorithms."""
+"""PyTorch adds its own arithmetic to a worker's hash, and a GPU gets deterministic algorithms."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 
-pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
+pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 import torch
 
 import paramserver as ps
+from paramserver.torch.arithmetic import ask_for_determinism, sample
+from paramserver.torch.loop import join as torch_join
 from paramserver.torch.model import module as torch_module
-from paramserver.torch.model.arithmetic import ask_for_determinism, sample
 from paramserver.worker.arithmetic import describe_platform
 
 CPU = torch.device("cpu")
@@ -24,7 +25,7 @@ X, Y = np.ones((8, 3), np.float32), np.ones((8, 1), np.float32)
 
 PRINT_HASH = """
 import torch
-from paramserver.torch.model.arithmetic import sample
+from paramserver.torch.arithmetic import sample
 from paramserver.worker.arithmetic import describe_platform
 print(describe_platform().arithmetic, describe_platform(sample(torch.device("cpu"))).arithmetic)
 """
@@ -42,6 +43,7 @@ def _restored_settings(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="needs a processor with AVX2")
+@pytest.mark.long
 def test_other_kernels_of_pytorch_change_the_hash_although_numpy_is_the_same() -> None:
     environment = os.environ | {"ATEN_CPU_CAPABILITY": "default"}
     said = subprocess.run([sys.executable, "-c", PRINT_HASH], env=environment, capture_output=True, check=True)
@@ -65,13 +67,6 @@ def test_the_sample_depends_on_no_setting_of_the_script_and_changes_none() -> No
 def test_a_result_names_the_framework() -> None:
     result = ps.train(torch.nn.Linear(3, 1), (X, Y), loss=torch.nn.MSELoss(), steps=2, workers=0)
     assert [f"torch {torch.__version__} on " in each for each in result.platforms] == [True]
-    jax = pytest.importorskip("jax")
-    from paramserver.jax import train
-
-    _, result = train(
-        lambda w, x, y: ((x @ w - y) ** 2).mean(), np.zeros((3, 1), np.float32), (X, Y), steps=2, workers=0
-    )
-    assert [f"jax {jax.__version__} on cpu" in each for each in result.platforms] == [True]
 
 
 @pytest.mark.usefixtures("_restored_settings")
@@ -85,16 +80,12 @@ def test_only_a_gpu_changes_the_settings_of_pytorch() -> None:
 
 
 def test_modules_and_loops_request_determinism_unless_they_use_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    import paramserver.torch
-
     asked: list[object] = []
-    for owner in (torch_module, paramserver.torch):
+    for owner in (torch_module, torch_join):
         monkeypatch.setattr(owner, "ask_for_determinism", asked.append)
     net = torch.nn.Linear(3, 1)
     for local_steps in (1, 5):
-        assert not [
-            *paramserver.torch.join(net, torch.optim.SGD(net.parameters(), 0.1), local_steps=local_steps).epochs(0)
-        ]
+        assert not [*torch_join.join(net, torch.optim.SGD(net.parameters(), 0.1), local_steps=local_steps).epochs(0)]
         assert asked == [CPU]
     ps.train(net, (X, Y), loss=torch.nn.MSELoss(), steps=2, workers=0)
     assert asked[1:2] == [CPU]

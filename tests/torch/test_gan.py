@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-pytest.importorskip("torch", reason="needs PyTorch: make frameworks")
+pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 import paramserver as ps
 from tests.processes.cluster import DEADLINE_S, Cluster, until
@@ -16,6 +16,7 @@ from tests.processes.cluster import DEADLINE_S, Cluster, until
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
+@pytest.mark.long
 def test_a_gan_needs_only_initial_parameters_and_a_loop(tmp_path: Path) -> None:
     job = ps.Job.from_toml(EXAMPLES / "gan.toml")
     cluster = Cluster(tmp_path)

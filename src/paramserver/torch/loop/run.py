@@ -15,10 +15,10 @@ from torch.utils.data import DataLoader
 from paramserver.torch.loop.batches import Batches, check_loader
 from paramserver.torch.loop.digest import digest
 from paramserver.torch.loop.objects import Objects, read
+from paramserver.torch.loop.replica.peers import FellBehind, Peers
 from paramserver.torch.loop.seeds import seed_all, seed_of
 from paramserver.torch.loop.step import Step
 from paramserver.torch.loop.vector import GradientVector
-from paramserver.torch.replica.peers import FellBehind, Peers
 from paramserver.wire.errors import RequestError, StateError
 
 log = logging.getLogger(__name__)
@@ -143,7 +143,7 @@ class Run:
                 batches.prefetch(position.index, self._own)
                 self._own, self._loaded, self._passes = set(), {}, 0
                 self._seed("step", position.number)
-                step = Step(position.number, position.index, partial(self._parts, batches))
+                step = Step(position.number, position.index, partial(self._parts, batches), self._shards > 1)
                 position.index, position.number = position.index + 1, position.number + 1
                 yield step
                 self._check_step_ended()

@@ -82,11 +82,21 @@ class TorchExamples(Examples):
                 lambda all_: all_[index] if isinstance(all_, torch.Tensor) else torch.from_numpy(all_[chosen]),
                 self._source,
             )
-        numbers = chosen.tolist()
+        return self._collate(self._items(chosen.tolist()))
+
+    def _items(self, numbers: list[int]) -> Any:
         if hasattr(self._source, "__getitems__"):
-            items = self._source.__getitems__(numbers)
-        else:
-            items = [self._source[number] for number in numbers]
+            return self._source.__getitems__(numbers)
+        return [self._source[number] for number in numbers]
+
+    def take_each_seeded(self, rows: NDArray[np.int64]) -> Any:
+        """Return a batch in which each example has the same random transforms as in any other such batch."""
+        if self._collate is None:
+            return self.take(rows)
+        items = []
+        for number in (rows if self._rows is None else self._rows[rows]).tolist():
+            with seeded(number):
+                items += self._items([number])
         return self._collate(items)
 
     def take_seeded(self, rows: NDArray[np.int64]) -> Any:
@@ -212,11 +222,12 @@ def _of_loader(loader: DataLoader[Any], has_targets: bool) -> TorchExamples:
     examples = examples_of(loader.dataset, has_targets)
     if loader.collate_fn is not default_collate:
         examples = TorchExamples(loader.dataset, None, loader.collate_fn)
-    if (rows := rows_of_loader(loader)) is None:
+    if (rows := _rows_of_loader(loader)) is None:
         what = "a batch_sampler" if loader.batch_size is None else f"a {type(loader.sampler).__name__}"
         raise DataError(
             f"the DataLoader has {what}, but with the optimizer on the server, an epoch has every example once: leave "
-            "it out and set epochs or steps, or use paramserver.torch.train, which follows any sampler"
+            "it out and set epochs or steps, or write your own loop with paramserver.torch.join, which follows any "
+            "sampler"
         )
     return (
         examples
@@ -225,7 +236,7 @@ def _of_loader(loader: DataLoader[Any], has_targets: bool) -> TorchExamples:
     )
 
 
-def rows_of_loader(loader: DataLoader[Any]) -> NDArray[np.int64] | None:
+def _rows_of_loader(loader: DataLoader[Any]) -> NDArray[np.int64] | None:
     """Return the rows of the dataset that every epoch of a loader has; None if they depend on its sampler."""
     sampler: Any = loader.sampler
     if loader.batch_size is None:
