@@ -7,10 +7,12 @@ import sys
 
 import pytest
 
+import paramserver.torch
 
-def test_importing_train_names_the_two_ways() -> None:
-    with pytest.raises(ImportError, match=r"paramserver\.torch\.join\(model.*paramserver\.train\(module"):
-        from paramserver.torch import train  # noqa: F401
+
+def test_an_unknown_name_is_an_attribute_error_that_names_the_two_ways() -> None:
+    with pytest.raises(AttributeError, match=r"paramserver\.torch\.join\(model.*paramserver\.train\(module"):
+        paramserver.torch.train  # noqa: B018
 
 
 @pytest.mark.long

@@ -45,14 +45,11 @@ _MODULES = {
 
 def __getattr__(name: str) -> Any:
     """Import a public name on first use, so that neither way loads the code of the other."""
-    if name == "train":
-        # `from … import` would replace the message of an AttributeError.
-        raise ImportError(
-            "paramserver.torch has no train. Keep your own loop with paramserver.torch.join(model, optimizer), or "
-            "train without a loop with paramserver.train(module, data, loss=…)"
-        )
     if name not in _MODULES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        raise AttributeError(
+            f"module {__name__!r} has no attribute {name!r}. Keep your own loop with paramserver.torch.join(model, "
+            "optimizer), or train without a loop with paramserver.train(module, data, loss=…)"
+        )
     try:
         import_module("torch")
     except ImportError:
