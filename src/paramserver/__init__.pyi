@@ -23,8 +23,6 @@ from paramserver.server.controller.timeline import Span as Span
 from paramserver.tabular.estimators import Classifier as Classifier
 from paramserver.tabular.estimators import Regressor as Regressor
 from paramserver.training.in_process.speed import Network as Network
-from paramserver.training.progress.loggers import MLflowLogger as MLflowLogger
-from paramserver.training.progress.loggers import TensorBoardLogger as TensorBoardLogger
 from paramserver.training.results.result import Result as Result
 from paramserver.training.results.trained_model import TrainedModel as TrainedModel
 from paramserver.training.results.trained_model import load as load

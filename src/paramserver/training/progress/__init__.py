@@ -1,1 +1,1 @@
-"""The argument `progress` of `train`: callbacks, loggers, and the view in a notebook."""
+"""The argument `progress` of `train`: callbacks, and the view in a notebook."""
