@@ -18,7 +18,7 @@ from bokeh.client.session import pull_session
 
 from benchmarks.rounds import constant_job
 from paramserver.client.connection.client import Client
-from paramserver.client.progress.status import step
+from paramserver.client.progress.view import View
 from paramserver.dashboard.process import dashboard_of
 from paramserver.launch.local.cluster import START_S, LocalCluster
 from paramserver.system.processes import start_command
@@ -70,7 +70,7 @@ def round_ms(client: Client, seconds: float) -> float:
     last = client.status()
     if last.state != "train":
         raise RuntimeError(f"the job is {last.state}: {last.reason}")
-    return 1e3 * (last.seconds - first.seconds) / (step(last) - step(first))
+    return 1e3 * (last.seconds - first.seconds) / (View(last).step - View(first).step)
 
 
 def main() -> None:
@@ -92,7 +92,7 @@ def main() -> None:
     with LocalCluster(given.workers) as cluster, Client(cluster.address, START_S, cluster.check) as client:
         cluster.wait_for_workers(client)
         client.submit(job)
-        while not step(client.status()):
+        while not View(client.status()).step:
             cluster.check()
             time.sleep(0.1)
         for pair in range(given.pairs):

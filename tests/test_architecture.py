@@ -185,6 +185,14 @@ def test_only_one_folder_imports_pytorch() -> None:
     assert {name.split(".")[1] for name in importing} == {"torch"}
 
 
+def test_displays_leave_it_to_the_view_to_interpret_the_status() -> None:
+    """Steps, modes and shares of time follow from these fields. A display that read them could disagree with others."""
+    raw = {"clock", "job_json", "staleness", "computing_s", "sending_s", "receiving_s", "waiting_s", "waits_for"}
+    displays = [*sources("client/progress"), *sources("dashboard"), *sources("training/progress"), *sources("lab/demo")]
+    for path in {*displays, MODULES["paramserver.cli.output"]} - {MODULES["paramserver.client.progress.view"]}:
+        assert not raw & {node.attr for node in nodes(path) if isinstance(node, ast.Attribute)}, path
+
+
 def uses_default_encoding(call: ast.Call) -> bool:
     keywords = {each.arg: each.value for each in call.keywords}
     name, is_method = ast.unparse(call.func), isinstance(call.func, ast.Attribute)

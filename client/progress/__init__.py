@@ -1,1 +1,1 @@
-"""Shows the status of a job on a terminal or in a log."""
+"""Shows the progress of a job. `view` says what a status means, and all displays show that."""

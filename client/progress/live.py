@@ -2,31 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from datetime import timedelta
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
+from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
 from paramserver.client.connection.client import ENDED, Update
-from paramserver.client.connection.status import Status, WorkerStatus
-from paramserver.client.progress.status import (
-    StepRate,
-    activity,
-    idle_workers,
-    is_loop,
-    mean_staleness,
-    missing_workers,
-    mode,
-    model,
-    privacy,
-    slowest_first,
-    step,
-    time_shares,
-    validation,
-)
+from paramserver.client.progress.advice import idle_workers, missing_workers
+from paramserver.client.progress.view import NOTABLE_S, Row, View
+from paramserver.client.progress.words import ranges, short_seconds, size, time_span
 
 #: Number of workers that are shown on any terminal, however small.
 _FEWEST_WORKERS = 4
@@ -34,8 +22,6 @@ _FEWEST_WORKERS = 4
 _WIDE = 70
 _MOST_LEFT = 3
 _MOST_WAITS = 3
-#: Shorter durations are not shown: they are normal, and change too fast to read.
-_NOTABLE_S = 0.5
 #: A wait for a worker gets its own line only if its deadline is this close. Until then, the table of workers shows it.
 _SOON_S = 30.0
 _COLOURS = {
@@ -54,74 +40,69 @@ _COLOURS = {
 
 
 class LiveView:
-    """A view of the newest update, redrawn a few times a second."""
+    """Draws the view of the newest update."""
 
     def __init__(self, server: str = "") -> None:
-        self._server = server
-        self._rate = StepRate()
-        self._status: Status | None = None
+        self.view = View(server=server)
 
     def show(self, update: Update) -> None:
         """Take the newest update."""
-        self._rate.add(update.status)
-        self._status = update.status
+        self.view = self.view.after(update.status)
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        if self._status is None:
-            yield Text("starting …", style="dim")
-        else:
-            yield fit_to_terminal(console, self._status, self._rate.steps_per_s, self._server)
+        yield fit_to_terminal(console, self.view) if self.view.marks else Text("starting …", style="dim")
 
 
-def fit_to_terminal(console: Console, status: Status, steps_per_s: float = 0.0, server: str = "") -> RenderableType:
+@contextmanager
+def live_view(console: Console, server: str = "") -> Iterator[LiveView]:
+    """Yield a view that is redrawn a few times a second. A file or pipe gets only its last state."""
+    live = LiveView(server)
+    with Live(live, console=console, refresh_per_second=8):
+        yield live
+
+
+def fit_to_terminal(console: Console, view: View) -> RenderableType:
     """Return the view with as many workers as fit on the terminal. A file or pipe gets all workers."""
     if not console.is_terminal:
-        return render(status, steps_per_s, server)
-    is_wide = console.width >= _WIDE + max((len(worker.name) for worker in status.workers), default=0)
-    others = len(console.render_lines(render(status, steps_per_s, server, 0, is_wide)))
-    return render(status, steps_per_s, server, max(_FEWEST_WORKERS, console.height - others - 1), is_wide)
+        return render(view)
+    is_wide = console.width >= _WIDE + max((len(row.worker.name) for row in view.rows), default=0)
+    others = len(console.render_lines(render(view, 0, is_wide)))
+    return render(view, max(_FEWEST_WORKERS, console.height - others - 1), is_wide)
 
 
-def render(
-    status: Status, steps_per_s: float = 0.0, server: str = "", most_workers: int | None = None, is_wide: bool = True
-) -> RenderableType:
-    """Return a view of the status: the job, its progress, and what each worker does, the slowest first.
+def render(view: View, most_workers: int | None = None, is_wide: bool = True) -> RenderableType:
+    """Return the job, its progress, and what each worker does, the slowest first.
 
     With `is_wide`, a column shows where each worker's time goes.
     """
+    status = view.status
     if status.state == "waiting":
         return Text(f"job {status.name} waits for its turn: {status.reason}")
-    parts: list[RenderableType] = [_headline(status)]
+    parts: list[RenderableType] = [_headline(view)]
     if status.reason and status.state in ENDED:
         # On a line of its own, so that a narrow terminal does not cut it off.
         parts.append(Text(status.reason))
     if status.job_id:
-        parts += [Text(f"{step(status)} steps") if is_loop(status) else _bar(status), _numbers(status, steps_per_s)]
+        parts += [_bar(view), _numbers(view)]
     # Only for a server that several people can share.
-    if server and status.submitted_by:
+    if view.server and status.submitted_by:
         parts.append(Text(f"submitted by {status.submitted_by}"))
     if status.waiting_jobs:
         parts.append(Text(f"waiting jobs: {status.waiting_jobs}; `paramserver jobs` lists them"))
-    if scores := validation(status):
+    if scores := view.validation:
         parts.append(Text(scores))
-    if private := privacy(status):
+    if private := view.privacy:
         parts.append(Text(f"privacy: {private}"))
-    if status.durability:
+    # A local run that was told to save nothing needs no reminder.
+    if status.durability and (view.server or view.setting("server", "durability") != "none"):
         parts.append(Text(f"durability: {status.durability}"))
-    if status.workers or status.left:
-        parts.append(_workers(status, most_workers, is_wide))
-    if status.bottleneck:
-        parts.append(Text(f"bottleneck: {status.bottleneck}"))
-    if not status.workers:
-        parts.append(Text("no worker is connected", style="yellow"))
-    parts += [Text(warning, style="yellow") for warning in (*status.refusals, *status.fallbacks)]
+    if view.rows or status.left:
+        parts.append(_workers(view, most_workers, is_wide))
+    if bottleneck := view.bottleneck:
+        parts.append(Text(f"bottleneck: {bottleneck}"))
     if status.partitions:
-        parts.append(_partitions(status))
-    parts += _waits(status)
-    if server and (advice := missing_workers(status, server)):
-        parts.append(Text(advice, style="yellow"))
-    if server and (advice := idle_workers(status)):
-        parts.append(Text(advice, style="yellow"))
+        parts.append(_partitions(view))
+    parts += [Text(warning, style="yellow") for warning in _warnings(view) if warning]
     if status.table_rows:
         rows = ", ".join(f"{name} {count:,}" for name, count in sorted(status.table_rows.items()))
         parts.append(Text(f"rows of tables: {rows}"))
@@ -132,142 +113,120 @@ def render(
     return Group(*parts)
 
 
-def _headline(status: Status) -> Text:
-    text = Text(no_wrap=True, overflow="ellipsis")
+def _headline(view: View) -> Text:
+    status, text = view.status, Text(no_wrap=True, overflow="ellipsis")
     if status.job_id:
-        text.append(model(status), style="bold")
-        text.append(f" · {mode(status)} · {len(status.clock)} shards · job {status.name or status.job_id} · ")
+        text.append(view.model, style="bold")
+        text.append(f" · {view.mode} · {view.shards} shards · job {status.name or status.job_id} · ")
     text.append(status.state, style=_COLOURS.get(status.state, "cyan"))
     if status.reason and status.state not in ENDED:
         text.append(f": {status.reason}")
     return text
 
 
-def _bar(status: Status) -> RenderableType:
+def _bar(view: View) -> RenderableType:
+    if view.is_loop:
+        return Text(f"{view.steps} steps")
+    limit = f", or {time_span(view.limit_s)}" if view.limit_s else ""
+    bar = ProgressBar(total=1, completed=view.share_done or 0, width=40, pulse=view.share_done is None)
     grid = Table.grid(padding=(0, 1))
-    total = status.total_steps or None
-    done = Text(f"{step(status)}/{total or '?'} steps")
-    grid.add_row(ProgressBar(total=total, completed=step(status), width=40, pulse=total is None), done)
+    grid.add_row(bar, Text(f"{view.steps} steps{limit}"))
     return grid
 
 
-def _numbers(status: Status, steps_per_s: float) -> Text:
-    parts = [f"loss {status.loss:.6g}" if status.HasField("loss") else "loss –"]
-    parts.append(f"{status.seconds:.1f} s")
-    if steps_per_s:
-        parts.append(f"{steps_per_s:.3g} steps/s")
-        left_s = (status.total_steps - step(status)) / steps_per_s
-        if status.state == "train" and left_s > 0:
-            parts.append(f"{timedelta(seconds=round(left_s))} left")
-    delays = f"staleness {mean_staleness(status):.2g}, most {max(status.staleness, default=0)}"
-    if not is_loop(status):
-        parts += [f"version {status.version}", delays]
+def _numbers(view: View) -> Text:
+    status = view.status
+    parts = [short_seconds(status.seconds), *view.numbers]
+    if not view.is_loop:
+        parts.append(f"version {status.version}")
     # Tensors in shared memory do not count.
     if status.bytes_received or status.bytes_sent:
-        parts.append(f"{_size(status.bytes_received)} in, {_size(status.bytes_sent)} out")
+        parts.append(f"{size(status.bytes_received)} in, {size(status.bytes_sent)} out")
     return Text(" · ".join(parts))
 
 
-def _workers(status: Status, most: int | None, is_wide: bool) -> Table:
-    table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
+def _workers(view: View, most: int | None, is_wide: bool) -> Table:
+    table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, header_style="dim")
     table.add_column("worker", no_wrap=True)
     table.add_column("shards", no_wrap=True)
-    for heading in ("step", "lag", "pushes"):
+    for heading in ("step", "pushes"):
         table.add_column(heading, justify="right", no_wrap=True)
-    has_times = is_wide and any(map(time_shares, status.workers))
+    has_times = is_wide and any(row.seconds.total for row in view.rows)
     if has_times:
         table.add_column("comp/send/recv/wait", justify="right", no_wrap=True)
     # Only this column shrinks on a narrow terminal.
     table.add_column("now")
     table.add_column("time", justify="right", no_wrap=True)
-    clock = status.clock
-    for worker in slowest_first(status)[:most]:
-        own = [clock[shard] for shard in worker.shards if shard < len(clock)]
+    for row in view.rows[:most]:
+        worker = row.worker
+        since_s = worker.silent_s if worker.state == "silent" else worker.activity_s
         table.add_row(
             Text(worker.name + (f" ×{worker.processes}" if worker.processes > 1 else "")),
             ranges(worker.shards) or "–",
-            str(min(own)) if own else "–",
-            str(worker.lag),
+            "–" if row.step is None else str(row.step),
             str(worker.pushes),
-            *[_percent(time_shares(worker))] * has_times,
-            _now(worker),
-            _duration(worker.silent_s if worker.state == "silent" else worker.activity_s),
+            *[_percent(row)] * has_times,
+            _now(row),
+            time_span(since_s) if since_s >= NOTABLE_S else "",
         )
-    if most is not None and len(status.workers) > most:
-        table.add_row(f"… and {len(status.workers) - most} more")
-    for worker in [worker for worker in status.left if worker.state == "died"][-_MOST_LEFT:]:
-        died = f"died at {worker.work}" if worker.work else "died"
-        ago = f"{timedelta(seconds=round(worker.activity_s))} ago"
-        counts = "–", "–", "–", str(worker.pushes), *["–"] * has_times
-        table.add_row(Text(worker.name), *counts, Text(died, style=_COLOURS["died"]), ago)
+    if most is not None and len(view.rows) > most:
+        table.add_row(f"… and {len(view.rows) - most} more")
+    for worker in view.dead[-_MOST_LEFT:]:
+        died = Text(f"died at {worker.work}" if worker.work else "died", style=_COLOURS["died"])
+        counts = "–", "–", str(worker.pushes), *["–"] * has_times
+        table.add_row(Text(worker.name), *counts, died, time_span(worker.activity_s))
     return table
 
 
-def _percent(shares: Sequence[float]) -> str:
-    return f"{'/'.join(f'{100 * share:.0f}' for share in shares)} %" if shares else "–"
+def _percent(row: Row) -> str:
+    seconds = row.seconds
+    parts = seconds.computing, seconds.sending, seconds.receiving, seconds.waiting
+    return f"{'/'.join(f'{100 * part / seconds.total:.0f}' for part in parts)} %" if seconds.total else "–"
 
 
-def _partitions(status: Status) -> Table:
-    table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
-    table.add_column("server", no_wrap=True)
-    for heading in ("parameters", "version", "in", "out"):
-        table.add_column(heading, justify="right", no_wrap=True)
-    table.add_column("state")
-    for partition in status.partitions:
-        table.add_row(
-            Text(f"{partition.partition} {partition.address}".rstrip()),
-            f"{partition.elements:,}",
-            str(partition.version),
-            _size(partition.bytes_received),
-            _size(partition.bytes_sent),
-            Text(partition.state, style=_COLOURS.get("ready", "") if partition.ready else "yellow"),
-        )
-    return table
-
-
-def _now(worker: WorkerStatus) -> Text:
+def _now(row: Row) -> Text:
     """Return what a worker does, and why any of its pushes were refused."""
-    kind = worker.activity if worker.state == "ready" else worker.state
-    text = Text(activity(worker), style=_COLOURS.get(kind, ""))
+    worker = row.worker
+    text = Text(row.activity, style=_COLOURS.get(worker.activity if worker.state == "ready" else worker.state, ""))
     if worker.reasons:
         text.append(f"; refused: {_reasons(worker.reasons)}")
     return text
-
-
-def _duration(seconds: float) -> str:
-    return f"{seconds:.1f} s" if seconds >= _NOTABLE_S else ""
 
 
 def _reasons(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{count} {reason}" for reason, count in sorted(counts.items()))
 
 
-def _waits(status: Status) -> list[RenderableType]:
+def _partitions(view: View) -> Table:
+    table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
+    table.add_column("server", no_wrap=True)
+    for heading in ("parameters", "version", "in", "out"):
+        table.add_column(heading, justify="right", no_wrap=True)
+    table.add_column("state")
+    for partition in view.status.partitions:
+        table.add_row(
+            Text(f"{partition.partition} {partition.address}".rstrip()),
+            f"{partition.elements:,}",
+            str(partition.version),
+            size(partition.bytes_received),
+            size(partition.bytes_sent),
+            Text(partition.state, style=_COLOURS["ready"] if partition.ready else "yellow"),
+        )
+    return table
+
+
+def _warnings(view: View) -> Iterator[str]:
+    status = view.status
+    if not view.rows:
+        yield "no worker is connected"
+    yield from (*status.refusals, *status.fallbacks)
     waits = [
-        wait
+        wait.reason
         for wait in status.waiting_for
-        if wait.since_s >= _NOTABLE_S and (not wait.worker or (wait.HasField("due_s") and wait.due_s < _SOON_S))
+        if wait.since_s >= NOTABLE_S and (not wait.worker or (wait.HasField("due_s") and wait.due_s < _SOON_S))
     ]
-    lines: list[RenderableType] = [Text(wait.reason, style="yellow") for wait in waits[:_MOST_WAITS]]
+    yield from waits[:_MOST_WAITS]
     if len(waits) > _MOST_WAITS:
-        lines.append(Text(f"… and {len(waits) - _MOST_WAITS} more", style="yellow"))
-    return lines
-
-
-def ranges(numbers: Sequence[int]) -> str:
-    """Return ascending numbers as ranges, such as `0-3, 7`."""
-    runs: list[list[int]] = []
-    for number in numbers:
-        if runs and number == runs[-1][1] + 1:
-            runs[-1][1] = number
-        else:
-            runs.append([number, number])
-    return ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in runs)
-
-
-def _size(count: float) -> str:
-    for unit in ("B", "kB", "MB"):
-        if count < 1000:
-            return f"{count:.3g} {unit}"
-        count /= 1000
-    return f"{count:.3g} GB"
+        yield f"… and {len(waits) - _MOST_WAITS} more"
+    if view.server:
+        yield from (missing_workers(view), idle_workers(view))

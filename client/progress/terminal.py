@@ -9,17 +9,8 @@ from time import monotonic
 from typing import TypeAlias
 
 from paramserver.client.connection.client import Update
-from paramserver.client.connection.status import Status
-from paramserver.client.progress.status import (
-    StepRate,
-    idle_workers,
-    is_loop,
-    mean_staleness,
-    missing_workers,
-    step,
-    steps_done,
-    validation,
-)
+from paramserver.client.progress.advice import idle_workers, missing_workers
+from paramserver.client.progress.view import View
 from paramserver.tabular.training_data import TrainingData
 
 #: Called with every update of a job; returns True to stop it.
@@ -42,13 +33,11 @@ def progress_on_stderr(server: str | None = None, is_live: bool = True) -> Itera
     """
     if is_live and sys.stderr.isatty():
         from rich.console import Console
-        from rich.live import Live
 
-        from paramserver.client.progress.live import LiveView
+        from paramserver.client.progress.live import live_view
 
-        view = LiveView(server or "")
-        with Live(view, console=Console(stderr=True), refresh_per_second=8):
-            yield WithNotes(view.show)
+        with live_view(Console(stderr=True), server or "") as live:
+            yield WithNotes(live.show)
     else:
         yield WithNotes(PlainLines(server=server or "").show)
 
@@ -71,7 +60,7 @@ class WithNotes:
             for line in (str(data), *(f"warning: {note}" for note in data.notes)):
                 if line not in self._printed:
                     self._printed.add(line)
-                    print(line, file=sys.stderr, flush=True)
+                    _print(line)
         self._show(update)
 
 
@@ -79,60 +68,49 @@ class PlainLines:
     """Writes lines about a job to stderr; `server` is the address that missing workers should connect to."""
 
     def __init__(self, server: str = "") -> None:
-        self._rate = StepRate()
-        self._server = server
-        self._advice = ""
+        self._view = View(server=server)
         self._has_reported_idle = False
-        self._state = ""
-        #: Names of the workers that have died and not returned.
-        self._dead: set[str] = set()
-        self._last_s = float("-inf")
-        self._last_step = 0
+        #: When the last line was written, and how much of the job was done then.
+        self._last_s, self._last_share = float("-inf"), 0.0
 
     def show(self, update: Update) -> None:
         """Process an update, and print a line if one is due."""
-        status = update.status
-        self._rate.add(status)
-        if self._server and status.name and not self._state:
-            print(f"job {status.name}", file=sys.stderr, flush=True)
-        before, self._advice = self._advice, missing_workers(status, self._server) if self._server else ""
-        if self._advice and not before:
-            print(self._advice, file=sys.stderr, flush=True)
-        if self._server and not self._has_reported_idle and (idle := idle_workers(status)):
+        before, view, status = self._view, self._view.after(update.status), update.status
+        self._view = view
+        if view.server and status.name and not before.marks:
+            _print(f"job {status.name}")
+        if (advice := missing_workers(view)) and not missing_workers(before):
+            _print(advice)
+        if view.server and not self._has_reported_idle and (idle := idle_workers(view)):
             self._has_reported_idle = True
-            print(idle, file=sys.stderr, flush=True)
-        dead = {worker.name: worker.work for worker in status.left if worker.state == "died"}
-        for name in dead.keys() - self._dead:
-            print(f"  worker {name} died" + (f" at {dead[name]}" if dead[name] else ""), file=sys.stderr)
-        self._dead = set(dead)
-        pause_s = monotonic() - self._last_s
-        advance = (step(status) - self._last_step) / status.total_steps if status.total_steps else 0.0
-        if status.state != self._state or pause_s >= _LATEST_S or (pause_s >= _SOONEST_S and advance >= _TENTH):
-            self._write(status)
-
-    def _write(self, status: Status) -> None:
-        self._state, self._last_s, self._last_step = status.state, monotonic(), step(status)
-        print(line(status, self._rate.steps_per_s), file=sys.stderr, flush=True)
-        for wait in status.waiting_for:
-            if wait.since_s >= _NOTABLE_WAIT_S:
-                print(f"  {wait.reason}", file=sys.stderr, flush=True)
+            _print(idle)
+        known = {worker.name for worker in before.dead}
+        for worker in view.dead:
+            if worker.name not in known:
+                _print(f"  worker {worker.name} died" + (f" at {worker.work}" if worker.work else ""))
+        pause_s, share = monotonic() - self._last_s, view.share_done or 0.0
+        has_advanced = pause_s >= _SOONEST_S and round(share - self._last_share, 9) >= _TENTH
+        if status.state != before.status.state or pause_s >= _LATEST_S or has_advanced:
+            self._last_s, self._last_share = monotonic(), share
+            _print(f"{status.state:<10} {'  '.join(phrases(view))}")
+            for wait in status.waiting_for:
+                if wait.since_s >= _NOTABLE_WAIT_S:
+                    _print(f"  {wait.reason}")
 
 
-def line(status: Status, steps_per_s: float) -> str:
-    """Return the status in one line."""
-    if status.state == "waiting":
-        return f"{status.state:<10} {status.reason}"
-    parts = [f"{status.state:<10} step {steps_done(status)}"]
-    if status.HasField("loss"):
-        parts.append(f"loss {status.loss:.6g}")
-    if steps_per_s:
-        parts.append(f"{steps_per_s:.3g} steps/s")
-    if status.staleness and not is_loop(status):
-        parts.append(f"staleness {mean_staleness(status):.2g}")
-    if status.workers:
-        parts.append(f"{sum(worker.state == 'ready' for worker in status.workers)} workers")
-    if slow := sum(worker.state == "slow" for worker in status.workers):
-        parts.append(f"{slow} more left out as too slow")
-    if scores := validation(status):
+def phrases(view: View) -> list[str]:
+    """Return the parts of a line about the progress of a job."""
+    if view.status.state == "waiting":
+        return [view.status.reason]
+    parts = [f"step {view.steps}", *view.numbers]
+    if view.rows:
+        parts.append(f"{len(view.names('ready'))} workers")
+    if slow := view.names("slow"):
+        parts.append(f"{len(slow)} more left out as too slow")
+    if scores := view.validation:
         parts.append(scores)
-    return "  ".join(parts)
+    return parts
+
+
+def _print(line: str) -> None:
+    print(line, file=sys.stderr, flush=True)

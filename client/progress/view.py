@@ -1,307 +1,278 @@
-"""Reads the status of a server."""
+"""What the status of a server means: progress, speed, time left, and what each worker does.
+
+The terminal, the notebook, the dashboard and the demo all show a `View`, so they agree with each other. They choose
+what to show, and calculate nothing themselves.
+
+This module reads no clock and calls no server.
+"""
 
 from __future__ import annotations
 
 import json
-from collections import deque
-from collections.abc import Mapping
-from dataclasses import asdict
-from typing import Any
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from statistics import median_low
+from typing import Any, NamedTuple, Self
 
 from paramserver.client.connection.client import as_validation
-from paramserver.client.connection.status import JobSummary, Status, WorkerStatus
+from paramserver.client.connection.status import Status, WorkerStatus
 from paramserver.client.privacy import Privacy, privacy_of
-from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.client.progress.words import counted, listed, natural_order, rounded, scores_text, time_span
+from paramserver.server.engine.times import Seconds
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import LOOP_TASK, Job, TrainSection
 from paramserver.wire.security.printable import printable
-from paramserver.wire.transport.address import address_for_clients
 
-#: After this time without a worker for a shard, the user is told to start one.
-WITHOUT_WORKER_S = 10.0
-_MOST_NAMED = 4
+#: Speeds and shares of time are averages since the oldest of this many marks, which are at least a second apart.
+MARKS = 6
+
+#: Shorter durations are normal, and change too fast to read.
+NOTABLE_S = 0.5
+
 _MOST_AWAITED = 2
-_COARSE_S = 0.5
-
-#: `StepRate` averages over this time.
-_WINDOW_S = 5.0
 
 
-def summary(status: Status) -> dict[str, Any]:
-    """Return what `paramserver status --json` prints.
+class Mark(NamedTuple):
+    """The steps of a job, or the gradients of a worker, after some seconds of training."""
 
-    Some keys need an explanation: `step` is that of the slowest shard, `steps` the planned number, `clock` the next
-    step of each shard, `left` the workers that have left, `staleness` the number of applied gradients by their age in
-    versions, `rejected` the number of refused pushes by reason, `tables` the number of rows of each embedding table,
-    and `partitions` the servers that share the parameters, the coordinator first. `validation` is the latest
-    validation, and `best` the one with the best score. `idle_workers` is advice if there are more workers than shards.
-    `cause` is `reason` in one word, and `refusals` names the workers that have another version of the protocol.
-    `fallbacks` says which connections are slower than they could be, and what helps.
+    seconds: float = 0.0
+    done: int = 0
+    #: What a worker has spent these seconds on, in the order of `Seconds`.
+    parts: tuple[float, ...] = (0.0, 0.0, 0.0, 0.0)
 
-    A worker's `activity` is "computes" (`work` says what, such as "step 7"), "waits" (`waits_for` lists the workers it
-    waits for, the slowest first) or "finished" (all its steps are done). `activity_s` says for how long.
-    `computing_s`, `sending_s`, `receiving_s` and `waiting_s` are its times in this job. `bottleneck` says what has
-    limited the speed of the last steps.
+
+class Row(NamedTuple):
+    """A connected worker, and how it has recently spent its time."""
+
+    worker: WorkerStatus
+    #: The step of its slowest shard; None if it has no shard.
+    step: int | None
+    seconds: Seconds
+    #: Seconds for one gradient; 0 before the first.
+    compute_s: float
+    transfer_s: float
+
+    @property
+    def gradient_s(self) -> float:
+        """Computing and transfer together."""
+        return self.compute_s + self.transfer_s
+
+    @property
+    def state(self) -> str:
+        """The worker's state, with the reason if it gets no work."""
+        if self.worker.state == "slow":
+            return "slow: steps are faster without it"
+        return ": ".join(filter(None, (self.worker.state, self.worker.failure)))
+
+    @property
+    def activity(self) -> str:
+        """What the worker does, or why it does nothing, in a few words."""
+        awaited = self.worker.waits_for
+        match self.worker.state, self.worker.activity:
+            case "ready", "computes":
+                return f"computes {self.worker.work}"
+            case "ready", "waits":
+                names = ", ".join(awaited[:_MOST_AWAITED]) + ", …" * (len(awaited) > _MOST_AWAITED)
+                return f"waits for {names or 'a worker to join'}"
+            case "ready", "finished":
+                return "has finished all its steps"
+        return self.state
+
+
+@dataclass(frozen=True)
+class View:
+    """The newest status of a server, and what follows from it and from the ones before it.
+
+    `View(status)` has the workers' averages since training began, and no speed. `after` adds later statuses.
     """
-    return {
-        "job": status.job_id or None,
-        "name": status.name or None,
-        "key": status.key or None,
-        "submitted_by": status.submitted_by or None,
-        "waiting_jobs": status.waiting_jobs,
-        "state": status.state,
-        "cause": status.cause or None,
-        "reason": status.reason,
-        "mode": mode(status) or None,
-        "version": status.version,
-        "step": step(status),
-        "steps": None if is_loop(status) else status.total_steps,
-        "loss": status.loss if status.HasField("loss") else None,
-        "seconds": status.seconds,
-        "samples": status.samples,
-        "validation": as_validation(status.validation).record() if status.HasField("validation") else None,
-        "best": as_validation(status.best).record() if status.HasField("best") else None,
-        "privacy": asdict(private) if isinstance(private := privacy(status), Privacy) else private,
-        "clock": list(status.clock),
-        "workers": [
-            _fields(worker, "activity", "work", "waits", "failure") | ({} if worker.activity else {"activity_s": None})
-            for worker in status.workers
-        ],
-        "bottleneck": status.bottleneck or None,
-        "idle_workers": idle_workers(status) or None,
-        "left": [_left(worker) for worker in status.left],
-        "refusals": list(status.refusals),
-        "fallbacks": list(status.fallbacks),
-        "platforms": [*map(_fields, status.platforms)],
-        "unrepeatable": status.unrepeatable or None,
-        "shards": [_fields(shard, "worker") for shard in status.shards],
-        "waiting_for": [_fields(wait, "worker") for wait in status.waiting_for],
-        "staleness": {str(delay): count for delay, count in sorted(status.staleness.items())},
-        "rejected": dict(sorted(status.rejected.items())),
-        "bytes": {"received": status.bytes_received, "sent": status.bytes_sent},
-        "tables": dict(sorted(status.table_rows.items())),
-        "durability": status.durability or None,
-        "partitions": [_fields(partition, "address") for partition in status.partitions],
-    }
 
+    status: Status = field(default_factory=Status)
+    #: The address of the server, as the user has given it; empty if the server belongs to this run alone.
+    server: str = ""
+    #: The last marks of the job, and of each worker, oldest first. A worker that gets no work keeps its marks.
+    marks: Sequence[Mark] = ()
+    worker_marks: Mapping[str, Sequence[Mark]] = field(default_factory=dict)
 
-def job_summary(job: JobSummary) -> dict[str, Any]:
-    """Return a job as `paramserver jobs --json` prints it. Times are seconds since 1970."""
-    return _fields(job, "submitted_at", "started_at", "ended_at", "reason", "submitted_by")
+    def after(self, status: Status) -> Self:
+        """Return the view of a newer status."""
+        before = self if status.job_id == self.status.job_id else View()
+        marks, known = _with_mark(before.marks, Mark(status.seconds, View(status).step)), before.worker_marks
+        workers = {each.name: _with_mark(known.get(each.name, ()), _mark(each)) for each in status.workers}
+        return replace(self, status=status, marks=marks, worker_marks=workers)
 
+    @cached_property
+    def _job(self) -> dict[str, Any]:
+        # Not parsed as a `Job`, because the JSON may have keys from a newer version. It omits keys at their defaults.
+        return dict(json.loads(self.status.job_json or "{}"))
 
-def _fields(message: Any, *optional: str) -> dict[str, Any]:
-    """Return the fields of a message for JSON; None for those that are unset, or `optional` and empty."""
-    fields: dict[str, Any] = {}
-    for field in message.DESCRIPTOR.fields:
-        name, value = field.name, getattr(message, field.name)
-        if (field.has_presence and not message.HasField(name)) or (name in optional and not value):
-            fields[name] = None
-        elif name.startswith("bytes_"):
-            fields.setdefault("bytes", {})[name.removeprefix("bytes_")] = value
-        elif isinstance(value, pb.Platform):
-            fields[name] = _fields(value)
-        elif isinstance(value, Mapping):
-            fields[name] = dict(sorted(value.items()))
-        else:
-            fields[name] = value if isinstance(value, str | int | float) else list(value)
-    return fields
+    def setting(self, section: str, key: str, default: Any = None) -> Any:
+        """Return a key of the job."""
+        return self._job.get(section, {}).get(key, default)
 
+    @property
+    def is_loop(self) -> bool:
+        """Whether the job is a script that calls `paramserver.torch.join`."""
+        return bool(self.setting("task", "use") == LOOP_TASK)
 
-def _left(worker: WorkerStatus) -> dict[str, Any]:
-    fields = _fields(worker, "work") | {"left_s": worker.activity_s}
-    return {key: fields[key] for key in ("name", "state", "left_s", "work", "pushes", "rejected", "reasons")}
+    @property
+    def mode(self) -> str:
+        """The mode of the job; empty without a job."""
+        return str(self.setting("train", "mode", TrainSection().mode)) if self._job else ""
 
-
-def platforms(status: Status) -> list[str]:
-    """Return a line for each system and set of versions that the connected workers have, with their names."""
-    names: dict[str, list[str]] = {}
-    for worker in status.workers:
-        if worker.platform.versions:
-            names.setdefault(platform_text(worker.platform), []).append(worker.name)
-    if len(names) == 1:
-        return [f"workers: {text}" for text in names]
-    return [f"{each[0]}{f' and {len(each) - 1} more' * (len(each) > 1)}: {text}" for text, each in names.items()]
-
-
-def platform_text(platform: pb.Platform) -> str:
-    """Return the system and the versions of a platform."""
-    return f"{platform.system}; {platform.versions}"
-
-
-def privacy(status: Status) -> Privacy | str | None:
-    """Return the guarantee of a private job, or why it is not known; None for other jobs."""
-    if "privacy" not in json.loads(status.job_json or "{}"):
-        return None
-    if not status.total_steps:
-        return "ε is known once the workers have counted the rows"
-    rows = status.stats.rows or sum(shard.rows for shard in status.shards)
-    try:
-        return privacy_of(Job.from_json(status.job_json), rows)
-    except RequestError as error:
-        return str(error)
-
-
-def validation(status: Status) -> str:
-    """Return the last validation and the best epoch in words; empty before the first."""
-    if not status.HasField("validation"):
-        return ""
-    last = as_validation(status.validation)
-    scores = ", ".join(f"{name} {value:.4g}" for name, value in last.scores.items())
-    best = f" (best: epoch {status.best.epoch:.4g})" if status.HasField("best") else ""
-    return f"validation after epoch {last.epoch:.4g}: {scores}{best}"
-
-
-def activity(worker: WorkerStatus) -> str:
-    """Return in a few words what a worker does, or why it does nothing."""
-    if worker.state != "ready":
-        return _state(worker)
-    match worker.activity:
-        case "computes":
-            return f"computes {worker.work}"
-        case "waits":
-            names = ", ".join([*worker.waits_for[:_MOST_AWAITED], *["…"][: len(worker.waits_for) - _MOST_AWAITED]])
-            return f"waits for {names or 'a worker to join'}"
-        case "finished":
-            return "has finished all its steps"
-    return worker.state
-
-
-def time_shares(worker: WorkerStatus) -> list[float]:
-    """Return a worker's shares of computing, sending, receiving and waiting; empty before its first step."""
-    seconds = worker.computing_s, worker.sending_s, worker.receiving_s, worker.waiting_s
-    return [each / sum(seconds) for each in seconds] if sum(seconds) else []
-
-
-def _state(worker: WorkerStatus) -> str:
-    if worker.state == "slow":
-        return "slow: steps are faster without it"
-    return f"{worker.state}: {worker.failure}" if worker.failure else worker.state
-
-
-def slowest_first(status: Status) -> list[WorkerStatus]:
-    """Return the workers in the order of their progress.
-
-    The order is coarse, so that workers that are about equally fast keep their places.
-    """
-    clock = status.clock
-    last = status.total_steps or max(clock, default=0)
-    coarse = max(1, max(clock, default=0) // 10)
-
-    def progress(worker: WorkerStatus) -> tuple[int, float]:
-        done = min((clock[shard] for shard in worker.shards if shard < len(clock)), default=last)
-        computed_s = worker.activity_s if worker.activity == "computes" else 0.0
-        return (done - min(clock, default=0)) // coarse, -(computed_s // _COARSE_S)
-
-    return sorted(status.workers, key=progress)
-
-
-def step(status: Status) -> int:
-    """Return the number of steps that all shards have finished."""
-    return min(status.clock, default=0)
-
-
-def mode(status: Status) -> str:
-    """Return the mode of the job; empty without a job."""
-    if not status.job_json:
-        return ""
-    # Not parsed as a `Job`, because the JSON may have keys from a newer version. It omits keys at their defaults.
-    return str(json.loads(status.job_json).get("train", {}).get("mode", TrainSection().mode))
-
-
-def model(status: Status) -> str:
-    """Return the model of the job; empty without a job."""
-    if is_loop(status):
-        options = json.loads(status.job_json)["task"].get("options", {})
+    @property
+    def model(self) -> str:
+        """The model of the job; empty without a job."""
+        if not self.is_loop:
+            return printable(self.setting("task", "use", "").rpartition(":")[2])
+        options = self.setting("task", "options", {})
         return printable(str(options.get("name") or options.get("script", "")).partition(" (")[0]) or "training loop"
-    return printable(json.loads(status.job_json)["task"]["use"].rpartition(":")[2]) if status.job_json else ""
 
+    @property
+    def shards(self) -> int:
+        """The number of shards; 0 without a job."""
+        return len(self.status.clock)
 
-def is_loop(status: Status) -> bool:
-    """Return whether the job is a script that calls `paramserver.torch.join`."""
-    return bool(json.loads(status.job_json or "{}").get("task", {}).get("use") == LOOP_TASK)
+    @property
+    def step(self) -> int:
+        """The number of steps that all shards have finished."""
+        return min(self.status.clock, default=0)
 
+    @property
+    def steps(self) -> str:
+        """The step, and the planned number of steps if the job has one, such as `7/20`."""
+        return str(self.step) if self.is_loop else f"{self.step}/{self.status.total_steps or '?'}"
 
-def steps_done(status: Status) -> str:
-    """Return the step, and the planned number of steps if the job has one."""
-    return str(step(status)) if is_loop(status) else f"{step(status)}/{status.total_steps or '?'}"
+    @property
+    def limit_s(self) -> float:
+        """The time limit of the job; 0 if it has none."""
+        return float(self.setting("stop", "max_seconds", 0))
 
-
-def mean_staleness(status: Status) -> float:
-    """Return the mean age of the applied gradients in versions; 0 before the first."""
-    count = sum(status.staleness.values())
-    return sum(delay * n for delay, n in status.staleness.items()) / count if count else 0.0
-
-
-def missing_workers(status: Status, server: str) -> str:
-    """Return how to start a worker, if a shard has had none for ten seconds; otherwise an empty string."""
-    waits = [wait for wait in status.waiting_for if not wait.worker and wait.since_s >= WITHOUT_WORKER_S]
-    if not waits:
-        return ""
-    start = f"start one with: paramserver work --server {address_for_clients(server)}"
-    if is_loop(status):
-        start = f"start one with: paramserver launch --server {address_for_clients(server)} SCRIPT"
-    if not status.workers and status.left:
-        # The model may have killed them, and would kill the next one too.
-        return f"no worker is connected any more: find out why the last ones ended, then {start}"
-    if not status.workers:
-        return f"no worker has joined; {start}"
-    workers = ", ".join(f"{worker.name} ({_state(worker)})" for worker in status.workers[:_MOST_NAMED])
-    shards = ", ".join(str(wait.shard) for wait in waits[:_MOST_NAMED])
-    return f"no worker takes shard {shards}; they failed, or their --shards exclude it: {workers}; {start}"
-
-
-def idle_workers(status: Status) -> str:
-    """Return advice on using all workers if the job has fewer shards than ready workers, or else an empty string."""
-    has_sites = bool(json.loads(status.job_json or "{}").get("data", {}).get("sites"))
-    processes = sum(max(1, worker.processes) for worker in status.workers if worker.state == "ready")
-    if is_loop(status):
-        return idle_processes(processes, len(status.clock))
-    return idle_advice(processes, len(status.clock), has_sites)
-
-
-def idle_processes(processes: int, shards: int) -> str:
-    """Return advice on using all processes of a user's loop if there are fewer shards, or else an empty string."""
-    if processes <= shards:
-        return ""
-    return (
-        f"idle: {processes - shards} of {processes} processes, because a batch has only {shards} parts; "
-        f"call join(…, shards={processes}) to use all of them"
-    )
-
-
-def idle_advice(workers: int, shards: int, has_sites: bool) -> str:
-    """Return advice on using all workers if there are fewer shards, or else an empty string."""
-    # If the data stays at its sites, the sites determine the number of shards.
-    if has_sites or not 0 < shards < workers:
-        return ""
-    return (
-        f"idle: {workers - shards} of {workers} workers, because each needs its own shard; "
-        f"set shards={workers} to use all of them"
-    )
-
-
-class StepRate:
-    """Steps per second over the last few seconds, by the server's clock."""
-
-    def __init__(self) -> None:
-        #: (seconds of training, step), both in ascending order.
-        self._samples: deque[tuple[float, int]] = deque()
-
-    def add(self, status: Status) -> None:
-        """Add the newest status."""
-        sample = status.seconds, step(status)
-        # A new job, or a server that continues from its last snapshot.
-        if self._samples and (sample[0] < self._samples[-1][0] or sample[1] < self._samples[-1][1]):
-            self._samples.clear()
-        self._samples.append(sample)
-        while len(self._samples) > 2 and self._samples[1][0] < sample[0] - _WINDOW_S:
-            self._samples.popleft()
+    @property
+    def share_done(self) -> float | None:
+        """The share of the planned steps, or of the time limit if that is higher; None if the job has neither."""
+        plans = (self.step, self.status.total_steps), (self.status.seconds, self.limit_s)
+        return max((min(1.0, done / total) for done, total in plans if total), default=None)
 
     @property
     def steps_per_s(self) -> float:
-        """The rate; 0 until it is known."""
-        if not self._samples:
+        """The recent speed of the job; 0 if it is not known."""
+        if not self.marks or self.status.seconds <= self.marks[0].seconds:
             return 0.0
-        (start_s, first), (end_s, last) = self._samples[0], self._samples[-1]
-        return (last - first) / (end_s - start_s) if end_s > start_s else 0.0
+        return (self.step - self.marks[0].done) / (self.status.seconds - self.marks[0].seconds)
+
+    @property
+    def left_s(self) -> float:
+        """The time until the last step or the time limit; 0 if it is not known, or the job does not train."""
+        status = self.status
+        if status.state != "train" or not self.steps_per_s or not status.total_steps:
+            return 0.0
+        steps_s = (status.total_steps - self.step) / self.steps_per_s
+        return max(0.0, min(steps_s, (self.limit_s or math.inf) - status.seconds))
+
+    @property
+    def loss(self) -> float | None:
+        """The training loss of the last finished step; None before the first."""
+        return self.status.loss if self.status.HasField("loss") else None
+
+    @property
+    def numbers(self) -> list[str]:
+        """The loss, the speed, the time left and the staleness in words, as far as they are known."""
+        parts = [] if self.loss is None else [f"loss {self.loss:.6g}"]
+        if self.steps_per_s:
+            parts.append(f"{rounded(self.steps_per_s, 3)} steps/s")
+        if self.left_s:
+            parts.append(f"{time_span(self.left_s)} left")
+        counts = self.status.staleness
+        if any(counts.values()) and not self.is_loop:
+            mean = sum(age * count for age, count in counts.items()) / sum(counts.values())
+            parts.append(f"staleness {mean:.2g}, most {max(counts)}" if mean else "staleness 0")
+        return parts
+
+    @property
+    def validation(self) -> str:
+        """The last validation and the best epoch in words; empty before the first."""
+        if not self.status.HasField("validation"):
+            return ""
+        last = as_validation(self.status.validation)
+        best = f" (best: epoch {self.status.best.epoch:.4g})" if self.status.HasField("best") else ""
+        return f"validation after epoch {last.epoch:.4g}: {scores_text(last.scores, 4)}{best}"
+
+    @property
+    def privacy(self) -> Privacy | str | None:
+        """The guarantee of a private job, or why it is not known; None for other jobs."""
+        if "privacy" not in self._job:
+            return None
+        if not self.status.total_steps:
+            return "ε is known once the workers have counted the rows"
+        rows = self.status.stats.rows or sum(shard.rows for shard in self.status.shards)
+        try:
+            return privacy_of(Job.from_json(self.status.job_json), rows)
+        except RequestError as error:
+            return str(error)
+
+    @cached_property
+    def rows(self) -> list[Row]:
+        """The workers: first those that are not ready, then the slowest.
+
+        The order is coarse, so that workers that are about equally fast stay in the order of their names.
+        """
+        rows = sorted(map(self._row, self.status.workers), key=lambda row: natural_order(row.worker.name))
+        usual_s = median_low([row.gradient_s for row in rows if row.gradient_s > 0] or [1.0])
+
+        def slowness(row: Row) -> tuple[bool, float]:
+            worker, gradient_s = row.worker, row.gradient_s
+            # The averages do not show a step that has not ended yet.
+            if worker.activity == "computes" and worker.activity_s >= NOTABLE_S:
+                gradient_s = max(gradient_s, worker.activity_s / max(1, len(worker.shards)))
+            return worker.state != "ready", round(4 * gradient_s / usual_s, 0)
+
+        return sorted(rows, key=slowness, reverse=True)
+
+    def _row(self, worker: WorkerStatus) -> Row:
+        marks, last = self.worker_marks.get(worker.name, ()), _mark(worker)
+        first = marks[0] if len(marks) > 1 else Mark()
+        seconds = Seconds(*(new - old for new, old in zip(last.parts, first.parts, strict=True)))
+        count = max(1, last.done - first.done)
+        step = min((self.status.clock[shard] for shard in worker.shards if shard < self.shards), default=None)
+        return Row(worker, step, seconds, seconds.computing / count, seconds.transfer / count)
+
+    def names(self, state: str) -> list[str]:
+        """Return the names of the connected workers in a state."""
+        return [row.worker.name for row in self.rows if row.worker.state == state]
+
+    @property
+    def dead(self) -> list[WorkerStatus]:
+        """The workers that have died and not returned, the most recent last."""
+        present = {each.name for each in self.status.workers}
+        return [each for each in self.status.left if each.state == "died" and each.name not in present]
+
+    @property
+    def bottleneck(self) -> str:
+        """What has limited the speed of the last steps; empty before the first."""
+        counts = [len(each.shards) for each in self.status.workers if each.shards]
+        if self.status.bottleneck and len(set(counts)) > 1 and (left_out := self.names("slow")):
+            # The worker that has taken over the shards now holds the others up, but it is not the cause.
+            sharing = f"{counted(self.shards, 'shard')} on {counted(len(counts), 'worker')}"
+            return f"computing without {listed(left_out)}, which leaves {sharing}"
+        return self.status.bottleneck
+
+
+def phase(state: str) -> str:
+    """Return the state of a job for people, to whom its start and its training are both `running`."""
+    return "running" if state in ("statistics", "initialise", "train") else state
+
+
+def _mark(worker: WorkerStatus) -> Mark:
+    parts = worker.computing_s, worker.sending_s, worker.receiving_s, worker.waiting_s
+    return Mark(sum(parts), worker.pushes + worker.rejected, parts) if 0 < sum(parts) < math.inf else Mark()
+
+
+def _with_mark(marks: Sequence[Mark], new: Mark) -> Sequence[Mark]:
+    # A server that continues from its snapshot goes back, and a worker that joins again counts from zero.
+    if not marks or new.seconds < marks[-1].seconds or new.done < marks[-1].done:
+        return [new]
+    if new.done == marks[-1].done or new.seconds < marks[-1].seconds + 1:
+        return marks
+    return [*marks, new][-MARKS:]

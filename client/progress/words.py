@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
+
+from paramserver.v1 import paramserver_pb2 as pb
 
 _MOST_NAMED = 2
 
@@ -15,9 +18,34 @@ def time_span(seconds: float) -> str:
     return f"{rounded(seconds / 3600)} h"
 
 
+def short_seconds(seconds: float) -> str:
+    """Return a measured time, always in seconds so that results can be compared: `1.25 s` or `1,000 s`."""
+    return f"{rounded(seconds, 3)} s"
+
+
 def rounded(number: float, digits: int = 2) -> str:
     """Return a number with these significant digits. Larger ones keep all digits before the point, up to a million."""
     return f"{number:,.0f}" if 10 ** (digits - 1) <= abs(number) < 1e6 else f"{number:.{digits}g}"
+
+
+def size(count: float) -> str:
+    """Return a number of bytes such as `480 B` or `19.5 MB`."""
+    for unit in ("B", "kB", "MB"):
+        if count < 1000:
+            return f"{count:.3g} {unit}"
+        count /= 1000
+    return f"{count:.3g} GB"
+
+
+def ranges(numbers: Sequence[int]) -> str:
+    """Return ascending numbers as ranges, such as `0-3, 7`."""
+    runs: list[list[int]] = []
+    for number in numbers:
+        if runs and number == runs[-1][1] + 1:
+            runs[-1][1] = number
+        else:
+            runs.append([number, number])
+    return ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in runs)
 
 
 def counted(count: int, noun: str) -> str:
@@ -30,3 +58,18 @@ def listed(names: Sequence[str]) -> str:
     if len(names) <= _MOST_NAMED:
         return " and ".join(names)
     return f"{', '.join(names[:_MOST_NAMED])} and {len(names) - _MOST_NAMED} more"
+
+
+def scores_text(scores: Mapping[str, float], digits: int = 6) -> str:
+    """Return a text such as `loss 0.75, accuracy 0.875`."""
+    return ", ".join(f"{name} {value:.{digits}g}" for name, value in scores.items())
+
+
+def platform_text(platform: pb.Platform) -> str:
+    """Return the system and the versions of a platform."""
+    return f"{platform.system}; {platform.versions}"
+
+
+def natural_order(name: str) -> list[tuple[int, str]]:
+    """Return a key that sorts worker-9 before worker-10."""
+    return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"(\d+)", name)]

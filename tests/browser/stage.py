@@ -55,7 +55,7 @@ def start_dashboard(cluster: Cluster, server: str, listen: str = "127.0.0.1:0") 
     """Return the link and the process of a new dashboard."""
     file = cluster.folder / f"dashboard-{len(cluster.processes)}"
     options = "--server", server, "--listen", listen, "--address-file", str(file)
-    process = cluster.start("client.cli", "dashboard", *options)
+    process = cluster.start("cli", "dashboard", *options)
     until(lambda: file.exists() or process.poll() is not None, "the dashboard's address")
     assert process.poll() is None, cluster.logs()
     return f"http://{file.read_text(encoding='utf-8')}/", process

@@ -40,8 +40,8 @@ def redirect(monkeypatch: pytest.MonkeyPatch, encoding: str) -> io.BytesIO:
 @pytest.mark.parametrize(
     ("encoding", "expected"),
     [
-        ("ascii", r"theta - \xe9 # \u732b"),
-        ("cp1252", r"theta – é # \u732b"),
+        ("ascii", r"theta - \xe9 \u2588 \u732b"),
+        ("cp1252", r"theta – é \u2588 \u732b"),
         ("cp437", r"theta - é █ \u732b"),
         ("utf-8", "θ – é █ 猫"),
     ],

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from paramserver.client.connection.status import JobSummary, Status
-from paramserver.dashboard.view import View, with_answer
+from paramserver.dashboard.overview import Overview, with_answer
 from paramserver.v1 import paramserver_pb2 as pb
 
 
@@ -25,9 +25,9 @@ def status(*workers: Any, mode: str = "sync", **fields: Any) -> Status:
     return Status(pb.StatusResponse(**usual | {"version": 100, "seconds": 10.0, "workers": workers} | fields))
 
 
-def seen(*answers: Status, timeline: Any = None, jobs: Sequence[Any] = (), view: View | None = None) -> View:
+def seen(*answers: Status, timeline: Any = None, jobs: Sequence[Any] = (), view: Overview | None = None) -> Overview:
     """Return the view after these replies, which arrive one second apart."""
-    view = view or View("server:50051")
+    view = view or Overview(server="server:50051")
     for answer in answers:
         view = with_answer(view, answer, timeline or pb.TimelineResponse(), [*map(JobSummary, jobs)], view.now + 1)
     return view

@@ -10,7 +10,7 @@ import pytest
 
 from paramserver.client.connection.status import Status
 from paramserver.dashboard.diagnosis import diagnose, loss_rise
-from paramserver.dashboard.view import View, with_error
+from paramserver.dashboard.overview import Overview, with_error
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.dashboard.scenes import seen, status, worker
 
@@ -108,7 +108,7 @@ def test_an_unreachable_server_hides_outdated_findings() -> None:
     (found,) = diagnose(with_error(seen(status(disk_error=FULL)), "nothing listens", 13.0))
     assert found.headline == "The server at server:50051 does not answer"
     assert found.evidence == "Nothing listens. This page shows its state of 12 s ago."
-    assert diagnose(View("a:1"))[0].headline == "Connecting to the server at a:1"
+    assert diagnose(Overview(server="a:1"))[0].headline == "Connecting to the server at a:1"
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from typing import Any
 
 import pytest
 
@@ -20,9 +21,8 @@ HOSTILE = "\"'><script>alert(1)</script>"
 def test_text_from_the_server_is_escaped() -> None:
     texts = dict.fromkeys(("name", "submitted_by", "reason", "key"), HOSTILE)
     scores = pb.Validation(metrics=[pb.Metric(name=HOSTILE)])
-    answer = status(
-        worker("a", 1, 0, 9), worker(HOSTILE), disk_error=HOSTILE, fallbacks=[HOSTILE], validation=scores, **texts
-    )
+    faults: dict[str, Any] = {"disk_error": HOSTILE, "fallbacks": [HOSTILE], "bottleneck": HOSTILE}
+    answer = status(worker("a", 1, 0, 9), worker(HOSTILE), validation=scores, **faults, **texts)
     view = seen(answer, jobs=[pb.JobSummary(state=pb.JOB_STATE_FAILED, **texts)])
     findings = diagnose(view)
     banners = [panels.banner(findings[start:]) for start in range(2)]
@@ -40,8 +40,8 @@ def test_a_hundred_workers_fit_and_the_slowest_has_a_row() -> None:
 
 
 def test_the_bottleneck_is_named_only_while_the_job_runs() -> None:
-    assert "The bottleneck is</b> computing" in workers(seen(status(worker("a"))), ())
-    assert "bottleneck" not in workers(seen(status(worker("a"), state=pb.JOB_STATE_DONE)), ())
+    assert "The bottleneck is</b> computing" in workers(seen(status(worker("a"), bottleneck="computing")), ())
+    assert "bottleneck" not in workers(seen(status(worker("a"), bottleneck="computing", state=pb.JOB_STATE_DONE)), ())
 
 
 def test_the_shards_of_one_step_are_merged_and_the_current_step_is_drawn() -> None:

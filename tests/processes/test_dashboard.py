@@ -104,7 +104,7 @@ def test_other_sites_cannot_read_the_page(cluster: Cluster, monkeypatch: pytest.
     assert {source.lstrip("/").partition("/")[0] for source in re.findall(r'src="(.*?)"', html)} == {"static"}
     assert get(link, Host="evil.example")[0] == 403
     assert get(link, "/ws", Origin="http://evil.example", **WEBSOCKET)[0] == 403
-    code, output = cluster.run("client.cli", "dashboard", "--listen", urlsplit(link).netloc)
+    code, output = cluster.run("cli", "dashboard", "--listen", urlsplit(link).netloc)
     assert code == 2
     assert "choose another address with --listen" in output
 

@@ -7,8 +7,8 @@ import shutil
 import pytest
 
 import paramserver as ps
+from paramserver.cli.status_json import summary
 from paramserver.client.privacy import epsilon_of
-from paramserver.client.progress.status import summary
 from tests.processes.cluster import Cluster
 from tests.processes.test_recovery_processes import STEPS, kill, slow_job, start
 from tests.processes.test_training_processes import ROWS

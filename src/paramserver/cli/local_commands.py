@@ -42,7 +42,7 @@ def demo(
     With --mode or --json, it only trains and compares the result with the exact solution.
     """
     from paramserver.lab.demo.regression import print_demo, run_demo
-    from paramserver.lab.demo.stage import show_demo
+    from paramserver.lab.demo.show import show_demo
 
     if mode is None and workers > 1 and not as_json:
         show_demo(workers, servers)

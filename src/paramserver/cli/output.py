@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from paramserver.client.connection.status import JobSummary, Status
-from paramserver.client.progress.status import platforms
+from paramserver.client.progress.view import View, phase
+from paramserver.client.progress.words import platform_text, scores_text
 from paramserver.training.results.result import Result
 from paramserver.wire.errors import ModelError
 from paramserver.wire.security.printable import printable
@@ -32,7 +33,7 @@ def print_result(result: Result) -> None:
     loss = "" if result.loss is None else f", loss {result.loss:.6g}"
     print(f"{result.status} after {result.steps} steps and {result.seconds:.2f} s{loss}: {result.reason}")
     if result.best is not None:
-        scores = ", ".join(f"{name} {value:.6g}" for name, value in result.best.scores.items())
+        scores = scores_text(result.best.scores)
         print(f"parameters after epoch {result.best.epoch:.4g}, with the best validation score: {scores}")
     print_metrics(result.metrics)
     if coefficients := _coefficients(result):
@@ -76,7 +77,7 @@ def print_submitted(status: Status, server: str, run: Path, as_json: bool) -> No
 
 def describe_state(status: Status) -> str:
     """Return the state of a job as the end of a sentence, such as "is running"."""
-    if status.state in ("statistics", "initialise", "train"):
+    if phase(status.state) == "running":
         return "is running"
     return f"{'has' if status.state == 'failed' else 'is'} {status.state}: {status.reason}"
 
@@ -91,10 +92,10 @@ def print_jobs(jobs: Sequence[JobSummary]) -> None:
         table.add_column(heading, no_wrap=True, justify="right" if heading in ("steps", "loss") else "left")
     for job in jobs:
         submitted = time.strftime("%b %d %H:%M", time.localtime(job.submitted_at)) if job.submitted_at else "–"
-        state = "running" if job.state in ("statistics", "initialise", "train") else job.state
         steps = f"{job.steps}/{job.total_steps}" if job.total_steps else str(job.steps or "–")
         loss = f"{job.loss:.4g}" if job.HasField("loss") else "–"
-        table.add_row(*map(Text, (job.name, job.submitted_by or "–", job.key, submitted, state, steps, loss)))
+        cells = job.name, job.submitted_by or "–", job.key, submitted, phase(job.state), steps, loss
+        table.add_row(*map(Text, cells))
     console = _console()
     # A name that is cut off could not be used in a command.
     console.width = 10_000
@@ -109,9 +110,20 @@ def print_status(status: Status, server: str = "") -> None:
     from paramserver.client.progress.live import fit_to_terminal
 
     console = _console()
-    console.print(fit_to_terminal(console, status, server=server))
-    for line in filter(None, (*platforms(status), status.unrepeatable)):
+    console.print(fit_to_terminal(console, View(status, server)))
+    for line in filter(None, (*_platforms(status), status.unrepeatable)):
         print(line)
+
+
+def _platforms(status: Status) -> list[str]:
+    """Return a line for each system and set of versions that the connected workers have, with their names."""
+    names: dict[str, list[str]] = {}
+    for worker in status.workers:
+        if worker.platform.versions:
+            names.setdefault(platform_text(worker.platform), []).append(worker.name)
+    if len(names) == 1:
+        return [f"workers: {text}" for text in names]
+    return [f"{each[0]}{f' and {len(each) - 1} more' * (len(each) > 1)}: {text}" for text, each in names.items()]
 
 
 def _console() -> Console:

@@ -12,10 +12,11 @@ from typing import Annotated
 import typer
 
 from paramserver.cli.output import describe_state, print_jobs, print_json, print_status
+from paramserver.cli.status_json import job_summary, summary
 from paramserver.client.connection.client import ENDED, Client, Update
 from paramserver.client.connection.status import Status
-from paramserver.client.progress.status import is_loop, job_summary, summary
 from paramserver.client.progress.terminal import progress_on_stderr
+from paramserver.client.progress.view import View
 from paramserver.wire.errors import JobFailed, JobLost, NotReady
 from paramserver.wire.transport.address import DEFAULT_SERVER
 
@@ -130,7 +131,7 @@ def _updates(client: Client) -> Iterator[Update]:
             return
         except (JobLost, NotReady):
             deadline = deadline or time.monotonic() + client.absent_s
-            if not is_loop(last) or time.monotonic() > deadline:
+            if not View(last).is_loop or time.monotonic() > deadline:
                 raise
             time.sleep(0.2)
             client.follow("")

@@ -11,9 +11,10 @@ from statistics import median, median_low
 from typing import Literal, NamedTuple
 
 from paramserver.client.connection.client import ENDED
-from paramserver.client.progress.status import idle_workers, is_loop, mode, step
-from paramserver.dashboard.view import Pace, View
-from paramserver.dashboard.words import counted, listed, rounded, time_span
+from paramserver.client.progress.advice import idle_workers, start_command
+from paramserver.client.progress.view import Row
+from paramserver.client.progress.words import counted, listed, rounded, time_span
+from paramserver.dashboard.overview import Overview
 from paramserver.server.engine.times import HOLDS_UP
 
 #: A worker is slow if a gradient takes it this many times as long as the others, and this much longer.
@@ -45,7 +46,7 @@ class Finding(NamedTuple):
     workers: Sequence[str] = ()
 
 
-def diagnose(view: View) -> list[Finding]:
+def diagnose(view: Overview) -> list[Finding]:
     """Return at least one finding, the most important first."""
     if view.error:
         return [_away(view)]
@@ -60,11 +61,11 @@ def diagnose(view: View) -> list[Finding]:
             *_slow_workers(view),
             *_deaths(view),
         ]
-    notes = [view.news, *view.status.refusals, *view.status.fallbacks, idle_workers(view.status)]
+    notes = [view.news, *view.status.refusals, *view.status.fallbacks, idle_workers(view)]
     return [*(findings or [_normal(view)]), *(Finding("note", _sentence(note)) for note in notes if note)]
 
 
-def _away(view: View) -> Finding:
+def _away(view: Overview) -> Finding:
     last = (
         ""
         if view.answered_at is None
@@ -74,7 +75,7 @@ def _away(view: View) -> Finding:
     return Finding("fault", f"The server at {view.server} does not answer", _sentence(view.error) + last, remedy)
 
 
-def _failure(view: View) -> Iterator[Finding]:
+def _failure(view: Overview) -> Iterator[Finding]:
     status = view.status
     if status.state == "failed" and status.failure == "not_finite" and status.version:
         remedy = "Lower the learning rate, and submit the job again."
@@ -83,7 +84,7 @@ def _failure(view: View) -> Iterator[Finding]:
         yield Finding("fault", "The job has failed", _sentence(status.reason))
 
 
-def _disk(view: View) -> Iterator[Finding]:
+def _disk(view: Overview) -> Iterator[Finding]:
     if not (error := view.status.disk_error):
         return
     effect = "A crash would lose all steps since the last snapshot."
@@ -96,16 +97,15 @@ def _disk(view: View) -> Iterator[Finding]:
     yield Finding("fault", headline, f"{effect} {_sentence(error)}", f"{remedy} The server then saves again by itself.")
 
 
-def _servers(view: View) -> Iterator[Finding]:
+def _servers(view: Overview) -> Iterator[Finding]:
     if missing := [each for each in view.status.partitions if not each.ready]:
         names = listed([each.address or "the coordinator" for each in missing])
         remedy = "Start every server with its state directory."
         yield Finding("fault", f"A part of the parameters is missing: {names}", _sentence(missing[0].state), remedy)
 
 
-def _no_workers(view: View) -> Iterator[Finding]:
+def _no_workers(view: Overview) -> Iterator[Finding]:
     status = view.status
-    command = f"launch --server {view.server} SCRIPT" if is_loop(status) else f"work --server {view.server}"
     if not status.workers:
         gone = (
             f"{counted(len(status.left), 'worker')} left or died. The last was {status.left[-1].name}."
@@ -113,17 +113,17 @@ def _no_workers(view: View) -> Iterator[Finding]:
             else ""
         )
         evidence = gone or "The job is ready, but no worker has joined the server."
-        yield Finding("fault", "No workers: the job cannot train", evidence, f"Start one: paramserver {command}")
+        yield Finding("fault", "No workers: the job cannot train", evidence, f"Start one: {start_command(view)}")
         return
     unheld = {each.shard for each in status.shards if not each.worker}
     for wait in status.waiting_for:
         if wait.shard in unheld and wait.since_s >= WITHOUT_WORKER_S:
-            remedy = f"Start a worker that can read this shard: paramserver {command}"
+            remedy = f"Start a worker that can read this shard: {start_command(view)}"
             yield Finding("fault", f"No worker takes shard {wait.shard}", _sentence(wait.reason), remedy)
             return
 
 
-def _divergence(view: View) -> Iterator[Finding]:
+def _divergence(view: Overview) -> Iterator[Finding]:
     if (rise := loss_rise(view.timeline.losses)) is not None:
         evidence = f"It has risen from {rounded(rise[0], 3)} to {rounded(rise[1], 3)}, so the model is getting worse."
         remedy = "Stop the job, lower the learning rate, and submit it again."
@@ -147,14 +147,14 @@ def loss_rise(losses: Sequence[float]) -> tuple[float, float] | None:
     return (lowest, present) if has_risen else None
 
 
-def _absent_workers(view: View) -> Iterator[Finding]:
+def _absent_workers(view: Overview) -> Iterator[Finding]:
     """Name workers that have failed, are silent, or seem to hang."""
-    paces = view.paces
-    if failed := [each.worker for each in paces if each.worker.state == "failed"]:
+    rows = view.rows
+    if failed := [each.worker for each in rows if each.worker.state == "failed"]:
         names = [each.name for each in failed]
         remedy = "Check the data, the code and the options of the worker, then restart it."
         yield Finding("warning", f"Cannot run this job: {listed(names)}", _sentence(failed[0].failure), remedy, names)
-    if hanging := [each.worker for each in paces if _hangs(each)]:
+    if hanging := [each.worker for each in rows if _hangs(each)]:
         names, first = [each.name for each in hanging], hanging[0]
         evidence = f"{first.name} has worked on {first.work or 'one step'} for {time_span(first.activity_s)}."
         if first.state != "ready":
@@ -163,33 +163,33 @@ def _absent_workers(view: View) -> Iterator[Finding]:
         yield Finding("warning", f"No result from {listed(names)}", evidence, remedy, names)
 
 
-def _hangs(pace: Pace) -> bool:
-    worker = pace.worker
-    limit_s = max(OVERDUE_S, OVERDUE_FACTOR * pace.gradient_s * len(worker.shards))
-    is_overdue = pace.gradient_s > 0 and worker.work.startswith("step") and worker.activity_s > limit_s
+def _hangs(row: Row) -> bool:
+    worker = row.worker
+    limit_s = max(OVERDUE_S, OVERDUE_FACTOR * row.gradient_s * len(worker.shards))
+    is_overdue = row.gradient_s > 0 and worker.work.startswith("step") and worker.activity_s > limit_s
     return is_overdue or worker.state in ("silent", "stuck")
 
 
-def _slow_workers(view: View) -> Iterator[Finding]:
+def _slow_workers(view: Overview) -> Iterator[Finding]:
     """Compare each worker with a usual one, and blame computing or transfer, whichever adds more time."""
-    paces = [each for each in view.paces if each.gradient_s > 0 and each.worker.state in ("ready", "slow")]
-    if not paces:
+    rows = [each for each in view.rows if each.gradient_s > 0 and each.worker.state in ("ready", "slow")]
+    if not rows:
         return
     # The usual worker is one of the faster ones, so that slow workers are found even if they are the majority.
-    usual = sorted(paces, key=lambda each: each.gradient_s)[(len(paces) - 1) // 4]
-    is_async = mode(view.status) == "async"
+    usual = sorted(rows, key=lambda each: each.gradient_s)[(len(rows) - 1) // 4]
+    is_async = view.mode == "async"
 
-    def is_slow(pace: Pace) -> bool:
-        takes_longer = pace.gradient_s >= max(SLOW_FACTOR * usual.gradient_s, usual.gradient_s + SLOW_S)
+    def is_slow(row: Row) -> bool:
+        takes_longer = row.gradient_s >= max(SLOW_FACTOR * usual.gradient_s, usual.gradient_s + SLOW_S)
         # A smaller machine with a smaller share of the work holds nobody up.
-        matters = is_async or _waiting([usual]) - _waiting([pace]) >= HOLDS_UP
-        return pace is not usual and (pace.worker.state == "slow" or (takes_longer and matters))
+        matters = is_async or _waiting([usual]) - _waiting([row]) >= HOLDS_UP
+        return row is not usual and (row.worker.state == "slow" or (takes_longer and matters))
 
-    def is_link(pace: Pace) -> bool:
-        return pace.transfer_s - usual.transfer_s > pace.computing_s - usual.computing_s
+    def is_link(row: Row) -> bool:
+        return row.transfer_s - usual.transfer_s > row.compute_s - usual.compute_s
 
-    slow = [*filter(is_slow, paces)]
-    others = [each for each in paces if not is_slow(each)]
+    slow = [*filter(is_slow, rows)]
+    others = [each for each in rows if not is_slow(each)]
     for by_link in dict.fromkeys(map(is_link, slow)):
         group = [each for each in slow if is_link(each) == by_link]
         first, names = group[0], [each.worker.name for each in group]
@@ -204,35 +204,34 @@ def _slow_workers(view: View) -> Iterator[Finding]:
             remedy = "Check the network between that machine and the server, or turn on compression (wire.push)."
         else:
             headline = f"Slow worker{several}: {listed(names)}"
-            times = f"{time_span(first.computing_s)} to compute a gradient"
-            evidence = f"{names[0]} needs {times}, the others {time_span(usual.computing_s)}.{effect}"
+            times = f"{time_span(first.compute_s)} to compute a gradient"
+            evidence = f"{names[0]} needs {times}, the others {time_span(usual.compute_s)}.{effect}"
             remedy = "Check what else runs on that machine, or stop the worker. The others take over its shards."
             if 0 in first.worker.shards and view.status.HasField("validation"):
                 evidence += " Its time includes the validation."
         yield Finding("warning", headline, evidence, remedy, names)
 
 
-def _waiting(paces: Sequence[Pace]) -> float:
-    return median(each.seconds.waiting / each.seconds.total for each in paces)
+def _waiting(rows: Sequence[Row]) -> float:
+    return median(each.seconds.waiting / each.seconds.total for each in rows)
 
 
-def _deaths(view: View) -> Iterator[Finding]:
-    present = {each.name for each in view.status.workers}
-    dead = [each for each in view.status.left if each.state == "died" and each.activity_s < DIED_S]
-    if present and (names := [each.name for each in reversed(dead) if each.name not in present]):
+def _deaths(view: Overview) -> Iterator[Finding]:
+    if view.rows and (dead := [each for each in view.dead if each.activity_s < DIED_S]):
+        names = [each.name for each in reversed(dead)]
         evidence = f"The last one was lost {time_span(dead[-1].activity_s)} ago."
         yield Finding("warning", f"Died: {listed(names)}", evidence, "Read the worker's log, and start it again.")
 
 
-def _normal(view: View) -> Finding:
+def _normal(view: Overview) -> Finding:
     status = view.status
     match status.state:
         case "train":
             evidence = ""
             if rate := view.steps_per_s:
-                evidence = f"{rounded(rate)} steps per second on {counted(len(status.workers), 'worker')}."
-            if rate and status.total_steps:
-                evidence += f" The last step is due in about {time_span((status.total_steps - step(status)) / rate)}."
+                evidence = f"{rounded(rate, 3)} steps per second on {counted(len(status.workers), 'worker')}."
+            if view.left_s:
+                evidence += f" The last step is due in about {time_span(view.left_s)}."
             return Finding("good", "Training runs normally", evidence)
         case "statistics":
             return Finding("note", "The workers are reading the data")

@@ -14,7 +14,7 @@ from bokeh.plotting import figure
 from paramserver.dashboard import panels
 from paramserver.dashboard.curve import curve
 from paramserver.dashboard.diagnosis import diagnose
-from paramserver.dashboard.view import View
+from paramserver.dashboard.overview import Overview
 from paramserver.dashboard.workers_panel import workers
 
 #: A page looks for a new view this often.
@@ -30,9 +30,9 @@ _BLUE, _VERMILION, _MUTED, _RULE = "#0072b2", "#d55e00", "#55606e", "#e3e7ed"
 class Page:
     """Fills a document, and keeps it up to date with the view that `newest` returns."""
 
-    def __init__(self, document: Document, newest: Callable[[], View]) -> None:
+    def __init__(self, document: Document, newest: Callable[[], Overview]) -> None:
         self._newest = newest
-        self._shown: View | None = None
+        self._shown: Overview | None = None
         style = InlineStyleSheet(css=_STYLE)
         self._panels = {
             # Bokeh would otherwise read dollar signs in a name as a formula.

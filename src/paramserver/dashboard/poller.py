@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from paramserver.client.connection.client import Client
 from paramserver.client.connection.status import JobSummary, Status
-from paramserver.dashboard.view import View, with_answer, with_error
+from paramserver.dashboard.overview import Overview, with_answer, with_error
 from paramserver.wire.errors import ParamserverError
 
 #: The server counts as away if it does not answer within this time.
@@ -33,13 +33,13 @@ class Poller:
     def __init__(self, server: str, timeout_s: float = TIMEOUT_S) -> None:
         self._timeout_s = timeout_s
         #: The newest view. It is replaced, never changed.
-        self.view = View(server)
+        self.view = Overview(server=server)
         self._client: Client | None = None
         self._jobs_at = -math.inf
 
     def poll(self) -> None:
         """Replace `view`. This blocks for some seconds if the server is away."""
-        shards = max(1, len(self.view.status.clock))
+        shards = max(1, self.view.shards)
         try:
             self._client = client = self._client or Client(self.view.server, self._timeout_s)
             status, timeline = client.overview(max(LEAST_ROUNDS * shards, min(ROUNDS * shards, MOST_SPANS)), POINTS)

@@ -11,9 +11,10 @@ from statistics import median
 from typing import NamedTuple
 
 from paramserver.client.connection.client import ENDED
-from paramserver.dashboard.view import Pace, View
-from paramserver.dashboard.words import counted, listed, time_span
-from paramserver.server.engine.times import Seconds, bottleneck
+from paramserver.client.progress.view import Row
+from paramserver.client.progress.words import counted, time_span
+from paramserver.dashboard.overview import Overview
+from paramserver.server.engine.times import Seconds
 from paramserver.v1 import paramserver_pb2 as pb
 
 #: With more workers than this, only the `SLOWEST` have a row. The others share one, with a thin line for each.
@@ -21,8 +22,6 @@ MOST_ROWS, SLOWEST = 8, 4
 
 #: The timeline has this many units from left to right.
 _WIDTH = 1000
-
-_STATES = {"slow": "left out", "silent": "silent", "stuck": "stuck", "failed": "failed"}
 
 _LEGEND = "".join(f'<span><i class="{name}"></i>{name}</span>' for name in ("computing", "transfer", "waiting"))
 
@@ -57,50 +56,37 @@ def turns(timeline: pb.TimelineResponse) -> tuple[dict[str, list[Turn]], float]:
     return by_worker, length
 
 
-def workers(view: View, blamed: Collection[str]) -> str:
+def workers(view: Overview, blamed: Collection[str]) -> str:
     """Return the panel. The rows of the workers in `blamed` stand out."""
     caption = f'<div class="caption"><h3>Workers, slowest first</h3><div class="legend">{_LEGEND}</div></div>'
-    paces = view.paces
-    if not paces:
+    rows = view.rows
+    if not rows:
         return f'<div class="workers">{caption}<p class="empty">No worker is connected.</p></div>'
     by_name, length_s = turns(view.timeline)
-    count = len(paces) if len(paces) <= MOST_ROWS else SLOWEST
-    rows = [_row([each], by_name, each.worker.name in blamed) for each in paces[:count]]
-    if paces[count:]:
-        rows.append(_row(paces[count:], by_name, is_blamed=False))
+    count = len(rows) if len(rows) <= MOST_ROWS else SLOWEST
+    lines = [_row([each], by_name, each.worker.name in blamed) for each in rows[:count]]
+    if rows[count:]:
+        lines.append(_row(rows[count:], by_name, is_blamed=False))
     window = f"the last {time_span(length_s)}" if length_s else "no steps yet"
     titles = f"<span></span><span>timeline: {window}</span><span>share of time</span><span>per gradient</span>"
-    return (
-        f'<div class="workers">{caption}<div class="row titles">{titles}</div>{"".join(rows)}{_bottleneck(view)}</div>'
-    )
+    if view.bottleneck and view.status.state not in ENDED:
+        lines.append(f'<p class="bottleneck"><b>The bottleneck is</b> {escape(view.bottleneck)}.</p>')
+    return f'<div class="workers">{caption}<div class="row titles">{titles}</div>{"".join(lines)}</div>'
 
 
-def _bottleneck(view: View) -> str:
-    paces = view.paces
-    working = {each.worker.name: each.seconds for each in paces if each.worker.shards}
-    sentence = bottleneck(working)
-    if not sentence or view.status.state in ENDED:
-        return ""
-    if left_out := [each.worker.name for each in paces if each.worker.state == "slow"]:
-        # The worker that has taken over the shards now holds the others up, but it is not the cause.
-        sharing = f"{counted(len(view.status.shards), 'shard')} on {counted(len(working), 'worker')}"
-        sentence = f"computing without {listed(left_out)}, which leaves {sharing}"
-    return f'<p class="bottleneck"><b>The bottleneck is</b> {escape(sentence)}.</p>'
-
-
-def _row(paces: Sequence[Pace], by_name: Mapping[str, Sequence[Turn]], is_blamed: bool) -> str:
+def _row(rows: Sequence[Row], by_name: Mapping[str, Sequence[Turn]], is_blamed: bool) -> str:
     """Return the row of one worker, or of several."""
-    worker, seconds = paces[0].worker, Seconds()
-    for each in paces:
+    worker, seconds = rows[0].worker, Seconds()
+    for each in rows:
         seconds.add(each.seconds)
     name, kind = worker.name, "blamed" if is_blamed else ""
-    note = _STATES.get(worker.state) or counted(len(worker.shards), "shard")
-    if len(paces) > 1:
-        name, note, kind = f"{len(paces):,} others", "one line each", "several"
-    gradient_s = median(each.gradient_s for each in paces)
+    note = {"ready": counted(len(worker.shards), "shard"), "slow": "left out"}.get(worker.state, worker.state)
+    if len(rows) > 1:
+        name, note, kind = f"{len(rows):,} others", "one line each", "several"
+    gradient_s = median(each.gradient_s for each in rows)
     return (
         f'<div class="row {kind}"><div class="name" title="{escape(name)}"><b>{escape(name)}</b><small>{note}</small>'
-        f"</div>{_timeline(paces, by_name)}{_shares(seconds)}"
+        f"</div>{_timeline(rows, by_name)}{_shares(seconds)}"
         f'<span class="pace">{time_span(gradient_s) if gradient_s else "–"}</span></div>'
     )
 
@@ -115,7 +101,7 @@ def _shares(seconds: Seconds) -> str:
     return f'<div class="shares">{"".join(bars)}</div>'
 
 
-def _timeline(paces: Sequence[Pace], by_name: Mapping[str, Sequence[Turn]]) -> str:
+def _timeline(rows: Sequence[Row], by_name: Mapping[str, Sequence[Turn]]) -> str:
     """Return a line for each worker. The server times only whole turns, so the worker's averages divide them."""
     paths: dict[str, list[str]] = {"transfer": [], "computing": [], "lost": []}
 
@@ -125,10 +111,10 @@ def _timeline(paces: Sequence[Pace], by_name: Mapping[str, Sequence[Turn]]) -> s
                 f"M{_WIDTH * max(0, start):.1f} {line}H{_WIDTH * end:.1f}v1H{_WIDTH * max(0, start):.1f}z"
             )
 
-    for line, pace in enumerate(paces):
-        seconds = pace.seconds
+    for line, row in enumerate(rows):
+        seconds = row.seconds
         busy = (seconds.computing + seconds.transfer) or 1.0
-        for start, end, lost in by_name.get(pace.worker.name, ()):
+        for start, end, lost in by_name.get(row.worker.name, ()):
             # A narrow gap separates the turns of a worker that never waits.
             length = max(end - start - 0.004, (end - start) / 2)
             began = start + length * seconds.receiving / busy
@@ -140,5 +126,5 @@ def _timeline(paces: Sequence[Pace], by_name: Mapping[str, Sequence[Turn]]) -> s
                 draw("computing", line, began, computed)
                 draw("transfer", line, computed, start + length)
     shapes = "".join(f'<path class="{kind}" d="{"".join(path)}"/>' for kind, path in paths.items())
-    picture = f'<svg viewBox="0 0 {_WIDTH} {len(paces)}" preserveAspectRatio="none">{shapes}</svg>'
+    picture = f'<svg viewBox="0 0 {_WIDTH} {len(rows)}" preserveAspectRatio="none">{shapes}</svg>'
     return f'<div class="timeline">{picture}</div>'

@@ -7,16 +7,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from paramserver.client.progress.words import short_seconds
 from paramserver.training.results.loss_plot import GREY, colours_of, draw_losses
 from paramserver.training.results.result import Result, read_without_model
-from paramserver.training.results.timeline import (
-    begin,
-    busy_shares,
-    mean_seconds,
-    readable_seconds,
-    short_seconds,
-    steps_by_worker,
-)
+from paramserver.training.results.timeline import begin, busy_shares, mean_seconds, readable_seconds, steps_by_worker
 from paramserver.wire.errors import RequestError
 
 if TYPE_CHECKING:

@@ -24,10 +24,7 @@ _SPELLED = {
     "≤": "<=",
     "≥": ">=",
     "²": "^2",
-    # The shades of a timeline keep their width.
     "·": ".",
-    "▒": "+",
-    "█": "#",
 }
 
 

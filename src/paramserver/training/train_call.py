@@ -14,7 +14,7 @@ from typing import Any, Literal, Unpack
 
 from paramserver.client.connection.client import Client
 from paramserver.client.connection.status import Status
-from paramserver.client.progress.status import idle_advice
+from paramserver.client.progress.advice import idle_advice
 from paramserver.client.progress.terminal import Progress
 from paramserver.dashboard.process import check_can_show, dashboard_of
 from paramserver.launch.local.cluster import LocalCluster, check_counts, check_transport

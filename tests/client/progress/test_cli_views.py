@@ -12,10 +12,13 @@ from rich.console import Console
 
 from paramserver import Update
 from paramserver.cli.output import print_status
-from paramserver.client.connection.status import Status, WorkerStatus
-from paramserver.client.progress.live import LiveView, fit_to_terminal, ranges, render
-from paramserver.client.progress.status import StepRate, activity, idle_workers, missing_workers, summary
+from paramserver.cli.status_json import summary
+from paramserver.client.connection.status import Status
+from paramserver.client.progress.advice import idle_workers, missing_workers
+from paramserver.client.progress.live import LiveView, fit_to_terminal, render
 from paramserver.client.progress.terminal import PlainLines
+from paramserver.client.progress.view import View
+from paramserver.client.progress.words import ranges
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.states import to_enum
 from paramserver.wire.transport.address import own_host
@@ -58,7 +61,7 @@ def test_several_servers_are_listed_separately(status: pb.StatusResponse) -> Non
     first, second = summary(Status(status))["partitions"]
     assert (first["partition"], first["address"], first["version"]) == (0, None, 7)
     assert (second["address"], second["start"], second["elements"]) == ("b:1", 65_536, 1000)
-    shown = text_of(render(Status(status)))
+    shown = text_of(render(View(Status(status))))
     assert "65,536" in shown
     assert "no server answers at b:1" in shown
 
@@ -68,18 +71,14 @@ def test_the_summary_of_an_idle_server_says_that_there_is_no_job() -> None:
     assert (found["job"], found["mode"], found["loss"], found["clock"]) == (None, None, None, [])
 
 
-def test_the_view_shows_no_traffic_if_all_tensors_are_in_shared_memory(status: pb.StatusResponse) -> None:
-    status.bytes_received = status.bytes_sent = 0
-    assert "B in" not in text_of(render(Status(status)))
-
-
 def test_the_view_shows_job_workers_and_whom_the_barrier_waits_for(status: pb.StatusResponse) -> None:
-    shown = text_of(render(Status(status), steps_per_s=2.0))
+    status.seconds, earlier = 3, pb.StatusResponse(job_id="j1", seconds=1, clock=[3])
+    shown = text_of(render(View().after(Status(earlier)).after(Status(status))))
     for part in (
         "linear_regression · sync · 4 shards · job j1 · train",
         "7/20 steps",
         "loss 0.25",
-        "2 steps/s · 0:00:06 left",
+        "2 steps/s · 6.5 s left",
         "staleness 0.5, most 2",
         "480 B in, 960 B out",
         "rows of tables: emb 1,234,567",
@@ -87,8 +86,10 @@ def test_the_view_shows_job_workers_and_whom_the_barrier_waits_for(status: pb.St
     ):
         assert part in shown
     late, early = (line for line in shown.splitlines() if line.startswith(("w0", "w1")))
-    assert late.split() == ["w1", "0,", "2", "7", "1", "14", "computes", "step", "7", "2.5", "s"]
-    assert early.split() == ["w0", "1,", "3", "8", "0", "16", "waits", "for", "w1", "2.4", "s"]
+    assert late.split() == ["w1", "0,", "2", "7", "14", "computes", "step", "7", "2.5", "s"]
+    assert early.split() == ["w0", "1,", "3", "8", "16", "waits", "for", "w1", "2.4", "s"]
+    status.bytes_received = status.bytes_sent = 0
+    assert "B in" not in text_of(render(View(Status(status)))), "all tensors are in shared memory"
 
 
 def test_the_view_lists_refusals_by_worker(status: pb.StatusResponse) -> None:
@@ -98,7 +99,7 @@ def test_the_view_lists_refusals_by_worker(status: pb.StatusResponse) -> None:
         pb.WorkerStatus(name="gone", rejected=3, reasons={"norm": 3}, state=pb.WORKER_STATE_LEFT, activity_s=9)
     )
     console = Console(file=io.StringIO(), width=200, color_system=None)
-    console.print(render(Status(status)))
+    console.print(render(View(Status(status))))
     shown = console.file.getvalue()  # type: ignore[attr-defined]
     assert "computes step 7; refused: 2 not_finite" in shown
     assert "of gone, which has left: 3 norm" in shown
@@ -122,16 +123,16 @@ def test_the_view_shows_the_activity_of_every_worker(status: pb.StatusResponse) 
         worker = pb.WorkerStatus.FromString(status.workers[0].SerializeToString())
         worker.MergeFrom(pb.WorkerStatus(**change))
         worker.activity = change.get("activity", worker.activity)
-        assert activity(WorkerStatus(worker)) == expected
+        assert View(Status(pb.StatusResponse(workers=[worker]))).rows[0].activity == expected
     status.workers[0].ClearField("waits_for")
-    assert "waits for a worker to join" in text_of(render(Status(status)))
+    assert "waits for a worker to join" in text_of(render(View(Status(status))))
 
 
 def test_a_dead_worker_is_shown_as_dead(status: pb.StatusResponse) -> None:
     status.left.append(pb.WorkerStatus(name="w2", state=pb.WORKER_STATE_DIED, work="step 6", pushes=6, activity_s=65))
     status.left.append(pb.WorkerStatus(name="w3", state=pb.WORKER_STATE_LEFT))
-    shown = text_of(render(Status(status)))
-    assert "died at step 6 0:01:05 ago" in " ".join(shown.split())
+    shown = text_of(render(View(Status(status))))
+    assert "died at step 6 65 s" in " ".join(shown.split())
     assert "w3" not in shown
     assert [line.strip() for line in lines_of([(0.0, status), (1.0, status)]) if "died" in line] == [
         "worker w2 died at step 6"
@@ -141,8 +142,8 @@ def test_a_dead_worker_is_shown_as_dead(status: pb.StatusResponse) -> None:
 def test_the_view_shows_brackets_in_names_literally(status: pb.StatusResponse) -> None:
     status.workers[0].name = "[red]w[/red]"
     status.waiting_for[0].reason, status.waiting_for[0].worker = "[bold]", ""
-    assert "[red]w[/red]" in text_of(render(Status(status)))
-    assert "[bold]" in text_of(render(Status(status)))
+    assert "[red]w[/red]" in text_of(render(View(Status(status))))
+    assert "[bold]" in text_of(render(View(Status(status))))
 
 
 @pytest.mark.exhaustive
@@ -160,14 +161,14 @@ def test_the_view_of_many_workers_fills_the_terminal_and_begins_with_the_slowest
     status.workers.append(late)
     status.waiting_for.extend(pb.Wait(since_s=1.0, reason="r") for _ in range(500))
     console = Console(file=io.StringIO(), width=80, height=height, force_terminal=True, color_system=None)
-    console.print(fit_to_terminal(console, Status(status)))
+    console.print(fit_to_terminal(console, View(Status(status))))
     shown = console.file.getvalue().splitlines()  # type: ignore[attr-defined]
     assert height - 3 <= len(shown) < height
     headings = next(number for number, line in enumerate(shown) if line.startswith("worker"))
     assert shown[headings + 1].startswith("w1 ")
     workers = sum(line.startswith(("w0", "w1", "x")) for line in shown)
     assert f"… and {502 - workers} more" in [line.strip() for line in shown]
-    assert text_of(fit_to_terminal(Console(file=io.StringIO()), Status(status))).count("waits for w1") == 501, (
+    assert text_of(fit_to_terminal(Console(file=io.StringIO()), View(Status(status)))).count("waits for w1") == 501, (
         "a pipe gets them all"
     )
 
@@ -183,7 +184,7 @@ def test_a_pipe_gets_each_worker_on_one_line(
 
 def test_an_empty_status_can_be_shown() -> None:
     assert "starting" in text_of(LiveView())
-    assert "no worker is connected" in text_of(render(Status(pb.StatusResponse(state=pb.JOB_STATE_IDLE))))
+    assert "no worker is connected" in text_of(render(View(Status(pb.StatusResponse(state=pb.JOB_STATE_IDLE)))))
 
 
 @pytest.mark.parametrize(
@@ -193,33 +194,13 @@ def test_consecutive_numbers_are_shown_as_ranges(numbers: list[int], short: str)
     assert ranges(numbers) == short
 
 
-def test_the_pace_is_measured_over_the_last_seconds() -> None:
-    rate = StepRate()
-    assert rate.steps_per_s == 0
-    for second in range(100):
-        steps = 10 * second if second < 50 else 500 + 3 * (second - 50)
-        rate.add(pb.StatusResponse(seconds=second, clock=[steps, steps + 1]))
-    assert rate.steps_per_s == pytest.approx(3)
-    rate.add(pb.StatusResponse(seconds=0, clock=[0]))
-    assert rate.steps_per_s == 0
-
-
-def test_the_pace_is_never_negative_when_a_server_continues_from_its_snapshot() -> None:
-    rate = StepRate()
-    for seconds, step in ((8.0, 800), (9.0, 900), (11.0, 850)):
-        rate.add(pb.StatusResponse(seconds=seconds, clock=[step]))
-    assert rate.steps_per_s == 0
-    rate.add(pb.StatusResponse(seconds=12.0, clock=[950]))
-    assert rate.steps_per_s == pytest.approx(100)
-
-
 def test_on_a_narrow_terminal_a_long_wait_does_not_squeeze_the_numbers_out(status: pb.StatusResponse) -> None:
     for worker in status.workers:
         worker.state = pb.WORKER_STATE_FAILED
         worker.failure = "the data file of this shard is missing: copy it from another machine, or leave it out"
-    lines = text_of(render(Status(status)), width=80).splitlines()
+    lines = text_of(render(View(Status(status))), width=80).splitlines()
     first = next(line for line in lines if line.startswith("w1"))
-    assert first.split()[:10] == ["w1", "0,", "2", "7", "1", "14", "failed:", "the", "data", "file"]
+    assert first.split()[:9] == ["w1", "0,", "2", "7", "14", "failed:", "the", "data", "file"]
     assert max(map(len, lines)) <= 80
     assert "or leave it out" in " ".join(" ".join(lines).split())
 
@@ -258,24 +239,24 @@ def test_a_stalled_run_says_so_and_names_the_worker_it_waits_for() -> None:
 def test_a_job_without_workers_says_how_to_start_one() -> None:
     alone = progress(0, "statistics")
     alone.waiting_for.add(since_s=9.9, reason="the shard statistics of shard 0 waits")
-    assert "paramserver work" not in text_of(render(Status(alone), server="host:1"))
+    assert "paramserver work" not in text_of(render(View(Status(alone), "host:1")))
     alone.waiting_for[0].since_s = 10.0
     command = "no worker has joined; start one with: paramserver work --server host:1"
-    assert command in text_of(render(Status(alone), server="host:1"))
-    assert "paramserver work" not in text_of(render(Status(alone)))
+    assert command in text_of(render(View(Status(alone), "host:1")))
+    assert "paramserver work" not in text_of(render(View(Status(alone))))
     lines = PlainLines(server="host:1")
     with redirect_stderr(io.StringIO()) as out:
         for _ in range(3):
             lines.show(Update(Status(alone), []))
     assert out.getvalue().count(command) == 1
     alone.left.add(name="w0")
-    assert missing_workers(Status(alone), "host:1").startswith("no worker is connected any more: find out why")
+    assert missing_workers(View(Status(alone), "host:1")).startswith("no worker is connected any more: find out why")
     alone.workers.add(name="w0", state=pb.WORKER_STATE_FAILED, failure="no such file")
-    advice = missing_workers(Status(alone), "host:1")
+    advice = missing_workers(View(Status(alone), "host:1"))
     assert advice.startswith("no worker takes shard 0")
     assert "w0 (failed: no such file); start one with: " in advice
-    assert "work --server unix:/run/p" in missing_workers(Status(alone), "unix:/run/p")
-    assert f"work --server {own_host()}:1" in missing_workers(Status(alone), "0.0.0.0:1")
+    assert "work --server unix:/run/p" in missing_workers(View(Status(alone), "unix:/run/p"))
+    assert f"work --server {own_host()}:1" in missing_workers(View(Status(alone), "0.0.0.0:1"))
 
 
 def test_the_last_validation_and_the_best_are_shown(status: pb.StatusResponse) -> None:
@@ -284,7 +265,7 @@ def test_the_last_validation_and_the_best_are_shown(status: pb.StatusResponse) -
         found.epoch, found.loss = epoch, loss
         found.metrics.add(name="accuracy", value=0.875)
     expected = "validation after epoch 5: loss 0.75, accuracy 0.875 (best: epoch 3)"
-    assert expected in text_of(render(Status(status)))
+    assert expected in text_of(render(View(Status(status))))
     assert lines_of([(0.0, status)])[0].endswith(expected)
     assert summary(Status(status))["best"]["validation"] == {"loss": 0.5, "accuracy": 0.875}
 
@@ -293,11 +274,11 @@ def test_idle_workers_are_reported_with_the_setting_that_would_use_them() -> Non
     status = pb.StatusResponse(
         workers=[pb.WorkerStatus(state=state) for state in (*[pb.WORKER_STATE_READY] * 3, pb.WORKER_STATE_FAILED)]
     )
-    assert not idle_workers(Status(status))
+    assert not idle_workers(View(Status(status)))
     status.clock.extend([0, 0])
-    assert "1 of 3 workers" in idle_workers(Status(status))
-    assert "shards=3" in idle_workers(Status(status))
-    assert summary(Status(status))["idle_workers"] == idle_workers(Status(status))
+    assert "1 of 3 workers" in idle_workers(View(Status(status)))
+    assert "shards=3" in idle_workers(View(Status(status)))
+    assert summary(Status(status))["idle_workers"] == idle_workers(View(Status(status)))
     status.clock.append(0)
-    assert not idle_workers(Status(status))
+    assert not idle_workers(View(Status(status)))
     assert summary(Status(status))["idle_workers"] is None

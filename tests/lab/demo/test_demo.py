@@ -2,8 +2,7 @@ import numpy as np
 import pytest
 
 from paramserver.client.connection.client import Point
-from paramserver.lab.demo.regression import closed_form, demo_job, round_ms
-from paramserver.wire.errors import JobError
+from paramserver.lab.demo.regression import closed_form, round_ms
 
 
 def test_the_closed_form_is_the_line_that_polyfit_finds() -> None:
@@ -19,8 +18,3 @@ def test_the_round_time_is_a_median_that_ignores_a_pause() -> None:
     history = [Point(step, step, second, 1.0, 1) for step, second in enumerate(seconds, 1)]
     assert round_ms(history) == pytest.approx(1.0)
     assert round_ms(history[:1]) == 0
-
-
-def test_an_unknown_mode_is_refused_with_the_allowed_ones() -> None:
-    with pytest.raises(JobError, match=r"train\.mode.*'sinc'.*did you mean 'sync'"):
-        demo_job("sinc")

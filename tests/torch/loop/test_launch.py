@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.cli.status_json import summary
 from paramserver.client.connection.client import Client
-from paramserver.client.progress.status import model, summary
+from paramserver.client.progress.view import View
 from paramserver.wire.errors import RequestError
 from tests.processes.cluster import listens, subprocess_env, until
 from tests.torch.loop.conftest import Scripts
@@ -54,7 +55,7 @@ def test_launch_restarts_a_process_and_a_server_that_has_lost_its_disk(tmp_path:
             # One process may find the new server first. The other one then restarts its script.
             until(lambda: waiting(18) and "part 18" in output.read_text(encoding="utf-8"), "step 18", 100)
             status = client.status()
-            assert (model(status), summary(status)["step"], summary(status)["steps"]) == ("points.py", 19, None)
+            assert (View(status).model, summary(status)["step"], summary(status)["steps"]) == ("points.py", 19, None)
             assert status.durability.startswith("the state after ")
             with pytest.raises(RequestError, match="has no parameters"):
                 client.pull()

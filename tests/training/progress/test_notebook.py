@@ -5,15 +5,11 @@ from __future__ import annotations
 import re
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 import paramserver as ps
-from paramserver.client.connection.status import Status
-from paramserver.training.progress import callbacks
-from paramserver.v1 import paramserver_pb2 as pb
 from tests.jobs import make_job
 
 MODEL = """
@@ -48,7 +44,7 @@ def test_a_cell_trains_a_notebook_class_and_shows_progress_and_the_result(tmp_pa
         [output["data"].get("text/html", "") for output in cell.outputs if "data" in output] for cell in notebook.cells
     ]
     progress, here = shown[1]
-    assert "step 30 of 30" in progress
+    assert "step 30/30" in progress
     assert "this process" in here
     assert re.search(r"worker-0 \(12 gradients, busy \d+% of the time\)", shown[2][-1])
 
@@ -64,18 +60,3 @@ def test_a_result_is_displayed_as_a_curve_and_a_table_and_has_a_short_repr(monke
     assert len(repr(result)) < 200
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
     assert result._repr_html_().startswith("<div><table")
-
-
-def test_progress_shows_each_validation_score_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    shown: list[str] = []
-    display = SimpleNamespace(HTML=str, display=lambda content, **_: shown.append(content))
-    shell = SimpleNamespace(get_ipython=lambda: SimpleNamespace(kernel=1), display=display)
-    monkeypatch.setitem(sys.modules, "IPython", shell)
-    show = callbacks.notebook_progress()
-    assert show is not None
-    status = pb.StatusResponse(
-        state=pb.JOB_STATE_TRAIN, seconds=3, clock=[5], loss=0.5, validation=pb.Validation(loss=0.375)
-    )
-    show(ps.Update(Status(status), [], [ps.Validation(5, 5, 3.0, 1.0, 0.375, {"accuracy": 0.9})]))
-    assert shown[0].count("0.375") == 1
-    assert "accuracy 0.9" in shown[0]

@@ -15,22 +15,13 @@ DATA = np.linspace(-1, 1, 20).reshape(10, 2), np.arange(10.0)
 GIVEN: dict[str, Any] = {"workers": 0, "steps": 50, "validation": DATA}
 
 
-def test_true_writes_lines_to_a_file_and_overwrites_one_on_a_terminal(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_true_writes_lines_to_stderr(capsys: pytest.CaptureFixture[str]) -> None:
     ps.train("linear_regression", DATA, progress=True, **GIVEN)
     out, lines = capsys.readouterr()
     assert out == ""
     assert "\r" not in lines
     assert lines.splitlines()[-1].startswith("done       step 50/50  loss ")
     assert "validation after epoch" in lines
-    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    monkeypatch.setenv("COLUMNS", "40")
-    ps.train("linear_regression", DATA, progress=True, **GIVEN)
-    shown = capsys.readouterr().err
-    assert shown.count("\n") == 1
-    assert shown.endswith("\n")
-    assert all(len(text) < 40 for text in shown.strip().split("\r"))
 
 
 @pytest.mark.long
@@ -46,7 +37,8 @@ def test_a_notebook_shows_progress_unless_it_is_false(monkeypatch: pytest.Monkey
     for progress in (None, True):
         shown.clear()
         ps.train("linear_regression", DATA, progress=progress, **GIVEN)
-        assert "step 50 of 50" in shown[-1]
+        assert "step 50/50" in shown[-1]
+        assert shown[-1].count("validation after epoch") == 1
 
 
 def test_every_function_of_a_list_gets_every_update_and_can_stop_the_run() -> None:

@@ -267,15 +267,11 @@ def test_the_live_demonstration_kills_a_worker_and_still_reaches_the_closed_form
     short = {"STEP_S": 0.05, "SLOW_STEP_S": 0.2, "SCENE_S": 1.2, "_SHORT_STEP_S": 0.003, "_KILL_AFTER_S": 0.3}
     for name, seconds in short.items():
         monkeypatch.setattr(show, name, seconds)
-    # The timelines have characters that not every console has.
+    # The view has characters that not every console has.
     sys.stdout.reconfigure(encoding="ascii")
     assert run_cli("demo", "--workers", "3") == 0
     rows = [line.split() for line in capsys.readouterr().out.splitlines()]
-    assert [row[0] for row in rows if row[-1:] == ["killed"]] == ["worker-1"]
-    # The output is not a terminal, and every note beside a worker's bar is complete.
-    notes = [" ".join(row[2:]) for row in rows if len(row) > 2 and row[0].startswith("worker-") and "█" in row[1]]
-    whole = r"computes|killed|waits( for worker-\d)?|has \d data parts"
-    assert [note for note in notes if not re.fullmatch(whole, note)] == []
+    assert [row[0] for row in rows if "died" in row] == ["worker-1"]
     waited = {row[0]: int(row[3].rstrip("%")) for row in rows if row[-3:] == ["of", "the", "time"]}
     assert waited.keys() == {"sync", "ssp", "async"}
     assert waited["async"] < waited["sync"]

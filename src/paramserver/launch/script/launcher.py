@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Self
 
 from paramserver.client.connection.client import ENDED
-from paramserver.client.progress.status import idle_processes, idle_workers
+from paramserver.client.progress.advice import idle_processes, idle_workers
+from paramserver.client.progress.view import View
 from paramserver.launch.local.process import ONE_THREAD
 from paramserver.launch.ranks.roster import SILENT_S, wait_until
 from paramserver.launch.script.copies import Copies
@@ -276,7 +277,7 @@ class Launcher:
         self._reported |= left_s.keys()
         if (status := status_of(self.address)) is None:
             return
-        self.report_idle(idle_workers(status))
+        self.report_idle(idle_workers(View(status)))
         # A process would notice it only after its step, when the server may be gone.
         if status.state != "stopped":
             self._has_seen_no_stop = True

@@ -17,7 +17,7 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from paramserver.client.progress.status import idle_processes
+from paramserver.client.progress.advice import idle_processes
 from paramserver.launch.ranks.environment import find_rank, number_in
 from paramserver.launch.ranks.rank import key_text
 from paramserver.launch.script.launcher import SERVER_VARIABLE, Launcher

@@ -12,7 +12,7 @@ import torch
 
 from paramserver.client.connection.client import Client
 from paramserver.client.connection.status import Status
-from paramserver.client.progress.status import idle_advice
+from paramserver.client.progress.advice import idle_advice
 from paramserver.launch.local.cluster import check_counts
 from paramserver.system.signals import exit_on_sigterm
 from paramserver.torch.one_call.identity import claim, name_on_server

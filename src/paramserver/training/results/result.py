@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from paramserver.client.connection.client import Point, Validation
 from paramserver.client.privacy import Privacy, privacy_of
+from paramserver.client.progress.words import scores_text, short_seconds
 from paramserver.models.model import Model
 from paramserver.server.controller.timeline import Death, Span
 from paramserver.system.new_files import write_text
@@ -22,9 +23,8 @@ from paramserver.tabular.saved_model import DATA, JOB, SCALING, read_saved
 from paramserver.tabular.training_data import TrainingData
 from paramserver.training.directory.files import RESULT, TRACE
 from paramserver.training.directory.history import as_validation, read_history
-from paramserver.training.progress.callbacks import scores_text
 from paramserver.training.results.loss_plot import losses_png
-from paramserver.training.results.timeline import busy_shares, chrome_trace, read_trace, short_seconds
+from paramserver.training.results.timeline import busy_shares, chrome_trace, read_trace
 from paramserver.training.results.trained_model import TrainedModel
 from paramserver.wire.errors import JobError, NotReady, RequestError
 from paramserver.wire.job.schema import Job
@@ -280,7 +280,7 @@ def _html(result: Result) -> str:
     if result.privacy is not None:
         rows["privacy"] = str(result.privacy).replace("\n", ". ")
     if result.best is not None:
-        rows["best validation"] = f"{scores_text(result.best)}, after epoch {result.best.epoch:.4g}"
+        rows["best validation"] = f"{scores_text(result.best.scores)}, after epoch {result.best.epoch:.4g}"
     rows |= {name: f"{value:.6g}" for name, value in result.metrics.items()}
     busy = {name: f", busy {share:.0%} of the time" for name, share in busy_shares(result.timeline).items()}
     rows["computed by"] = (

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import math
-import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from paramserver.client.progress.words import natural_order
 from paramserver.server.controller.timeline import Death, Span
 
 #: Maximum number of steps of a worker in a picture. More would be too narrow to tell apart.
@@ -20,7 +20,7 @@ def steps_by_worker(timeline: Sequence[Span], deaths: Sequence[Death] = ()) -> d
     found: defaultdict[str, list[Span]] = defaultdict(list, {death.worker: [] for death in deaths})
     for span in timeline:
         found[span.worker].append(span)
-    return {name: found[name] for name in sorted(found, key=_natural)}
+    return {name: found[name] for name in sorted(found, key=natural_order)}
 
 
 def begin(timeline: Sequence[Span]) -> float:
@@ -51,15 +51,6 @@ def readable_seconds(timeline: Sequence[Span]) -> float:
 def mean_seconds(steps: Sequence[Span]) -> float:
     """Return how long a step takes on average; infinity if there are no steps."""
     return sum(span.end - span.start for span in steps) / len(steps) if steps else math.inf
-
-
-def short_seconds(seconds: float) -> str:
-    """Return a duration with about three digits, such as `1.25 s` or `1,000 s`."""
-    return f"{seconds:,.0f} s" if seconds >= 100 else f"{seconds:.3g} s"
-
-
-def _natural(name: str) -> list[tuple[int, str]]:
-    return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"(\d+)", name)]
 
 
 def chrome_trace(timeline: Sequence[Span], deaths: Sequence[Death] = ()) -> str:

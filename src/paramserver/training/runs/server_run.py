@@ -10,8 +10,9 @@ from contextlib import suppress
 from paramserver.client.connection.client import Client, Update, user_and_host
 from paramserver.client.connection.snapshot_copy import SnapshotCopier
 from paramserver.client.connection.status import Status
-from paramserver.client.progress.status import idle_workers
+from paramserver.client.progress.advice import idle_workers
 from paramserver.client.progress.terminal import Progress, WithNotes
+from paramserver.client.progress.view import View
 from paramserver.models.loading.access import Access
 from paramserver.system.signals import Terminated
 from paramserver.training.directory.run_directory import RunDirectory
@@ -162,7 +163,7 @@ class ServerRun(TrainingRun):
                 if place != before:
                     log.warning("job %s waits for its turn: %s", update.status.name, update.status.reason)
                 continue
-            if self._reports_idle and (advice := idle_workers(update.status)):
+            if self._reports_idle and (advice := idle_workers(View(update.status))):
                 self._reports_idle = False
                 log.warning("%s", advice)
             yield update

@@ -13,8 +13,9 @@ from paramserver.client.connection.client import ENDED, Client, Point, Update
 from paramserver.client.connection.status import Status
 from paramserver.client.evaluate import evaluate, open_test, returns_best
 from paramserver.client.privacy import check_accountant
-from paramserver.client.progress.status import mode, platform_text, step
 from paramserver.client.progress.terminal import Progress, WithNotes
+from paramserver.client.progress.view import View
+from paramserver.client.progress.words import platform_text
 from paramserver.dashboard.process import dashboard_of
 from paramserver.launch.local.cluster import START_S, LocalCluster
 from paramserver.launch.local.process import MAX_RESTARTS
@@ -232,7 +233,7 @@ class TrainingRun:
             self._update(timeline=client.timeline())
             self._update(deaths=client.deaths())
         self._update(status=status.state, cause=status.cause, reason=status.reason)
-        self._update(steps=step(status), seconds=status.seconds)
+        self._update(steps=View(status).step, seconds=status.seconds)
         result = self._evaluated(status) if self._result.theta else self._result
         self._is_over = True
         try:
@@ -324,7 +325,7 @@ class TrainingRun:
             self._update(platforms=platforms, unrepeatable=status.unrepeatable)
             # Keep the maximum, because the status no longer counts the bytes of workers that have left.
             self._update(bytes_exchanged=max(result.bytes_exchanged, status.bytes_received + status.bytes_sent))
-            if (present := mode(status)) not in ("", [*result.modes.values()][-1]):
+            if (present := View(status).mode) not in ("", [*result.modes.values()][-1]):
                 result.modes[update.step] = present
             result.history.extend(update.points)
             result.validations.extend(update.validations)

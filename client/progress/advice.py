@@ -1,0 +1,61 @@
+"""What to do if a job has too few workers, or more than it can use."""
+
+from __future__ import annotations
+
+from paramserver.client.progress.view import View
+from paramserver.wire.transport.address import address_for_clients
+
+#: After this time without a worker for a shard, the user is told to start one.
+WITHOUT_WORKER_S = 10.0
+_MOST_NAMED = 4
+
+
+def start_command(view: View) -> str:
+    """Return the command that starts a worker for the job."""
+    server = address_for_clients(view.server)
+    return f"paramserver launch --server {server} SCRIPT" if view.is_loop else f"paramserver work --server {server}"
+
+
+def missing_workers(view: View) -> str:
+    """Return how to start a worker, if a shard on a running server has had none for ten seconds; otherwise nothing."""
+    waits = [wait for wait in view.status.waiting_for if not wait.worker and wait.since_s >= WITHOUT_WORKER_S]
+    if not waits or not view.server:
+        return ""
+    start = f"start one with: {start_command(view)}"
+    if not view.rows and view.status.left:
+        # The model may have killed them, and would kill the next one too.
+        return f"no worker is connected any more: find out why the last ones ended, then {start}"
+    if not view.rows:
+        return f"no worker has joined; {start}"
+    workers = ", ".join(f"{row.worker.name} ({row.state})" for row in view.rows[:_MOST_NAMED])
+    shards = ", ".join(str(wait.shard) for wait in waits[:_MOST_NAMED])
+    return f"no worker takes shard {shards}; they failed, or their --shards exclude it: {workers}; {start}"
+
+
+def idle_workers(view: View) -> str:
+    """Return advice on using all workers if the job has fewer shards than ready workers, or else an empty string."""
+    processes = sum(max(1, worker.processes) for worker in view.status.workers if worker.state == "ready")
+    if view.is_loop:
+        return idle_processes(processes, view.shards)
+    return idle_advice(processes, view.shards, bool(view.setting("data", "sites")))
+
+
+def idle_processes(processes: int, shards: int) -> str:
+    """Return advice on using all processes of a user's loop if there are fewer shards, or else an empty string."""
+    if processes <= shards:
+        return ""
+    return (
+        f"idle: {processes - shards} of {processes} processes, because a batch has only {shards} parts; "
+        f"call join(…, shards={processes}) to use all of them"
+    )
+
+
+def idle_advice(workers: int, shards: int, has_sites: bool) -> str:
+    """Return advice on using all workers if there are fewer shards, or else an empty string."""
+    # If the data stays at its sites, the sites determine the number of shards.
+    if has_sites or not 0 < shards < workers:
+        return ""
+    return (
+        f"idle: {workers - shards} of {workers} workers, because each needs its own shard; "
+        f"set shards={workers} to use all of them"
+    )

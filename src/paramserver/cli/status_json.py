@@ -1,0 +1,101 @@
+"""The status of a server and its jobs for programs, as `--json` prints them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any
+
+from paramserver.client.connection.client import as_validation
+from paramserver.client.connection.status import JobSummary, Status, WorkerStatus
+from paramserver.client.privacy import Privacy
+from paramserver.client.progress.advice import idle_workers
+from paramserver.client.progress.view import View
+from paramserver.v1 import paramserver_pb2 as pb
+
+
+def summary(status: Status) -> dict[str, Any]:
+    """Return what `paramserver status --json` prints.
+
+    Some keys need an explanation: `step` is that of the slowest shard, `steps` the planned number, `clock` the next
+    step of each shard, `left` the workers that have left, `staleness` the number of applied gradients by their age in
+    versions, `rejected` the number of refused pushes by reason, `tables` the number of rows of each embedding table,
+    and `partitions` the servers that share the parameters, the coordinator first. `validation` is the latest
+    validation, and `best` the one with the best score. `idle_workers` is advice if there are more workers than shards.
+    `cause` is `reason` in one word, and `refusals` names the workers that have another version of the protocol.
+    `fallbacks` says which connections are slower than they could be, and what helps.
+
+    A worker's `activity` is "computes" (`work` says what, such as "step 7"), "waits" (`waits_for` lists the workers it
+    waits for, the slowest first) or "finished" (all its steps are done). `activity_s` says for how long.
+    `computing_s`, `sending_s`, `receiving_s` and `waiting_s` are its times in this job. `bottleneck` says what has
+    limited the speed of the last steps.
+    """
+    view = View(status)
+    return {
+        "job": status.job_id or None,
+        "name": status.name or None,
+        "key": status.key or None,
+        "submitted_by": status.submitted_by or None,
+        "waiting_jobs": status.waiting_jobs,
+        "state": status.state,
+        "cause": status.cause or None,
+        "reason": status.reason,
+        "mode": view.mode or None,
+        "version": status.version,
+        "step": view.step,
+        "steps": None if view.is_loop else status.total_steps,
+        "loss": view.loss,
+        "seconds": status.seconds,
+        "samples": status.samples,
+        "validation": as_validation(status.validation).record() if status.HasField("validation") else None,
+        "best": as_validation(status.best).record() if status.HasField("best") else None,
+        "privacy": asdict(private) if isinstance(private := view.privacy, Privacy) else private,
+        "clock": list(status.clock),
+        "workers": [
+            _fields(worker, "activity", "work", "waits", "failure") | ({} if worker.activity else {"activity_s": None})
+            for worker in status.workers
+        ],
+        "bottleneck": view.bottleneck or None,
+        "idle_workers": idle_workers(view) or None,
+        "left": [_left(worker) for worker in status.left],
+        "refusals": list(status.refusals),
+        "fallbacks": list(status.fallbacks),
+        "platforms": [*map(_fields, status.platforms)],
+        "unrepeatable": status.unrepeatable or None,
+        "shards": [_fields(shard, "worker") for shard in status.shards],
+        "waiting_for": [_fields(wait, "worker") for wait in status.waiting_for],
+        "staleness": {str(delay): count for delay, count in sorted(status.staleness.items())},
+        "rejected": dict(sorted(status.rejected.items())),
+        "bytes": {"received": status.bytes_received, "sent": status.bytes_sent},
+        "tables": dict(sorted(status.table_rows.items())),
+        "durability": status.durability or None,
+        "partitions": [_fields(partition, "address") for partition in status.partitions],
+    }
+
+
+def job_summary(job: JobSummary) -> dict[str, Any]:
+    """Return a job as `paramserver jobs --json` prints it. Times are seconds since 1970."""
+    return _fields(job, "submitted_at", "started_at", "ended_at", "reason", "submitted_by")
+
+
+def _fields(message: Any, *optional: str) -> dict[str, Any]:
+    """Return the fields of a message for JSON; None for those that are unset, or `optional` and empty."""
+    fields: dict[str, Any] = {}
+    for field in message.DESCRIPTOR.fields:
+        name, value = field.name, getattr(message, field.name)
+        if (field.has_presence and not message.HasField(name)) or (name in optional and not value):
+            fields[name] = None
+        elif name.startswith("bytes_"):
+            fields.setdefault("bytes", {})[name.removeprefix("bytes_")] = value
+        elif isinstance(value, pb.Platform):
+            fields[name] = _fields(value)
+        elif isinstance(value, Mapping):
+            fields[name] = dict(sorted(value.items()))
+        else:
+            fields[name] = value if isinstance(value, str | int | float) else list(value)
+    return fields
+
+
+def _left(worker: WorkerStatus) -> dict[str, Any]:
+    fields = _fields(worker, "work") | {"left_s": worker.activity_s}
+    return {key: fields[key] for key in ("name", "state", "left_s", "work", "pushes", "rejected", "reasons")}
