@@ -167,7 +167,7 @@ def _workers(view: View, most: int | None, is_wide: bool) -> Table:
             str(worker.pushes),
             *[_percent(row)] * has_times,
             _now(row),
-            time_span(since_s) if since_s >= NOTABLE_S else "",
+            time_span(round(since_s, 1)) if since_s >= NOTABLE_S else "",
         )
     if most is not None and len(view.rows) > most:
         table.add_row(f"… and {len(view.rows) - most} more")

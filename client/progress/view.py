@@ -163,13 +163,13 @@ class View:
         return (self.step - self.marks[0].done) / (self.status.seconds - self.marks[0].seconds)
 
     @property
-    def left_s(self) -> float:
-        """The time until the last step or the time limit; 0 if it is not known, or the job does not train."""
+    def left_s(self) -> int:
+        """Whole seconds until the last step or the time limit; 0 if it is not known, or the job does not train."""
         status = self.status
         if status.state != "train" or not self.steps_per_s or not status.total_steps:
-            return 0.0
+            return 0
         steps_s = (status.total_steps - self.step) / self.steps_per_s
-        return max(0.0, min(steps_s, (self.limit_s or math.inf) - status.seconds))
+        return max(0, math.ceil(min(steps_s, (self.limit_s or math.inf) - status.seconds)))
 
     @property
     def loss(self) -> float | None:

@@ -78,7 +78,7 @@ def test_the_view_shows_job_workers_and_whom_the_barrier_waits_for(status: pb.St
         "linear_regression · sync · 4 shards · job j1 · train",
         "7/20 steps",
         "loss 0.25",
-        "2 steps/s · 6.5 s left",
+        "2 steps/s · 7 s left",
         "staleness 0.5, most 2",
         "480 B in, 960 B out",
         "rows of tables: emb 1,234,567",
