@@ -272,7 +272,8 @@ def test_the_live_demonstration_kills_a_worker_and_still_reaches_the_closed_form
     assert run_cli("demo", "--workers", "3") == 0
     rows = [line.split() for line in capsys.readouterr().out.splitlines()]
     assert [row[0] for row in rows if "died" in row] == ["worker-1"]
-    waited = {row[0]: int(row[3].rstrip("%")) for row in rows if row[-3:] == ["of", "the", "time"]}
+    table = [row for row in rows if row[4:] == ["of", "the", "time"] and row[1].isdigit()]
+    waited = {row[0]: int(row[3].rstrip("%")) for row in table}
     assert waited.keys() == {"sync", "ssp", "async"}
     assert waited["async"] < waited["sync"]
     differences = [float(row[-1]) for row in rows if row[:1] in (["slope"], ["intercept"])]
