@@ -1,0 +1,278 @@
+"""What the status of a server means: progress, speed, time left, and what each worker does.
+
+The terminal, the notebook, the dashboard and the demo all show a `View`, so they agree with each other. They choose
+what to show, and calculate nothing themselves.
+
+This module reads no clock and calls no server.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from statistics import median_low
+from typing import Any, NamedTuple, Self
+
+from paramserver.client.connection.client import as_validation
+from paramserver.client.connection.status import Status, WorkerStatus
+from paramserver.client.privacy import Privacy, privacy_of
+from paramserver.client.progress.words import counted, listed, natural_order, rounded, scores_text, time_span
+from paramserver.server.engine.times import Seconds
+from paramserver.wire.errors import RequestError
+from paramserver.wire.job.schema import LOOP_TASK, Job, TrainSection
+from paramserver.wire.security.printable import printable
+
+#: Speeds and shares of time are averages since the oldest of this many marks, which are at least a second apart.
+MARKS = 6
+
+#: Shorter durations are normal, and change too fast to read.
+NOTABLE_S = 0.5
+
+_MOST_AWAITED = 2
+
+
+class Mark(NamedTuple):
+    """The steps of a job, or the gradients of a worker, after some seconds of training."""
+
+    seconds: float = 0.0
+    done: int = 0
+    #: What a worker has spent these seconds on, in the order of `Seconds`.
+    parts: tuple[float, ...] = (0.0, 0.0, 0.0, 0.0)
+
+
+class Row(NamedTuple):
+    """A connected worker, and how it has recently spent its time."""
+
+    worker: WorkerStatus
+    #: The step of its slowest shard; None if it has no shard.
+    step: int | None
+    seconds: Seconds
+    #: Seconds for one gradient; 0 before the first.
+    compute_s: float
+    transfer_s: float
+
+    @property
+    def gradient_s(self) -> float:
+        """Computing and transfer together."""
+        return self.compute_s + self.transfer_s
+
+    @property
+    def state(self) -> str:
+        """The worker's state, with the reason if it gets no work."""
+        if self.worker.state == "slow":
+            return "slow: steps are faster without it"
+        return ": ".join(filter(None, (self.worker.state, self.worker.failure)))
+
+    @property
+    def activity(self) -> str:
+        """What the worker does, or why it does nothing, in a few words."""
+        awaited = self.worker.waits_for
+        match self.worker.state, self.worker.activity:
+            case "ready", "computes":
+                return f"computes {self.worker.work}"
+            case "ready", "waits":
+                names = ", ".join(awaited[:_MOST_AWAITED]) + ", …" * (len(awaited) > _MOST_AWAITED)
+                return f"waits for {names or 'a worker to join'}"
+            case "ready", "finished":
+                return "has finished all its steps"
+        return self.state
+
+
+@dataclass(frozen=True)
+class View:
+    """The newest status of a server, and what follows from it and from the ones before it.
+
+    `View(status)` has the workers' averages since training began, and no speed. `after` adds later statuses.
+    """
+
+    status: Status = field(default_factory=Status)
+    #: The address of the server, as the user has given it; empty if the server belongs to this run alone.
+    server: str = ""
+    #: The last marks of the job, and of each worker, oldest first. A worker that gets no work keeps its marks.
+    marks: Sequence[Mark] = ()
+    worker_marks: Mapping[str, Sequence[Mark]] = field(default_factory=dict)
+
+    def after(self, status: Status) -> Self:
+        """Return the view of a newer status."""
+        before = self if status.job_id == self.status.job_id else View()
+        marks, known = _with_mark(before.marks, Mark(status.seconds, View(status).step)), before.worker_marks
+        workers = {each.name: _with_mark(known.get(each.name, ()), _mark(each)) for each in status.workers}
+        return replace(self, status=status, marks=marks, worker_marks=workers)
+
+    @cached_property
+    def _job(self) -> dict[str, Any]:
+        # Not parsed as a `Job`, because the JSON may have keys from a newer version. It omits keys at their defaults.
+        return dict(json.loads(self.status.job_json or "{}"))
+
+    def setting(self, section: str, key: str, default: Any = None) -> Any:
+        """Return a key of the job."""
+        return self._job.get(section, {}).get(key, default)
+
+    @property
+    def is_loop(self) -> bool:
+        """Whether the job is a script that calls `paramserver.torch.join`."""
+        return bool(self.setting("task", "use") == LOOP_TASK)
+
+    @property
+    def mode(self) -> str:
+        """The mode of the job; empty without a job."""
+        return str(self.setting("train", "mode", TrainSection().mode)) if self._job else ""
+
+    @property
+    def model(self) -> str:
+        """The model of the job; empty without a job."""
+        if not self.is_loop:
+            return printable(self.setting("task", "use", "").rpartition(":")[2])
+        options = self.setting("task", "options", {})
+        return printable(str(options.get("name") or options.get("script", "")).partition(" (")[0]) or "training loop"
+
+    @property
+    def shards(self) -> int:
+        """The number of shards; 0 without a job."""
+        return len(self.status.clock)
+
+    @property
+    def step(self) -> int:
+        """The number of steps that all shards have finished."""
+        return min(self.status.clock, default=0)
+
+    @property
+    def steps(self) -> str:
+        """The step, and the planned number of steps if the job has one, such as `7/20`."""
+        return str(self.step) if self.is_loop else f"{self.step}/{self.status.total_steps or '?'}"
+
+    @property
+    def limit_s(self) -> float:
+        """The time limit of the job; 0 if it has none."""
+        return float(self.setting("stop", "max_seconds", 0))
+
+    @property
+    def share_done(self) -> float | None:
+        """The share of the planned steps, or of the time limit if that is higher; None if the job has neither."""
+        plans = (self.step, self.status.total_steps), (self.status.seconds, self.limit_s)
+        return max((min(1.0, done / total) for done, total in plans if total), default=None)
+
+    @property
+    def steps_per_s(self) -> float:
+        """The recent speed of the job; 0 if it is not known."""
+        if not self.marks or self.status.seconds <= self.marks[0].seconds:
+            return 0.0
+        return (self.step - self.marks[0].done) / (self.status.seconds - self.marks[0].seconds)
+
+    @property
+    def left_s(self) -> int:
+        """Whole seconds until the last step or the time limit; 0 if it is not known, or the job does not train."""
+        status = self.status
+        if status.state != "train" or not self.steps_per_s or not status.total_steps:
+            return 0
+        steps_s = (status.total_steps - self.step) / self.steps_per_s
+        return max(0, math.ceil(min(steps_s, (self.limit_s or math.inf) - status.seconds)))
+
+    @property
+    def loss(self) -> float | None:
+        """The training loss of the last finished step; None before the first."""
+        return self.status.loss if self.status.HasField("loss") else None
+
+    @property
+    def numbers(self) -> list[str]:
+        """The loss, the speed, the time left and the staleness in words, as far as they are known."""
+        parts = [] if self.loss is None else [f"loss {self.loss:.6g}"]
+        if self.steps_per_s:
+            parts.append(f"{rounded(self.steps_per_s, 3)} steps/s")
+        if self.left_s:
+            parts.append(f"{time_span(self.left_s)} left")
+        counts = self.status.staleness
+        if any(counts.values()) and not self.is_loop:
+            mean = sum(age * count for age, count in counts.items()) / sum(counts.values())
+            parts.append(f"staleness {mean:.2g}, most {max(counts)}" if mean else "staleness 0")
+        return parts
+
+    @property
+    def validation(self) -> str:
+        """The last validation and the best epoch in words; empty before the first."""
+        if not self.status.HasField("validation"):
+            return ""
+        last = as_validation(self.status.validation)
+        best = f" (best: epoch {self.status.best.epoch:.4g})" if self.status.HasField("best") else ""
+        return f"validation after epoch {last.epoch:.4g}: {scores_text(last.scores, 4)}{best}"
+
+    @property
+    def privacy(self) -> Privacy | str | None:
+        """The guarantee of a private job, or why it is not known; None for other jobs."""
+        if "privacy" not in self._job:
+            return None
+        if not self.status.total_steps:
+            return "ε is known once the workers have counted the rows"
+        rows = self.status.stats.rows or sum(shard.rows for shard in self.status.shards)
+        try:
+            return privacy_of(Job.from_json(self.status.job_json), rows)
+        except RequestError as error:
+            return str(error)
+
+    @cached_property
+    def rows(self) -> list[Row]:
+        """The workers: first those that are not ready, then the slowest.
+
+        The order is coarse, so that workers that are about equally fast stay in the order of their names.
+        """
+        rows = sorted(map(self._row, self.status.workers), key=lambda row: natural_order(row.worker.name))
+        usual_s = median_low([row.gradient_s for row in rows if row.gradient_s > 0] or [1.0])
+
+        def slowness(row: Row) -> tuple[bool, float]:
+            worker, gradient_s = row.worker, row.gradient_s
+            # The averages do not show a step that has not ended yet.
+            if worker.activity == "computes" and worker.activity_s >= NOTABLE_S:
+                gradient_s = max(gradient_s, worker.activity_s / max(1, len(worker.shards)))
+            return worker.state != "ready", round(4 * gradient_s / usual_s, 0)
+
+        return sorted(rows, key=slowness, reverse=True)
+
+    def _row(self, worker: WorkerStatus) -> Row:
+        marks, last = self.worker_marks.get(worker.name, ()), _mark(worker)
+        first = marks[0] if len(marks) > 1 else Mark()
+        seconds = Seconds(*(new - old for new, old in zip(last.parts, first.parts, strict=True)))
+        count = max(1, last.done - first.done)
+        step = min((self.status.clock[shard] for shard in worker.shards if shard < self.shards), default=None)
+        return Row(worker, step, seconds, seconds.computing / count, seconds.transfer / count)
+
+    def names(self, state: str) -> list[str]:
+        """Return the names of the connected workers in a state."""
+        return [row.worker.name for row in self.rows if row.worker.state == state]
+
+    @property
+    def dead(self) -> list[WorkerStatus]:
+        """The workers that have died and not returned, the most recent last."""
+        present = {each.name for each in self.status.workers}
+        return [each for each in self.status.left if each.state == "died" and each.name not in present]
+
+    @property
+    def bottleneck(self) -> str:
+        """What has limited the speed of the last steps; empty before the first."""
+        counts = [len(each.shards) for each in self.status.workers if each.shards]
+        if self.status.bottleneck and len(set(counts)) > 1 and (left_out := self.names("slow")):
+            # The worker that has taken over the shards now holds the others up, but it is not the cause.
+            sharing = f"{counted(self.shards, 'shard')} on {counted(len(counts), 'worker')}"
+            return f"computing without {listed(left_out)}, which leaves {sharing}"
+        return self.status.bottleneck
+
+
+def phase(state: str) -> str:
+    """Return the state of a job for people, to whom its start and its training are both `running`."""
+    return "running" if state in ("statistics", "initialise", "train") else state
+
+
+def _mark(worker: WorkerStatus) -> Mark:
+    parts = worker.computing_s, worker.sending_s, worker.receiving_s, worker.waiting_s
+    return Mark(sum(parts), worker.pushes + worker.rejected, parts) if 0 < sum(parts) < math.inf else Mark()
+
+
+def _with_mark(marks: Sequence[Mark], new: Mark) -> Sequence[Mark]:
+    # A server that continues from its snapshot goes back, and a worker that joins again counts from zero.
+    if not marks or new.seconds < marks[-1].seconds or new.done < marks[-1].done:
+        return [new]
+    if new.done == marks[-1].done or new.seconds < marks[-1].seconds + 1:
+        return marks
+    return [*marks, new][-MARKS:]

@@ -1,0 +1,69 @@
+"""What the page knows: the view of the status, the timeline, the jobs, and whether the server answers.
+
+This module reads no clock and calls no server.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+from paramserver.client.connection.status import JobSummary, Status
+from paramserver.client.progress.view import View
+from paramserver.client.progress.words import time_span
+from paramserver.v1 import paramserver_pb2 as pb
+
+#: How long the page mentions a restart of the server or a change of the job.
+NEWS_S = 30.0
+
+
+@dataclass(frozen=True)
+class Overview(View):
+    """Everything that the page shows."""
+
+    timeline: pb.TimelineResponse = field(default_factory=pb.TimelineResponse)
+    jobs: Sequence[JobSummary] = ()
+    #: When the server was last asked, and when it last answered, in seconds of a monotonic clock.
+    now: float = 0.0
+    answered_at: float | None = None
+    #: Why the server has not answered the last time; empty if it has.
+    error: str = ""
+    #: The last restart or change of the job in a sentence, and when the page stops showing it.
+    news: str = ""
+    news_until: float = 0.0
+
+    @property
+    def job_name(self) -> str:
+        """The name of the job, or else that of its model."""
+        return self.status.name or self.model
+
+
+def with_error(view: Overview, error: str, now: float) -> Overview:
+    """Return the overview after the server has not answered. It keeps the last state."""
+    return replace(view, error=error, now=now)
+
+
+def with_answer(
+    view: Overview, status: Status, timeline: pb.TimelineResponse, jobs: Sequence[JobSummary], now: float
+) -> Overview:
+    """Return the overview after an answer of the server."""
+    # The speed before an interruption says nothing about the speed now.
+    newer = (Overview(server=view.server) if view.error else view).after(status)
+    news, until = view.news, view.news_until
+    if latest := _news(view, newer, now):
+        news, until = latest, now + NEWS_S
+    news = news if now < until else ""
+    return replace(newer, timeline=timeline, jobs=jobs, now=now, answered_at=now, news=news, news_until=until)
+
+
+def _news(before: Overview, view: Overview, now: float) -> str:
+    if before.answered_at is None:
+        return ""
+    sentences = [f"The server is back after {time_span(now - before.answered_at)}."] if before.error else []
+    if before.status.job_id and not view.status.job_id:
+        sentences.append(f"The server no longer has the job {before.job_name}.")
+    elif before.status.job_id and view.status.job_id != before.status.job_id:
+        sentences.append(f"A new job has started. The previous one was {before.job_name}.")
+    elif view.step < before.step:
+        sentences.append(f"The job has gone back from step {before.step:,} to its last snapshot.")
+    return " ".join(sentences)
