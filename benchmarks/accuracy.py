@@ -9,6 +9,8 @@ Needs the idx files of Fashion-MNIST, such as those of Debian's package dataset-
 from __future__ import annotations
 
 import argparse
+import gzip
+import os
 import statistics
 import tempfile
 import time
@@ -22,7 +24,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 import paramserver as ps
-from paramserver.tabular.readers.formats import open_source
 from paramserver.worker.blas_threads import single_threaded_blas
 
 FOLDER = Path("/usr/share/datasets/fashion-mnist")
@@ -40,7 +41,7 @@ class Ran(NamedTuple):
 
 def plain(folder: Path, batch: int, epochs: int) -> Ran:
     """Train in this process without a server."""
-    (x, y), (test_x, test_y) = _read(folder, "train"), _read(folder, "t10k")
+    (x, y), (test_x, test_y) = read_images(folder, "train"), read_images(folder, "t10k")
     rng = np.random.default_rng(0)
     sizes = [(x.shape[1], HIDDEN), (HIDDEN, 10)]
     weights = [(rng.standard_normal(size) * (2 / size[0]) ** 0.5).astype(np.float32) for size in sizes]
@@ -64,22 +65,23 @@ def plain(folder: Path, batch: int, epochs: int) -> Ran:
 
 def served(folder: Path, batch: int, epochs: int, workers: int) -> Ran:
     """Train with a server process and worker processes."""
-    job = ps.Job.from_dict(
-        {
-            "task": {"use": "mlp", "options": {"hidden": [HIDDEN]}},
-            "data": {
-                "source": str(folder / "train-images-idx3-ubyte.gz"),
-                "test": str(folder / "t10k-images-idx3-ubyte.gz"),
-                "shards": SHARDS,
-                "batch_size": SHARDS * batch,
-                "standardize": False,
-            },
-            "train": {"epochs": epochs},
-            "optimizer": {"name": "sgd", "learning_rate": RATE, "momentum": MOMENTUM},
-        }
-    )
-    with tempfile.TemporaryDirectory() as run:
-        result = ps.train(job, workers=workers, run=Path(run) / "run")
+    with tempfile.TemporaryDirectory() as name:
+        # Workers unpack large archives into the cache.
+        os.environ["XDG_CACHE_HOME"] = name
+        data: dict[str, Any] = {"shards": SHARDS, "batch_size": SHARDS * batch, "standardize": False}
+        for key, part in (("source", "train"), ("test", "t10k")):
+            data[key] = str(Path(name) / f"{part}.npz")
+            x, y = read_images(folder, part)
+            np.savez(data[key], x=x, y=y)
+        job = ps.Job.from_dict(
+            {
+                "task": {"use": "mlp", "options": {"hidden": [HIDDEN]}},
+                "data": data,
+                "train": {"epochs": epochs},
+                "optimizer": {"name": "sgd", "learning_rate": RATE, "momentum": MOMENTUM},
+            }
+        )
+        result = ps.train(job, workers=workers, run=Path(name) / "run")
     step_s = median_step([point.seconds for point in result.history])
     return Ran(SHARDS * batch / step_s, result.metrics["test_accuracy"])
 
@@ -111,9 +113,13 @@ def _scores(theta: list[Array], x: Array) -> tuple[Array, Array]:
     return hidden, hidden @ w1 + b1
 
 
-def _read(folder: Path, part: str) -> tuple[Array, Array]:
-    source = open_source(str(folder / f"{part}-images-idx3-ubyte.gz"))
-    return source.read(0, source.rows)
+def read_images(folder: Path, part: str) -> tuple[Array, Array]:
+    """Return the flat images of "train" or "t10k", as float32 in [0, 1], and their classes."""
+    images = gzip.decompress((folder / f"{part}-images-idx3-ubyte.gz").read_bytes())
+    labels = gzip.decompress((folder / f"{part}-labels-idx1-ubyte.gz").read_bytes())
+    # The header of an idx file has four bytes, and four more for each axis.
+    y = np.frombuffer(labels, np.uint8, offset=8)
+    return np.frombuffer(images, np.uint8, offset=16).reshape(len(y), -1) / np.float32(255), y
 
 
 WAYS: dict[str, Callable[[Path, int, int], Ran]] = {

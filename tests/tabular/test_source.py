@@ -38,7 +38,7 @@ part.rows = len(X)
 
 @pytest.mark.parametrize("wrong", ["x", "y"])
 @pytest.mark.parametrize(
-    "source", ["table.npy", "x.npy", "data.npz", "own.py:whole", "own.py:part", "x.idx", "a.parquet", "a.csv"]
+    "source", ["table.npy", "x.npy", "data.npz", "own.py:whole", "own.py:part", "a.parquet", "a.csv"]
 )
 def test_every_source_refuses_missing_values_when_the_row_is_read(tmp_path, source, wrong):
     x, y = np.ones((9, 3)), np.ones(9)
@@ -51,10 +51,7 @@ def test_every_source_refuses_missing_values_when_the_row_is_read(tmp_path, sour
     table.to_parquet(tmp_path / "a.parquet")
     table.to_csv(tmp_path / "a.csv", index=False)
     (tmp_path / "own.py").write_text(CUSTOM_SOURCES.replace("PATH", str(tmp_path)))
-    for name, array in (("x.idx", x), ("y.idx", y)):
-        shape = np.array(array.shape, ">u4").tobytes()
-        (tmp_path / name).write_bytes(bytes([0, 0, 0x0E, array.ndim]) + shape + array.astype(">f8").tobytes())
-    label = {"x.npy": "y.npy", "x.idx": "y.idx"}.get(source, "")
+    label = "y.npy" if source == "x.npy" else ""
     opened = open_source(source, label, Access.unrestricted(tmp_path))
     assert opened.read(0, 6)[0].shape == (6, 3)
     place = r"a\.csv:8: .* is empty" if source == "a.csv" else r"row 6, counted from 0: .* is empty"
@@ -62,16 +59,12 @@ def test_every_source_refuses_missing_values_when_the_row_is_read(tmp_path, sour
         opened.read(4, 9)
 
 
-@pytest.mark.parametrize("name", ["x.npy", "x.idx"])
-def test_missing_values_can_be_allowed_but_infinity_cannot(tmp_path, name):
+def test_missing_values_can_be_allowed_but_infinity_cannot(tmp_path):
     for value, allowed in ((np.nan, True), (np.inf, False)):
         x, y = np.array([[1.0, value]]), np.zeros(1)
         np.save(tmp_path / "x.npy", x)
         np.save(tmp_path / "y.npy", y)
-        for file, array in (("x.idx", x), ("y.idx", y)):
-            shape = np.array(array.shape, ">u4").tobytes()
-            (tmp_path / file).write_bytes(bytes([0, 0, 0x0E, array.ndim]) + shape + array.astype(">f8").tobytes())
-        source = open_source(name, f"y{name[1:]}", Access.unrestricted(tmp_path), allow_missing=True)
+        source = open_source("x.npy", "y.npy", Access.unrestricted(tmp_path), allow_missing=True)
         if allowed:
             assert np.isnan(source.read(0, 1)[0][0, 1])
         else:

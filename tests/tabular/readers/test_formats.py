@@ -24,14 +24,9 @@ def test_a_text_format_is_detected_by_content_regardless_of_the_file_name(tmp_pa
 def test_a_binary_format_is_detected_by_content_regardless_of_the_file_name(tmp_path):
     np.save(tmp_path / "table.npy", np.ones((3, 2)))
     np.savez(tmp_path / "arrays.npz", x=np.ones((4, 2)), y=np.ones(4))
-    images = b"\0\0\x08\x03" + np.array([5, 1, 1], ">u4").tobytes() + bytes(5)
-    (tmp_path / "images.idx3").write_bytes(gzip.compress(images, mtime=0))
-    (tmp_path / "labels.idx1").write_bytes(b"\0\0\x08\x01\0\0\0\x05" + bytes(5))
     for name, rows in (("table.npy", 3), ("arrays.npz", 4)):
         (tmp_path / name).rename(tmp_path / name.replace(".", "-"))
         assert open_source(name.replace(".", "-"), access=Access.unrestricted(tmp_path)).rows == rows
-    images = open_source("images.idx3", access=Access.unrestricted(tmp_path))
-    assert (images.rows, images.label_type) == (5, "integer")
 
 
 @pytest.mark.parametrize("wrong", [0, 0.5])

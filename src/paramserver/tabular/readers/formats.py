@@ -15,7 +15,7 @@ from paramserver.models.loading.access import ANY_FILE, Access
 from paramserver.models.loading.error_text import detail, is_withheld
 from paramserver.tabular.columns.cells import Kind
 from paramserver.tabular.columns.column_roles import Choice, TrainingColumns
-from paramserver.tabular.readers.array_files import IdxSource, open_npy, open_npz
+from paramserver.tabular.readers.array_files import open_npy, open_npz
 from paramserver.tabular.readers.arrow_files import ArrowSource
 from paramserver.tabular.readers.builtin import open_builtin
 from paramserver.tabular.readers.foreign import refuse_foreign
@@ -36,7 +36,6 @@ FORMATS = {
     "npy": (".npy", rb"\x93NUMPY"),
     "npz": (".npz", rb"PK\x03\x04"),
     "arrow": (".parquet .pq .feather .arrow", rb"PAR1|ARROW1"),
-    "idx": ("", rb"(?s:\0\0[\x08-\x0e][\x01-\x08])"),
     "svmlight": (".svm .svmlight .libsvm", rb"(?:\s*#[^\n]*\n)*\s*[-+.\deE]+[ \t]+(?:qid:\d+[ \t]+)?\d+:"),
     "csv": (".csv .tsv", rb""),
 }
@@ -96,8 +95,8 @@ def _open_files(path: Path, parts: Sequence[Path], access: Access, choice: Choic
             f"{path}: only csv files, or only Parquet and Feather files, can be parts of one table; found "
             f"{' and '.join(sorted(kinds))}"
         )
-    if kind in ("idx", "svmlight") and (choice.hash or choice.features or choice.ignore or choice.weight):
-        raise DataError(f"{path}: hash, features, ignore and weight name columns, but {kind} files have none")
+    if kind == "svmlight" and (choice.hash or choice.features or choice.ignore or choice.weight):
+        raise DataError(f"{path}: hash, features, ignore and weight name columns, but svmlight files have none")
     try:
         return _open_as(kind, path, parts, access, choice)
     except DataError as error:
@@ -115,8 +114,6 @@ def _open_as(kind: str, path: Path, parts: Sequence[Path], access: Access, choic
             return open_npz(parts[0], choice)
         case "arrow":
             return ArrowSource(path, parts, choice)
-        case "idx":
-            return IdxSource(parts[0], choice, access)
         case "svmlight":
             return open_svmlight(parts[0], choice)
         case _:

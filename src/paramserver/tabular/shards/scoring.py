@@ -149,7 +149,7 @@ def _test_label(job: Job, key: str) -> str:
             f"data.label = {label!r} labels the training rows; data.{key} = {name!r} has "
             "none: save it as .npz with x and y, or as .npy with the label as its last column"
         )
-    return "" if label.endswith(".npy") or "idx1" in label else label
+    return "" if label.endswith(".npy") else label
 
 
 def _with_weight(rows: SelectedRows, where: str) -> SelectedRows:

@@ -116,7 +116,7 @@ class DataSection(Section):
     @classmethod
     def _file_of_labels(cls, label: str) -> str:
         # Any other label is the name of a column, which may contain a backslash.
-        return with_slashes(label) if label.removesuffix(".gz").endswith((".npy", "-ubyte")) else label
+        return with_slashes(label) if label.endswith(".npy") else label
 
     @field_validator("class_weight", mode="before")
     @classmethod
