@@ -14,7 +14,7 @@ from paramserver.models.loading.error_text import quote
 from paramserver.tabular.columns.cells import Kind
 from paramserver.tabular.columns.column_roles import TrainingColumns
 from paramserver.tabular.selection import Selection
-from paramserver.tabular.sparse import HASHED_FEATURES, Features, row_range, stack_rows, with_features
+from paramserver.tabular.sparse import HASHED_FEATURES, Features, row_range, stack_rows
 from paramserver.wire.errors import DataError
 
 #: The advice for rows without a label.
@@ -144,62 +144,6 @@ class Source(ABC):
     @abstractmethod
     def rows_at_hand(self) -> Rows:
         """The rows that are available without reading: all rows of an array, or the first rows of other sources."""
-
-
-class LazySource(Source):
-    """A source that reads rows when they are needed."""
-
-    @abstractmethod
-    def _part(self, start: int, stop: int) -> ArraySource:
-        """Return these rows."""
-
-    def _copy_description(self, part: Source) -> None:
-        for each in COLUMN_ATTRIBUTES:
-            setattr(self, each, getattr(part, each))
-
-    def _sample(self, rows: int) -> None:
-        """Infer the description of the columns from the first rows."""
-        first = self._part(0, min(self.rows, rows))
-        self.features = first.features
-        self._copy_description(first)
-        self._first = first.rows_at_hand
-
-    @property
-    def rows_at_hand(self) -> Rows:
-        """The rows from which the columns were inferred."""
-        return self._first
-
-    def read_rows(self, start: int, stop: int) -> Rows:
-        """Read these rows."""
-        part = self._part(start, stop)
-        part.place = lambda row: self.place(start + row)
-        part.notes = tuple(dict.fromkeys((*self.notes, *part.notes)))
-        self._copy_description(part)
-        return part.read_rows(0, part.rows)
-
-    def select(self, rows: NDArray[np.int64]) -> SelectedRows:
-        """Read each range of consecutive rows among these."""
-        ranges = np.split(rows, np.flatnonzero(np.diff(rows) > 1) + 1)
-        notes = self.notes
-        parts = [self.read_rows(int(each[0]), int(each[-1]) + 1) for each in ranges]
-        if len(parts) == 1:
-            return select_all(parts[0])
-        # A short range says little about a column, so keep the notes on the first rows.
-        self.notes = notes
-        widths = {part.x.shape[1] for part in parts}
-        if not isinstance(parts[0].x, np.ndarray):
-            parts = [part._replace(x=with_features(part.x, max(widths))) for part in parts]
-        elif len(widths) > 1:
-            row, width = next(
-                (int(each[0]), part.x.shape[1])
-                for each, part in zip(ranges, parts, strict=True)
-                if part.x.shape[1] != self.features
-            )
-            raise DataError(f"{self.place(row)}: {width} features found, but the first row has {self.features}")
-        joined = concatenate_rows(parts)
-        if joined.y.dtype.kind == "f" and any(part.y.dtype.kind != "f" for part in parts):
-            self.label_type = "float"
-        return select_all(joined)
 
 
 class ArraySource(Source):

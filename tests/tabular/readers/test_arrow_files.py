@@ -41,24 +41,14 @@ COLUMNS = {"a": np.arange(23.0), "y": np.arange(23) % 3, "b": np.arange(23) > 10
 
 
 @pytest.mark.parametrize("name", ["data.parquet", "data.feather"])
-def test_any_range_can_be_read_and_sequential_shards_read_each_row_group_once(
-    write: Write, monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
+def test_any_range_can_be_read_across_row_groups(write: Write, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    monkeypatch.setattr(arrow_files, "BLOCK_ROWS", 3)
     source = open_source(write(COLUMNS, 5, name), "y")
     assert (source.rows, source.features) == (23, 2)
     for start, stop in [(0, 23), (4, 6), (5, 10), (22, 23), (3, 17)]:
         x, y = source.read(start, stop)
         np.testing.assert_array_equal(x, np.column_stack([COLUMNS["a"], COLUMNS["b"]])[start:stop])
         np.testing.assert_array_equal(y, COLUMNS["y"][start:stop])
-    groups: list[int] = []
-    kind = arrow_files._FeatherGroups if name.endswith("feather") else arrow_files._ParquetGroups
-    original = kind.read
-    monkeypatch.setattr(
-        kind, "read", lambda self, which, titles: [groups.extend(which), original(self, which, titles)][1]
-    )
-    for start in range(20):
-        source.read(start, start + 1)
-    assert groups == [0, 1, 2, 3]
 
 
 @pytest.mark.parametrize("index", ["__index_level_0__", "id"])
@@ -125,3 +115,12 @@ def test_a_damaged_file_is_named(tmp_path: Path, name: str) -> None:
     (tmp_path / name).write_text("junk")
     with pytest.raises(DataError, match=f"{name}: not a readable Parquet or Feather file"):
         open_source(name, access=Access.unrestricted(tmp_path))
+
+
+def test_a_damaged_row_group_is_an_error(write: Write) -> None:
+    path = Path(write(COLUMNS, 5))
+    start = parquet.read_metadata(path).row_group(3).column(0).data_page_offset
+    content = path.read_bytes()
+    path.write_bytes(content[:start] + b"\xff" * 20 + content[start + 20 :])
+    with pytest.raises(DataError, match=r"data\.parquet: not a readable Parquet or Feather file"):
+        open_source(str(path))

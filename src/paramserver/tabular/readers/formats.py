@@ -16,10 +16,11 @@ from paramserver.models.loading.error_text import detail, is_withheld
 from paramserver.tabular.columns.cells import Kind
 from paramserver.tabular.columns.column_roles import Choice, TrainingColumns
 from paramserver.tabular.readers.array_files import open_npy, open_npz
-from paramserver.tabular.readers.arrow_files import ArrowSource
+from paramserver.tabular.readers.arrow_files import open_arrow
 from paramserver.tabular.readers.builtin import open_builtin
 from paramserver.tabular.readers.foreign import refuse_foreign
-from paramserver.tabular.readers.memory import MemoryReader, open_function
+from paramserver.tabular.readers.function import open_function
+from paramserver.tabular.readers.memory import MemoryReader
 from paramserver.tabular.readers.npy_folder import DESCRIPTION, open_saved
 from paramserver.tabular.readers.text.csv_file import open_csv
 from paramserver.tabular.readers.text.streams import decompressor, open_decompressed, read_from
@@ -113,7 +114,7 @@ def _open_as(kind: str, path: Path, parts: Sequence[Path], access: Access, choic
         case "npz":
             return open_npz(parts[0], choice)
         case "arrow":
-            return ArrowSource(path, parts, choice)
+            return open_arrow(path, parts, choice)
         case "svmlight":
             return open_svmlight(parts[0], choice)
         case _:

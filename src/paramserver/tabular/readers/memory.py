@@ -1,9 +1,8 @@
-"""Data in memory or from a function as a source: arrays, sparse matrices, tables, dicts of columns and records."""
+"""Data in memory as a source: arrays, sparse matrices, tables, dicts of columns and records."""
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,21 +11,15 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from paramserver.models.examples import call_source
-from paramserver.models.loading.access import Access
 from paramserver.models.loading.error_text import detail
-from paramserver.models.loading.user_code import load_object
 from paramserver.tabular.columns.cells import from_numpy, kind_of, numbers
 from paramserver.tabular.columns.column_roles import UNNAMED_LABEL, Choice, Columns, cleaned
 from paramserver.tabular.columns.column_types import Column
 from paramserver.tabular.columns.reader import TableReader, describe_labels
 from paramserver.tabular.readers.npy_folder import save
-from paramserver.tabular.source import ArraySource, LazySource, Source, check_has_rows, place_in
+from paramserver.tabular.source import ArraySource, check_has_rows, place_in
 from paramserver.tabular.sparse import as_csr
 from paramserver.wire.errors import DataError
-
-#: Number of rows at the start that determine which columns are text columns.
-SAMPLE_ROWS = 100
 
 #: The types that Arrow stores as numpy does, and booleans.
 PLAIN_TYPES = frozenset(map(np.dtype, "?bhilBHILfd"))
@@ -221,42 +214,3 @@ def _columns(data: Any) -> tuple[list[str], list[Any]]:
 def _is_missing(value: Any) -> bool:
     # pandas.NA cannot be compared.
     return value is None or type(value).__name__ in ("NAType", "NaTType") or value != value
-
-
-def open_function(name: str, access: Access, choice: Choice) -> Source:
-    """Return a function as a source.
-
-    A function without arguments returns all data, see `memory.open_table`. A function with the parameters `start` and
-    `stop` returns only these rows, and has an attribute with the total number of rows, as in `load.rows = 1_000_000`.
-
-    Raises:
-        DataError: if the function cannot be found, fails, or returns something wrong.
-    """
-    function = load_object(name, access, DataError)
-    if not callable(function):
-        raise DataError(f"{name!r} is of type {type(function).__name__}; a function is expected")
-    if {"start", "stop"} <= set(inspect.signature(function).parameters):
-        return RangeSource(name, function, choice)
-    return MemoryReader(repr(name), choice).source(call_source(name, function))
-
-
-class RangeSource(LazySource):
-    """A function with the parameters `start` and `stop`."""
-
-    def __init__(self, name: str, function: Callable[..., Any], choice: Choice) -> None:
-        self.place = place_in(repr(name))
-        rows = getattr(function, "rows", None)
-        if isinstance(rows, bool) or not isinstance(rows, int) or rows < 1:
-            raise DataError(
-                f"{name!r} takes start and stop, so it needs an attribute 'rows' of 1 or more; found {rows!r}"
-            )
-        self._name, self._function = name, function
-        self._reader = MemoryReader(repr(name), choice)
-        self.rows = rows
-        self._sample(SAMPLE_ROWS)
-
-    def _part(self, start: int, stop: int) -> ArraySource:
-        part = self._reader.source(call_source(self._name, self._function, start=start, stop=stop), start)
-        if part.rows != stop - start:
-            raise DataError(f"{self._name!r} returned {part.rows} rows for start={start}, stop={stop}")
-        return part

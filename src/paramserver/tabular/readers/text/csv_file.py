@@ -14,13 +14,11 @@ import pyarrow as pa
 from pyarrow import csv as arrow_csv
 
 from paramserver.models.loading.error_text import detail
-from paramserver.tabular.columns.column_roles import Choice, Columns, cleaned
-from paramserver.tabular.columns.reader import TableReader
-from paramserver.tabular.readers.npy_folder import cached_source
-from paramserver.tabular.readers.parts import Part
+from paramserver.tabular.columns.column_roles import Choice, cleaned
+from paramserver.tabular.readers.parts import Part, open_parts
 from paramserver.tabular.readers.text.csv_dialect import NUMBER, is_year, sniff
 from paramserver.tabular.readers.text.streams import open_decompressed, open_single_spaced, read_from
-from paramserver.tabular.source import ArraySource, Rows, place_in
+from paramserver.tabular.source import ArraySource, place_in
 from paramserver.wire.errors import DataError
 
 #: Number of bytes at the start of a file that determine its dialect.
@@ -72,7 +70,7 @@ class CsvFile(Part):
         """
         dialect = self._dialect
         numbers = [*map(str, range(dialect.width))]
-        read = {numbers[self.names.index(name)]: name for name in self.own(names)}
+        read = {numbers[self.names.index(name)]: name for name in names}
         options = {
             "read_options": arrow_csv.ReadOptions(
                 column_names=numbers, skip_rows=dialect.lines_above, block_size=BLOCK_BYTES
@@ -92,7 +90,7 @@ class CsvFile(Part):
         try:
             with self._opened() as file, arrow_csv.open_csv(file, **options) as reader:
                 for batch in reader:
-                    yield self.with_folders(pa.Table.from_batches([batch]).rename_columns([*read.values()]))
+                    yield pa.Table.from_batches([batch]).rename_columns([*read.values()])
         except pa.ArrowInvalid as error:
             raise self._explained(error) from None
 
@@ -134,58 +132,20 @@ def _not_utf8(place: str) -> DataError:
     return DataError(f"{place}: not UTF-8 text; save the file as UTF-8, in Excel as 'CSV UTF-8'")
 
 
-class _Table:
-    """One or several csv files as a table."""
-
-    def __init__(self, path: Path, parts: Sequence[Path], choice: Choice) -> None:
-        keys = choice.label, choice.weight, *choice.hash, *choice.features, *choice.ignore
-        named: Collection[str] | None = [key for key in keys if key and not key.removeprefix("-").isdigit()]
-        if choice.known is not None:
-            named = [*choice.known.columns, choice.known.label] if choice.known.columns else None
-        first = CsvFile(path, parts[0], named)
-        named = first.names if first.has_header else None
-        self._files = [first, *(CsvFile(path, part, named) for part in parts[1:])]
-        for file in self._files:
-            file.check_columns(first)
-        columns = Columns(str(path), first.names, choice, has_header=first.has_header)
-        self._reader = TableReader(columns, self.place, first.decimal)
-        self._path = path
-
-    def blocks(self) -> Iterator[Rows]:
-        """Yield the rows of all files, block by block."""
-        start = 0
-        for file in self._files:
-            for table in file.tables(self._reader.names):
-                if table.num_rows:
-                    yield self._reader.read(table, start)
-                start += table.num_rows
-        if not start:
-            raise DataError(f"{self._path}: there is a header but no rows")
-
-    def source(self, rows: Rows) -> ArraySource:
-        """Return rows as a source."""
-        source = self._reader.source(rows)
-        source.notes += self._files[0].notes
-        return source
-
-    def place(self, row: int) -> str:
-        """Return file and line of a row, for error messages."""
-        places = (place for file in self._files for place, _ in file.rows())
-        return next(islice(places, row, None), place_in(str(self._path))(row))
-
-
 def open_csv(path: Path, parts: Sequence[Path], choice: Choice) -> ArraySource:
-    """Return the rows of one or several csv files as a source. A large table is shared, see `cached_source`.
+    """Return the rows of one or several csv files as a source, see `open_parts`. Errors name the file and the line."""
+    keys = choice.label, choice.weight, *choice.hash, *choice.features, *choice.ignore
+    named: Collection[str] | None = [key for key in keys if key and not key.removeprefix("-").isdigit()]
+    if choice.known is not None:
+        named = [*choice.known.columns, choice.known.label] if choice.known.columns else None
+    parts = [part for part in parts if part.stat().st_size] or parts[:1]
+    first = CsvFile(path, parts[0], named)
+    files = [first, *(CsvFile(path, part, first.names if first.has_header else None) for part in parts[1:])]
 
-    Args:
-        path: the file, folder or pattern.
-        parts: its files.
-        choice: what to read.
+    def place(row: int) -> str:
+        places = (line for file in files for line, _ in file.rows())
+        return next(islice(places, row, None), place_in(str(path))(row))
 
-    Raises:
-        DataError: with file and line, if a file is malformed.
-    """
-    table = _Table(path, [part for part in parts if part.stat().st_size] or parts[:1], choice)
-    source = cached_source(path, parts, choice, table.blocks, table.source)
-    source.place = table.place
+    source = open_parts(path, files, choice, place)
+    source.notes += first.notes
     return source
