@@ -60,7 +60,6 @@ def test_a_path_may_begin_with_the_home_directory(tmp_path, monkeypatch):
     [
         ("train.npy.gz", gzip.compress(b"\x93NUMPY", mtime=0), "a compressed npy file; decompress it first"),
         ("train.csv.gz", gzip.compress(b"a,y\n1,2\n", mtime=0)[:-9], r"train\.csv\.gz: cannot be read: "),
-        ("train.xlsx", b"PK\x03\x04", "save it as csv, or read it with pandas"),
     ],
 )
 def test_unsupported_files_are_refused_with_a_command_that_helps(tmp_path, name, content, message):

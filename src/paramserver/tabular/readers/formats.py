@@ -18,13 +18,13 @@ from paramserver.tabular.columns.column_roles import Choice, TrainingColumns
 from paramserver.tabular.readers.array_files import open_npy, open_npz
 from paramserver.tabular.readers.arrow_files import open_arrow
 from paramserver.tabular.readers.builtin import open_builtin
-from paramserver.tabular.readers.foreign import refuse_foreign
 from paramserver.tabular.readers.function import open_function
 from paramserver.tabular.readers.memory import MemoryReader
 from paramserver.tabular.readers.npy_folder import DESCRIPTION, open_saved
 from paramserver.tabular.readers.text.csv_file import open_csv
 from paramserver.tabular.readers.text.streams import decompressor, open_decompressed, read_from
 from paramserver.tabular.readers.text.svmlight_file import open_svmlight
+from paramserver.tabular.readers.unsupported import unsupported
 from paramserver.tabular.source import ArraySource, Source
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
@@ -35,11 +35,13 @@ from paramserver.wire.job.section import is_custom
 #: The suffixes of each format, and the first bytes of files with other names. If none matches, the file is csv.
 FORMATS = {
     "npy": (".npy", rb"\x93NUMPY"),
-    "npz": (".npz", rb"PK\x03\x04"),
+    "npz": (".npz", rb"PK\x03\x04(?s:.{26})[ -~]*\.npy"),
     "arrow": (".parquet .pq .feather .arrow", rb"PAR1|ARROW1"),
     "svmlight": (".svm .svmlight .libsvm", rb"(?:\s*#[^\n]*\n)*\s*[-+.\deE]+[ \t]+(?:qid:\d+[ \t]+)?\d+:"),
     "csv": (".csv .tsv", rb""),
 }
+#: The first bytes of a file that is not text. UTF-16 has zero bytes too, but the csv reader explains that encoding.
+BINARY = rb"(?!\xff\xfe|\xfe\xff)(?s:.*)\0\0"
 OPENING_BYTES = 4096
 COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz", ".zst")
 TABLES = ("csv", "arrow")
@@ -121,19 +123,17 @@ def _open_as(kind: str, path: Path, parts: Sequence[Path], access: Access, choic
             return open_csv(path, parts, choice)
 
 
-def _suffix_of(path: Path) -> str:
-    return (Path(path.stem).suffix if path.suffix.lower() in COMPRESSED_SUFFIXES else path.suffix).lower()
-
-
 def _kinds_by_suffix(path: Path) -> list[str]:
-    return [kind for kind, (suffixes, _) in FORMATS.items() if _suffix_of(path) in suffixes.split()]
+    suffix = Path(path.stem).suffix if path.suffix.lower() in COMPRESSED_SUFFIXES else path.suffix
+    return [kind for kind, (suffixes, _) in FORMATS.items() if suffix.lower() in suffixes.split()]
 
 
 def _format_of(path: Path) -> str:
     with open_decompressed(path) as file:
         opening = read_from(file, OPENING_BYTES, path)
     kind = (_kinds_by_suffix(path) or [kind for kind, (_, pattern) in FORMATS.items() if re.match(pattern, opening)])[0]
-    refuse_foreign(path, _suffix_of(path), opening, kind == "csv")
+    if kind in ("csv", "svmlight") and re.match(BINARY, opening):
+        raise unsupported(path, "it is a binary file of another format")
     if kind in ("npy", "npz", "arrow") and decompressor(path):
         raise DataError(f"{path}: a compressed {kind} file; decompress it first")
     return kind

@@ -40,7 +40,7 @@ def write(tmp_path: Path) -> Write:
     ),
     header=st.booleans(),
     end=st.sampled_from(["\n", "\r\n", "\r"]),
-    delimiter=st.sampled_from([",", ";", "\t", "|"]),
+    delimiter=st.sampled_from([",", ";", "\t", "|", " "]),
     last_end=st.booleans(),
     data=st.data(),
 )
@@ -169,8 +169,7 @@ ROWS = "1,2\n" * 30
         ("", {}, "the file is empty"),
         ("\n\n", {}, "the file is empty"),
         ("a,b\n", {}, "there is a header but no rows"),
-        ("a b\nc d\n", {}, "no feature besides the label 'a b'"),
-        ("a  b\n\n1  2\n 3\n", {}, ":4: 1 cell found, 2 expected"),
+        ("a b\nc d\n", {}, "it has only one column"),
         ("a,y\n1,2\n".encode("utf-16"), {}, ":1: not UTF-8 text; save the file as UTF-8"),
         (b"a,y\n1,2\n3,\xff\n", {}, ":3: not UTF-8 text"),
         (b"gr\xf6\xdfe,y\n1,2\n", {}, ":1: not UTF-8 text"),
@@ -191,7 +190,6 @@ ROWS = "1,2\n" * 30
         ('a,y\n"1,234.5",1\n', {}, ":2: column 'a' holds numbers, but also '1,234.5'.*`numbers`"),
         ("a,y\n12%,1\nabout 7,1\n", {"numbers": ["a"]}, ":3: column 'a' holds numbers, but also 'about 7'"),
         # The choice of columns.
-        ("1\n2\n", {}, "no feature besides the label '0'"),
         (",y\n0,1\n", {}, "there is no feature besides.*without a name"),
         (
             "a,target\n1,2\n",

@@ -9,8 +9,6 @@ from collections.abc import Collection, Sequence
 from itertools import islice
 from typing import NamedTuple
 
-from paramserver.tabular.readers.text.streams import single_spaced
-
 #: Ties go to the earlier delimiter: text often contains commas, but seldom the others.
 DELIMITERS = "\t;|,"
 #: Lines that some programs write above the header: comments, and the `sep=` line that tells Excel the delimiter.
@@ -19,6 +17,15 @@ NUMBER = re.compile(r"\s*[-+]?(\d+[.,]?\d*|[.,]\d+)([eE][-+]?\d+)?\s*")
 #: A decimal comma. In a comma-delimited file, a comma before exactly three digits may separate thousands instead.
 DECIMAL_COMMA = re.compile(r"\s*[-+]?\d*,\d+\s*")
 QUOTED_COMMA = re.compile(r"\s*[-+]?\d*,(\d\d?|\d{4,})\s*")
+#: First lines of other formats, which pass for a table if all lines happen to have the same number of delimiters.
+NOT_CSV = (
+    # Objects or lists of JSON.
+    r"""\s*(\{\s*["']|\[\s*[\[{]|\[[^\]]*\],?\s*$)""",
+    # A label and then NAME:VALUE pairs.
+    r"[-+.\deE]+(,\d+)*( +[^\s,;|]+:[-+.\deE]+)+\s*$",
+    # A label and a bar, and then words or NAME:VALUE pairs.
+    r"[-+.\deE]+( [^,;|]*\|( [^\s|]+|[^\s|]+) [^\s|]|( [^,;|]*)?\|\w* [^|]*:[-+.\deE]+\s*$)",
+)
 #: Number of rows that determine the dialect.
 SAMPLE_ROWS = 100
 YEARS = range(1900, 2101)
@@ -27,7 +34,6 @@ YEARS = range(1900, 2101)
 class Dialect(NamedTuple):
     """How to split the text of a file into rows and cells."""
 
-    #: A space stands for any number of spaces, see `single_spaced`.
     delimiter: str
     #: The decimal mark: a point or a comma.
     decimal: str
@@ -37,6 +43,8 @@ class Dialect(NamedTuple):
     width: int
     #: Number of lines above the first row, including the header.
     lines_above: int
+    #: Whether the first row looks like that of another format, see `NOT_CSV`.
+    is_foreign: bool
 
 
 def sniff(text: str, named: Collection[str] | None = ()) -> Dialect | None:
@@ -64,6 +72,7 @@ def sniff(text: str, named: Collection[str] | None = ()) -> Dialect | None:
         tuple(first) if has_header else (),
         len(first),
         above + header_lines * has_header,
+        any(re.match(pattern, lines[above]) for pattern in NOT_CSV),
     )
 
 
@@ -77,11 +86,15 @@ def _split(lines: Sequence[str], delimiter: str) -> list[tuple[int, list[str]]]:
 
 
 def _split_at_spaces(lines: Sequence[str], named: Collection[str] | None) -> list[tuple[int, list[str]]]:
-    """Return the first rows, as `_split` does. Return no rows if the spaces may be part of one column of text."""
-    rows = _split([single_spaced(line.encode()).decode() for line in lines], " ")
-    if not rows or len(rows[0][1]) == 1 or lines[0].strip() in (named or ()):
+    """Return the first rows, as `_split` does, if single spaces separate their cells.
+
+    Return no rows if the spaces align the columns, or may be part of one column of text.
+    """
+    split = _split(lines, " ")
+    rows = [cells for _, cells in split]
+    if _fit(rows) < len(rows) or not all(map(all, rows)) or lines[0].strip() in (named or ()):
         return []
-    return rows if any(NUMBER.fullmatch(cell) for _, cells in rows for cell in cells) else []
+    return split if any(NUMBER.fullmatch(cell) for row in rows for cell in row) else []
 
 
 def _fit(rows: Sequence[Sequence[str]]) -> int:

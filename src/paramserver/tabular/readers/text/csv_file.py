@@ -17,7 +17,8 @@ from paramserver.models.loading.error_text import detail
 from paramserver.tabular.columns.column_roles import Choice, cleaned
 from paramserver.tabular.readers.parts import Part, open_parts
 from paramserver.tabular.readers.text.csv_dialect import NUMBER, is_year, sniff
-from paramserver.tabular.readers.text.streams import open_decompressed, open_single_spaced, read_from
+from paramserver.tabular.readers.text.streams import open_decompressed, read_from
+from paramserver.tabular.readers.unsupported import unsupported
 from paramserver.tabular.source import ArraySource, place_in
 from paramserver.wire.errors import DataError
 
@@ -51,8 +52,9 @@ class CsvFile(Part):
             raise _not_utf8(f"{path}:{line}") from None
         if dialect is None:
             raise DataError(f"{path}: the file is empty; at least one row is expected")
+        if dialect.is_foreign:
+            raise unsupported(path, "its first line does not look like a row of a csv file")
         self._dialect, self.decimal = dialect, dialect.decimal
-        self._open = open_single_spaced if dialect.delimiter == " " else open_decompressed
         super().__init__(table, path, cleaned(dialect.names) or [*map(str, range(dialect.width))])
         self.has_header = bool(dialect.names) or len(self.names) > dialect.width
         self.notes: tuple[str, ...] = ()
@@ -96,10 +98,10 @@ class CsvFile(Part):
 
     def _opened(self) -> Any:
         """Open the file. If it is small, drop the trailing empty rows that spreadsheets write."""
-        with self._open(self.path) as file:
+        with open_decompressed(self.path) as file:
             content = read_from(file, BLOCK_BYTES, self.path)
         if len(content) == BLOCK_BYTES:
-            return self._open(self.path)
+            return open_decompressed(self.path)
         filled = len(content.rstrip(f" \t\r\n{self._dialect.delimiter}".encode()))
         return io.BytesIO(content[: content.find(b"\n", filled) + 1 or None])
 
@@ -107,7 +109,7 @@ class CsvFile(Part):
         """Yield each row's `file:line`, for error messages, and its cells."""
         above = self._dialect.lines_above
         with (
-            self._open(self.path) as file,
+            open_decompressed(self.path) as file,
             io.TextIOWrapper(cast(io.BytesIO, file), "utf-8-sig", "surrogateescape", newline="") as lines,
             # Python cannot read cells of more than 128 KiB.
             suppress(csv.Error),
@@ -140,6 +142,12 @@ def open_csv(path: Path, parts: Sequence[Path], choice: Choice) -> ArraySource:
         named = [*choice.known.columns, choice.known.label] if choice.known.columns else None
     parts = [part for part in parts if part.stat().st_size] or parts[:1]
     first = CsvFile(path, parts[0], named)
+    if len(first.names) == 1 and choice.has_label:
+        raise unsupported(
+            first.path,
+            "it has only one column, but features and a label are needed. Cells must be separated by one comma, "
+            "semicolon, tab, bar or space, and not aligned by several spaces. Remove any lines above the header",
+        )
     files = [first, *(CsvFile(path, part, first.names if first.has_header else None) for part in parts[1:])]
 
     def place(row: int) -> str:

@@ -1,13 +1,10 @@
-"""Reads plain and compressed files in blocks, and text whose columns are aligned by spaces."""
+"""Reads plain and compressed files in blocks."""
 
 from __future__ import annotations
 
 import bz2
-import codecs
 import gzip
-import io
 import lzma
-import re
 import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -25,14 +22,9 @@ DECOMPRESSORS: dict[bytes, Callable[..., Any]] = {
     b"\x28\xb5\x2f\xfd": lambda path, mode: pa.CompressedInputStream(path.open(mode), "zstd"),
 }
 
-#: A cell in quotes may contain spaces.
-CELL = re.compile(rb'(?:"[^"]*")+|\S+')
-#: Number of bytes that are converted at once.
-BLOCK_BYTES = 1 << 20
-
 
 def read_from(file: IO[bytes], count: int, path: Path) -> bytes:
-    """Read up to `count` bytes of a file that `open_decompressed` has opened, fewer only at its end; -1: all.
+    """Read up to `count` bytes of a file that `open_decompressed` has opened, fewer only at its end.
 
     Raises:
         DataError: if the file is damaged.
@@ -68,34 +60,3 @@ def decompressor(path: Path) -> Callable[..., Any] | None:
     with path.open("rb") as file:
         opening = file.read(max(map(len, DECOMPRESSORS)))
     return next((DECOMPRESSORS[each] for each in DECOMPRESSORS if opening.startswith(each)), None)
-
-
-def single_spaced(text: bytes) -> bytes:
-    """Return the same lines with one space between their cells, and none around them."""
-    split = CELL.findall if b'"' in text else bytes.split
-    return b"".join(b" ".join(split(line)) + b"\n" for line in text.removeprefix(codecs.BOM_UTF8).splitlines())
-
-
-def open_single_spaced(path: Path) -> IO[bytes]:
-    """Open a plain or compressed file, and convert its lines with `single_spaced` while they are read."""
-    return cast(IO[bytes], io.BufferedReader(_SingleSpaced(path)))
-
-
-class _SingleSpaced(io.RawIOBase):
-    def __init__(self, path: Path) -> None:
-        self._file = open_decompressed(path)
-        self._blocks = map(single_spaced, read_lines(self._file, path, BLOCK_BYTES))
-        self._block = io.BytesIO()
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        if count := self._block.readinto(buffer):
-            return count
-        self._block = io.BytesIO(next(self._blocks, b""))
-        return self._block.readinto(buffer)
-
-    def close(self) -> None:
-        self._file.close()
-        super().close()
