@@ -33,9 +33,11 @@ def test_a_file_is_read_as_scikit_learn_reads_it(tmp_path, zero_based):
     np.testing.assert_array_equal(y, labels[7:20])
 
 
-def test_signs_tabs_comments_and_rows_without_features_are_understood(tmp_path):
+@pytest.mark.parametrize("block", [1, 1000])
+def test_signs_tabs_comments_and_rows_without_features_are_understood(tmp_path, monkeypatch, block):
+    monkeypatch.setattr(svmlight_file, "BLOCK_BYTES", block)
     path = tmp_path / "data.txt.train"
-    path.write_bytes(b"# head\n+1 qid:7 1:.5\t3:-2e1 # tail 9:9\r\n\n-1\n0 2:1. \n")
+    path.write_bytes(b"# head\n+1 qid:7 1:.5\t3:-2e1 # tail 9:9\r\n\n-1\n 0  2:1. \n")
     x, y = open_source(str(path)).read(0, 3)
     assert x.toarray().tolist() == [[0.5, 0, -20], [0, 0, 0], [0, 1, 0]]
     assert y.tolist() == [1, -1, 0]
@@ -48,6 +50,8 @@ def test_signs_tabs_comments_and_rows_without_features_are_understood(tmp_path):
         "1 2:1 3",
         "1 2:1 3:4:5",
         "1 -2:1",
+        "1 -1:1",
+        "1 2:",
         "one 2:1",
         "1:2 3:4",
         "1 qid:x 2:1",
@@ -60,7 +64,7 @@ def test_signs_tabs_comments_and_rows_without_features_are_understood(tmp_path):
 )
 def test_a_malformed_row_is_named_with_its_line(tmp_path, line):
     (tmp_path / "data.svm").write_text(f"1 1:1 4:2\n\n{line}\n0 2:1\n")
-    with pytest.raises(DataError, match=rf"data\.svm:3: '{line}' found; a label and then INDEX:VALUE is expected"):
+    with pytest.raises(DataError, match=rf"data\.svm:3: .* '{line}' found, but svmlight has a label and then INDEX"):
         open_source("data.svm", access=Access.unrestricted(tmp_path))
 
 

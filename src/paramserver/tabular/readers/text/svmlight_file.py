@@ -1,36 +1,36 @@
 """Reads svmlight (libsvm) text: `label index:value index:value …`, kept sparse.
 
-A compiled loop parses it, several times as fast as a csv reader.
+The pairs are put on lines of their own, and pyarrow parses them as a csv file with two columns. scikit-learn's loader
+takes five times as long, which is longer than training on the file.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pyarrow as pa
+from pyarrow import csv as arrow_csv
 
 from paramserver.models.loading.error_text import quote
+from paramserver.tabular.columns.cells import plain, to_numpy
 from paramserver.tabular.columns.column_roles import Choice
 from paramserver.tabular.readers.npy_folder import cached_source
 from paramserver.tabular.readers.text.streams import open_decompressed, read_lines
+from paramserver.tabular.readers.unsupported import unsupported
 from paramserver.tabular.source import ArraySource, Rows
 from paramserver.tabular.sparse import HASHED_FEATURES, mapped_csr
 from paramserver.wire.errors import DataError
-from paramserver.wire.tensors import kernels
 
 #: Text that is ignored: comments, and the query numbers in files for ranking.
 UNUSED = re.compile(rb"#[^\n]*|(?<=[ \t])qid:\d+")
 #: Number of bytes that are parsed at once. Between two blocks, the worker can send heartbeats.
 BLOCK_BYTES = 1 << 22
-
-#: Maximum number of digits that a float64 always holds exactly. Dividing such an integer by a power of ten up to 10¹⁵
-#: rounds only once, so the result is the nearest float64.
-_EXACT_DIGITS = 15
-_TENS = 10.0 ** np.arange(_EXACT_DIGITS + 1)
+#: Puts every pair on a line of its own.
+_SPACES_TO_LINES = bytes.maketrans(b" \t", b"\n\n")
 
 
 def open_svmlight(path: Path, choice: Choice) -> ArraySource:
@@ -41,7 +41,7 @@ def open_svmlight(path: Path, choice: Choice) -> ArraySource:
     Other files of the same data may have another number, see `sparse.with_features`.
 
     Raises:
-        DataError: with file and line, if a row is malformed; if scipy or numba is missing.
+        DataError: with file and line, if a row is malformed; if scipy is missing.
     """
     file = _File(path, choice)
     while True:
@@ -108,8 +108,6 @@ class _File:
 
 
 def _parsed_blocks(path: Path) -> Iterator[Rows]:
-    if not kernels.AVAILABLE:
-        raise DataError(f"{path}: svmlight needs numba, which is missing: pip install 'paramserver[sparse]'")
     line = 1
     with open_decompressed(path) as file:
         for block in read_lines(file, path, BLOCK_BYTES):
@@ -123,89 +121,32 @@ def _parsed_blocks(path: Path) -> Iterator[Rows]:
 
 def _first_malformed_row(path: Path, text: bytes, first_line: int) -> DataError:
     line, row = next(each for each in enumerate(text.split(b"\n"), first_line) if parse(each[1]) is None)
-    return DataError(
-        f"{path}:{line}: {quote(row.decode(errors='replace')[:100])} found; a label and then INDEX:VALUE is expected, "
-        "with ascending indices and finite numbers"
+    return unsupported(
+        f"{path}:{line}",
+        f"{quote(row.decode(errors='replace')[:100])} found, but svmlight has a label and then INDEX:VALUE pairs, "
+        "with ascending indices, finite numbers and no third field",
     )
 
 
 def parse(text: bytes) -> Rows | None:
     """Parse whole lines without comments into rows, keeping the indices as written; None if the text is malformed."""
-    # Every number is followed by another character. The unused ends of the arrays take no memory.
-    most = len(text) // 2 + 1
-    numbers, indices, others = np.empty(most), np.empty(most, np.int64), np.empty((most, 3), np.int64)
-    count, left = _loop()(np.frombuffer(text, np.uint8), numbers, indices, others, _TENS)
+    lines = [*filter(None, map(bytes.strip, text.split(b"\n")))]
+    # Labels get the index −1, so that they are pairs too.
+    pairs = b"\n-1:".join([b"index:value", *lines]).translate(_SPACES_TO_LINES) + b"\n"
     try:
-        for start, stop, at in others[:left].tolist():
-            numbers[at] = float(text[start:stop].replace(b"_", b"?"))
-    except ValueError:
+        table = arrow_csv.read_csv(
+            pa.py_buffer(pairs),
+            arrow_csv.ReadOptions(use_threads=False),
+            arrow_csv.ParseOptions(delimiter=":", quote_char=False),
+            arrow_csv.ConvertOptions(column_types={"index": pa.int64(), "value": pa.float64()}, null_values=[]),
+        )
+    except pa.ArrowInvalid:
         return None
-    numbers, indices = numbers[: max(count, 0)], indices[: max(count, 0)]
-    if count < 0 or not np.isfinite(numbers).all():
+    indices, numbers = (to_numpy(plain(column)) for column in table.columns)
+    is_pair = indices >= 0
+    heads = np.flatnonzero(~is_pair)
+    is_unsorted = (is_pair[1:] & (indices[1:] <= indices[:-1])).any()
+    if len(heads) != len(lines) or is_unsorted or not np.isfinite(numbers).all():
         return None
-    is_label = indices < 0
-    heads = np.flatnonzero(is_label)
-    starts = np.append(heads, count) - np.arange(len(heads) + 1)
-    return Rows(mapped_csr(numbers[~is_label], indices[~is_label], starts, HASHED_FEATURES), numbers[heads])
-
-
-@lru_cache
-def _loop() -> Any:
-    import numba  # an extra, and slow to import
-
-    floats, integers = numba.float64[::1], numba.int64[::1]
-    text = numba.types.Array(numba.uint8, 1, "C", readonly=True)
-    return kernels.compiled(_parse, text, floats, integers, numba.int64[:, ::1], floats)
-
-
-def _parse(text: Any, numbers: Any, indices: Any, others: Any, tens: Any) -> tuple[int, int]:
-    """Write all numbers and their indices to the arrays; labels have the index −1.
-
-    Numbers with an exponent or many digits are not converted here. For each, `others` gets the start and end of its
-    text, and its index in `numbers`. Return the used lengths of `numbers` and `others`; (−1, 0) if malformed.
-    """
-    size, count, left, at = text.size, 0, 0, 0
-    # The previous index, or −2 at the start of a row.
-    last = -2
-    while at < size:
-        if text[at] <= 32:
-            if text[at] == 10:
-                last = -2
-            at += 1
-            continue
-        index = -1
-        if last > -2:
-            start, index = at, 0
-            while at < size and 48 <= text[at] <= 57:
-                index = index * 10 + text[at] - 48
-                at += 1
-            if not 0 < at - start <= 18 or at == size or text[at] != 58 or index <= last:
-                return -1, 0
-            at += 1
-        last = index
-        start = at
-        is_negative = at < size and text[at] == 45
-        if is_negative or (at < size and text[at] == 43):
-            at += 1
-        digits, decimals, mantissa = 0, -1, 0
-        while at < size and (48 <= text[at] <= 57 or (text[at] == 46 and decimals < 0)):
-            if text[at] == 46:
-                decimals = 0
-            else:
-                mantissa = mantissa * 10 + text[at] - 48
-                digits += 1
-                decimals += decimals >= 0
-            at += 1
-        value = 0.0
-        if 0 < digits <= _EXACT_DIGITS and (at == size or text[at] <= 32):
-            value = mantissa / tens[max(decimals, 0)]
-            if is_negative:
-                value = -value
-        else:
-            while at < size and text[at] > 32:
-                at += 1
-            others[left, 0], others[left, 1], others[left, 2] = start, at, count
-            left += 1
-        numbers[count], indices[count] = value, index
-        count += 1
-    return count, left
+    starts = np.append(heads, len(indices)) - np.arange(len(heads) + 1)
+    return Rows(mapped_csr(numbers[is_pair], indices[is_pair], starts, HASHED_FEATURES), numbers[heads])
