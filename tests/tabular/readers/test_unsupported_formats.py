@@ -57,6 +57,8 @@ def test_another_format_is_refused_with_the_way_on(tmp_path, name, kind):
     [
         "1 | 2 | 3\n",
         "1|red car|3\n",
+        "1 | red car | 3\n",
+        "2019 sales|net pay|y\n1|2|3\n",
         "1 | 12:30 | 3\n",
         "1,2024-12-31 12:30,3\n",
         '1 "red  car" 3\n',

@@ -106,7 +106,7 @@ def _open_files(path: Path, parts: Sequence[Path], access: Access, choice: Choic
         if not is_withheld() or kind != "csv" or all(_kinds_by_suffix(part) for part in parts):
             raise
         # Any text can be taken for the header of a table, so the message might quote a password.
-        raise DataError(f"{path}: cannot be read as data: {detail(error)}") from None
+        raise unsupported(path, detail(error)) from None
 
 
 def _open_as(kind: str, path: Path, parts: Sequence[Path], access: Access, choice: Choice) -> Source:

@@ -23,8 +23,10 @@ NOT_CSV = (
     r"""\s*(\{\s*["']|\[\s*[\[{]|\[[^\]]*\],?\s*$)""",
     # A label and then NAME:VALUE pairs.
     r"[-+.\deE]+(,\d+)*( +[^\s,;|]+:[-+.\deE]+)+\s*$",
-    # A label and a bar, and then words or NAME:VALUE pairs.
-    r"[-+.\deE]+( [^,;|]*\|( [^\s|]+|[^\s|]+) [^\s|]|( [^,;|]*)?\|\w* [^|]*:[-+.\deE]+\s*$)",
+    # A label and a bar, and then words.
+    r"[-+.\deE]+( [^,;|]*)? \|([^\s|]+ [^\s|]|( [^\s|]+){2,}\s*$)",
+    # A label and a bar, and then NAME:VALUE pairs.
+    r"[-+.\deE]+( [^,;|]*)?\|\w* [^|]*:[-+.\deE]+\s*$",
 )
 #: Number of rows that determine the dialect.
 SAMPLE_ROWS = 100
@@ -88,13 +90,15 @@ def _split(lines: Sequence[str], delimiter: str) -> list[tuple[int, list[str]]]:
 def _split_at_spaces(lines: Sequence[str], named: Collection[str] | None) -> list[tuple[int, list[str]]]:
     """Return the first rows, as `_split` does, if single spaces separate their cells.
 
-    Return no rows if the spaces align the columns, or may be part of one column of text.
+    Return no rows if the spaces align the columns, or may be part of one column of text, since no column has numbers.
     """
     split = _split(lines, " ")
     rows = [cells for _, cells in split]
     if _fit(rows) < len(rows) or not all(map(all, rows)) or lines[0].strip() in (named or ()):
         return []
-    return split if any(NUMBER.fullmatch(cell) for row in rows for cell in row) else []
+    columns = zip(*(rows[1:] or rows), strict=True)
+    has_numbers = any(sum(bool(NUMBER.fullmatch(cell)) for cell in cells) > len(cells) / 2 for cells in columns)
+    return split if has_numbers else []
 
 
 def _fit(rows: Sequence[Sequence[str]]) -> int:
