@@ -136,9 +136,10 @@ def parse(text: bytes) -> Rows | None:
     try:
         table = arrow_csv.read_csv(
             pa.py_buffer(pairs),
-            arrow_csv.ReadOptions(use_threads=False),
-            arrow_csv.ParseOptions(delimiter=":", quote_char=False),
-            arrow_csv.ConvertOptions(column_types={"index": pa.int64(), "value": pa.float64()}, null_values=[]),
+            parse_options=arrow_csv.ParseOptions(delimiter=":", quote_char=False),
+            convert_options=arrow_csv.ConvertOptions(
+                column_types={"index": pa.int64(), "value": pa.float64()}, null_values=[]
+            ),
         )
     except pa.ArrowInvalid:
         return None
