@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from functools import lru_cache
+from pathlib import Path
 from typing import Any
 
 from numpy.typing import NDArray
 
-from benchmarks.accuracy import FOLDER, read_images
+from benchmarks.accuracy import read_images
 
+FOLDER = Path("/usr/share/datasets/fashion-mnist")
 AVAILABLE = FOLDER.is_dir()
 
 
