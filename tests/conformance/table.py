@@ -150,7 +150,7 @@ FEATURES = [
     rounds("lbfgs", optimizer={"name": "lbfgs"}, data={"batch_size": 0}),
     rounds(
         "curvature",
-        task={"use": "mlp", "options": {"hidden": []}},
+        task={"use": "logistic_regression", "options": {}},
         optimizer={"name": "lbfgs", "curvature": True},
         data={"batch_size": 0},
     ),

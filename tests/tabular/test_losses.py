@@ -1,4 +1,4 @@
-"""Every loss gives the same fit as scikit-learn, for any unit of the labels."""
+"""The Poisson loss gives the same fit as scikit-learn, for any unit of the labels."""
 
 from __future__ import annotations
 
@@ -6,32 +6,14 @@ from typing import Any
 
 import numpy as np
 import pytest
-from sklearn.linear_model import HuberRegressor, PoissonRegressor, QuantileRegressor
-from sklearn.metrics import mean_pinball_loss, mean_poisson_deviance
+from sklearn.linear_model import PoissonRegressor
+from sklearn.metrics import mean_poisson_deviance
 
 import paramserver as ps
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(600, 4))
-Y = 5 + X @ [0.5, -0.3, 0.2, 0] + 0.3 * RNG.standard_t(2, 600)
 COUNTS = RNG.poisson(np.exp(1 + X @ [0.5, -0.3, 0.2, 0])).astype(float)
-
-SAME: list[tuple[str, dict[str, Any], Any, float]] = [
-    ("huber", {}, HuberRegressor(alpha=0, max_iter=1000), 1e-3),
-    ("absolute", {}, QuantileRegressor(alpha=0), 0.02),
-    ("quantile", {"quantile": 0.9}, QuantileRegressor(quantile=0.9, alpha=0), 0.05),
-]
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("unit", [1e-5, 1, 1e5])
-@pytest.mark.parametrize(("loss", "options", "reference", "precision"), SAME, ids=[each[0] for each in SAME])
-def test_a_linear_model_predicts_like_scikit_learn(
-    loss: str, options: dict[str, Any], reference: Any, precision: float, unit: float
-) -> None:
-    result = ps.train("linear_regression", (X, Y * unit), options={"loss": loss, **options}, workers=0)
-    assert result.reason.startswith("converged")
-    assert result.predict(X) / unit == pytest.approx(reference.fit(X, Y).predict(X), abs=precision)
 
 
 def test_poisson_predicts_the_expected_count() -> None:
@@ -42,37 +24,27 @@ def test_poisson_predicts_the_expected_count() -> None:
     assert result.metrics["test_poisson_deviance"] == pytest.approx(mean_poisson_deviance(COUNTS, expected))
 
 
-def test_most_labels_may_be_zero() -> None:
-    y = np.where(RNG.random(600) < 0.7, 0, Y)
-    result = ps.train("linear_regression", (X, y), options={"loss": "absolute"}, workers=0)
-    assert np.abs(result.predict(X)).max() < 0.01
-
-
-def test_a_quantile_model_is_scored_with_the_quantile_loss() -> None:
-    options = {"loss": "quantile", "quantile": 0.9}
-    result = ps.train("linear_regression", (X, Y), test=(X, Y), options=options, workers=0)
-    assert result.metrics["test_coverage"] == pytest.approx(0.9, abs=0.01)
-    assert result.metrics["test_pinball_loss"] == pytest.approx(mean_pinball_loss(Y, result.predict(X), alpha=0.9))
-
-
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("hidden", [(), (8,)])
-@pytest.mark.parametrize(("loss", "quantile"), [("huber", 0.5), ("absolute", 0.5), ("quantile", 0.9), ("poisson", 0.5)])
-def test_the_estimator_takes_every_loss(hidden: tuple[int, ...], loss: str, quantile: float) -> None:
-    y = 100 * (COUNTS if loss == "poisson" else Y)
-    model = ps.Regressor(hidden=hidden, loss=loss, quantile=quantile).fit(X, y)
-    if loss == "poisson":
-        assert model.predict(X).mean() == pytest.approx(y.mean(), rel=0.05)
-    else:
-        assert (y < model.predict(X)).mean() == pytest.approx(quantile, abs=0.05)
+def test_the_estimator_takes_the_poisson_loss(hidden: tuple[int, ...]) -> None:
+    model = ps.Regressor(hidden=hidden, loss="poisson").fit(X, 100 * COUNTS)
+    assert model.predict(X).mean() == pytest.approx(100 * COUNTS.mean(), rel=0.05)
+    assert (model.predict(10 * X) > 0).all()
 
 
-@pytest.mark.parametrize("quantile", [0.005, 0.995])
-def test_an_extreme_quantile_covers_its_share_of_the_labels(quantile: float) -> None:
-    rng = np.random.default_rng(0)
-    x, y = rng.normal(size=(20_000, 1)), rng.exponential(size=20_000)
-    result = ps.train("linear_regression", x, y, loss="quantile", quantile=quantile, workers=0)
-    assert np.mean(y <= result.predict(x)) == pytest.approx(quantile, abs=0.001)
+@pytest.mark.parametrize(
+    ("model", "labels", "settings", "message"),
+    [
+        ("linear_regression", COUNTS, {"loss": "poison"}, "'poison', did you mean 'poisson'"),
+        ("linear_regression", COUNTS, {"loss": "huber"}, "'huber'. Allowed: squared, poisson. .* your own model"),
+        ("linear_regression", COUNTS, {"loss": "quantile", "quantile": 0.9}, "quantile loss needs a model of your own"),
+        ("mlp", COUNTS, {"loss": "poisson", "output": "classes"}, "is for values"),
+        ("linear_regression", COUNTS - 1, {"loss": "poisson"}, "labels of 0 or more, but found -1"),
+    ],
+)
+def test_a_loss_that_cannot_be_used_is_refused(model: str, labels: Any, settings: dict[str, Any], message: str) -> None:
+    with pytest.raises(ps.RequestError, match=message):
+        ps.train(model, X, labels, workers=0, **settings)
 
 
 def test_counts_in_another_unit_have_the_same_slope() -> None:

@@ -9,7 +9,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from sklearn.linear_model import LogisticRegression, Ridge
-from sklearn.metrics import mean_squared_error, r2_score
+from sklearn.metrics import mean_squared_error
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
@@ -55,7 +55,7 @@ def test_scaling_and_penalty_do_not_depend_on_the_solver(model: str) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("settings", [{}, {"loss": "huber"}, {"optimizer": "lbfgs", "curvature": False}], ids=str)
+@pytest.mark.parametrize("settings", [{}, {"optimizer": "lbfgs"}], ids=str)
 @pytest.mark.parametrize(("factor", "shift"), [(1e-7, 0.35), (1e5, 0), (1, 1e12)])
 def test_a_network_learns_the_same_in_any_unit(settings: dict[str, Any], factor: float, shift: float) -> None:
     plain, other = (
@@ -135,24 +135,6 @@ def test_estimators_take_alpha_and_categories_as_train_does() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("loss", ["huber", "absolute"])
-@pytest.mark.parametrize(("model", "solver"), [("linear_regression", {"batch_size": 64}), ("mlp", {"hidden": [8]})])
-def test_robust_losses_ignore_outliers_with_small_steps(loss: str, model: str, solver: dict[str, Any]) -> None:
-    y = np.where(np.arange(600) < 3, 1e9, Y)
-    assert r2_score(Y, ps.train(model, X, y, loss=loss, workers=0, **solver).predict(X)) > 0.95
-
-
-def test_the_penalty_of_a_robust_loss_does_not_depend_on_the_scaling_of_the_labels() -> None:
-    plain, *others = (
-        ps.train("linear_regression", X, Y, loss="huber", alpha=0.5, workers=0, **settings).theta["w"]
-        for settings in ({"standardize_label": False}, {"shards": 1}, {"shards": 16})
-    )
-    assert (np.abs(plain) < 0.9 * np.abs(SLOPES)).all()
-    for slopes in others:
-        assert slopes == pytest.approx(plain, rel=1e-2)
-
-
-@pytest.mark.long
 def test_partial_fit_shares_the_penalty_among_its_calls() -> None:
     model = ps.Regressor(alpha=100)
     for start in [*range(0, 600, 60)] * 3:
@@ -176,5 +158,6 @@ def test_a_model_keeps_the_options_of_the_model_that_it_starts_from(model: str, 
     first = ps.train(model, X, y, options=options, workers=0)
     second = ps.train(model, X, y, start=first, steps=1, learning_rate=1e-9, workers=0)
     assert second.predict(X) == pytest.approx(first.predict(X), rel=1e-3, abs=1e-3)
-    with pytest.raises(ps.RequestError, match="'huber' cannot start from a model that was trained with"):
-        ps.train(model, X, y, start=first, loss="huber", workers=0)
+    other = "squared" if "loss" in options else "poisson"
+    with pytest.raises(ps.RequestError, match=f"'{other}' cannot start from a model that was trained with"):
+        ps.train(model, X, y, start=first, loss=other, workers=0)

@@ -57,21 +57,6 @@ def regression(predicted: NDArray[Any], batch: Batch) -> dict[str, float]:
     return scores
 
 
-def mean_absolute_error(predicted: NDArray[Any], batch: Batch) -> dict[str, float]:
-    """Return the mean absolute error (mae)."""
-    return {"mae": float(np.average(np.abs(predicted - batch.y), weights=_weights(batch)))}
-
-
-def pinball_loss(predicted: NDArray[Any], batch: Batch, quantile: float) -> dict[str, float]:
-    """Return the mean pinball loss, and the share of labels up to the prediction (coverage), ideally `quantile`."""
-    errors, weights = batch.y.astype(np.float64) - predicted, _weights(batch)
-    losses = np.maximum(quantile * errors, (quantile - 1) * errors)
-    return {
-        "pinball_loss": float(np.average(losses, weights=weights)),
-        "coverage": float(np.average(errors <= 0, weights=weights)),
-    }
-
-
 def poisson_deviance(predicted: NDArray[Any], batch: Batch) -> dict[str, float]:
     """Return the mean Poisson deviance of predictions above 0."""
     y, means = batch.y.astype(np.float64), np.maximum(predicted.astype(np.float64), np.finfo(np.float32).tiny)

@@ -415,8 +415,7 @@ class Regressor(RegressorMixin, _Estimator):  # type: ignore[misc]
         [7.]
 
     Args:
-        loss: `"squared"`, `"huber"`, `"absolute"`, `"quantile"` or `"poisson"`. Your own `model` has its own loss.
-        quantile: with the loss `"quantile"`, the share of labels below the predictions.
+        loss: `"squared"`, or `"poisson"` for counts. Your own `model` has its own loss.
 
     Attributes:
         model_: the trained model, see `TrainedModel`, which can be saved without scikit-learn.
@@ -427,16 +426,13 @@ class Regressor(RegressorMixin, _Estimator):  # type: ignore[misc]
     _linear_model, _output = "linear_regression", "value"
 
     loss: str = "squared"
-    quantile: float = 0.5
 
     def _options(self) -> dict[str, Any] | None:
         options = super()._options()
-        given = {"loss": (self.loss, "squared"), "quantile": (self.quantile, 0.5)}
-        chosen = {name: value for name, (value, default) in given.items() if value != default}
-        if options is None and chosen:
-            raise ValueError(f"{' and '.join(chosen)} cannot be combined with model, which has its own loss")
+        if options is None and self.loss != "squared":
+            raise ValueError(f"loss = {self.loss!r} cannot be combined with model, which has its own loss")
         # Without its name, the loss of a warm start would be that of the earlier model.
-        return None if options is None else options | {name: value for name, (value, _) in given.items()}
+        return None if options is None else options | {"loss": self.loss}
 
     def fit(self, X: Any, y: Any, sample_weight: Any = None, eval_set: Any = None) -> Self:
         """Train on a table or array X, shape (n, features), and values y, shape (n,).

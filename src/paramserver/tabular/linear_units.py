@@ -35,20 +35,13 @@ def to_data_units(job: Job, encoding: Encoding, theta: Mapping[str, Array]) -> d
 
     Converted parameters are float64, because the intercept may cancel large products, as with dates.
     """
-    return unscaled(encoding, theta) if is_converted(job) and theta else dict(theta)
-
-
-def unscaled(encoding: Encoding, theta: Mapping[str, Array], has_values: bool = True) -> dict[str, Array]:
-    """Return the parameters `w`, shape (features,) or (features, outputs), and `b` for unscaled features and labels.
-
-    `has_values` is False if the labels are classes, which are never scaled.
-    """
+    if not is_converted(job) or not theta:
+        return dict(theta)
     features = encoding.scales()
-    mean, deviation = (has_values and label_scaling(encoding.stats)) or (0.0, 1.0)
-    # The limit of a robust loss has the unit of the labels too.
-    converted = {name: values.astype(np.float64) * deviation for name, values in theta.items()}
-    w = np.ascontiguousarray((converted["w"].T / features.std).T)
-    return converted | {"w": w, "b": converted["b"] + mean - _dot(w, features.mean)}
+    mean, deviation = label_scaling(encoding.stats) or (0.0, 1.0)
+    w, b = (theta[name].astype(np.float64) * deviation for name in ("w", "b"))
+    w = np.ascontiguousarray((w.T / features.std).T)
+    return {**theta, "w": w, "b": b + mean - _dot(w, features.mean)}
 
 
 def to_training_units(job: Job, encoding: Encoding, theta: Mapping[str, Array]) -> dict[str, Array]:

@@ -57,14 +57,15 @@ def apply_recipe(sections: Sections, use: str, is_sparse: bool, earlier: Job | N
         options.setdefault("rank", PAIRS_RANK)
     if use not in DENSE_MODELS or data.get("hash"):
         return
-    if is_linear(use, sections) and find_spec("scipy"):
+    if use in LINEAR_MODELS and find_spec("scipy"):
         # Rows with many categories are sparse, so they take no more time or memory.
         data.setdefault("max_categories", MAX_CATEGORIES)
     if sections.get("privacy") is not None:
         # Means and deviations would reveal rows, and the penalty depends on their exact number.
         return
     options = sections["task"].get("options", {})
-    if _may_predict_values(use, options) and options.get("loss") != "poisson":
+    is_poisson = options.get("loss") == "poisson"
+    if use in ("linear_regression", "mlp") and options.get("output") != "classes" and not is_poisson:
         # `standardize = false` asks for the data exactly as it is.
         default = data.get("standardize", True) if earlier is None else earlier.data.standardize_label
         data.setdefault("standardize_label", default)
@@ -72,8 +73,9 @@ def apply_recipe(sections: Sections, use: str, is_sparse: bool, earlier: Job | N
     data.setdefault("standardize", not is_sparse)
     # A job that was read from JSON sets every key. If it names no penalty, it has none.
     is_complete = DataSection.model_fields.keys() <= data.keys()
-    if is_linear(use, sections) and _PENALTIES.isdisjoint(options) and not is_complete:
-        sections["task"]["options"] = {**options, "alpha": _alpha(use, options)}
+    if use in LINEAR_MODELS and _PENALTIES.isdisjoint(options) and not is_complete:
+        of_values = 0.0 if is_poisson else VALUES_ALPHA
+        sections["task"]["options"] = {**options, "alpha": of_values if use == "linear_regression" else CLASSES_ALPHA}
 
 
 def _with_earlier(given: Mapping[str, Any], earlier: Mapping[str, Any]) -> dict[str, Any]:
@@ -84,26 +86,9 @@ def _with_earlier(given: Mapping[str, Any], earlier: Mapping[str, Any]) -> dict[
     """
     before = earlier.get("loss", "squared")
     loss = given.get("loss", before)
-    # Only the robust losses have the same parameters as each other.
-    if loss != before and not all(each in ("huber", "absolute", "quantile") for each in (loss, before)):
+    if loss != before:
         raise JobError(
             f"loss = {loss!r} cannot start from a model that was trained with loss = {before!r}, whose parameters "
             "mean something else: leave out loss, or train without start"
         )
-    left_out = _PENALTIES if loss == before else _PENALTIES | {"quantile"}
-    return {name: value for name, value in earlier.items() if name not in left_out} | dict(given)
-
-
-def is_linear(use: str, sections: Sections) -> bool:
-    """Return whether a model has one layer, so that its loss has a single minimum."""
-    return use in LINEAR_MODELS or (use == "mlp" and not sections["task"].get("options", {}).get("hidden", True))
-
-
-def _may_predict_values(use: str, options: Mapping[str, Any]) -> bool:
-    return use == "linear_regression" or (use == "mlp" and options.get("output") != "classes")
-
-
-def _alpha(use: str, options: Mapping[str, Any]) -> float:
-    if options.get("loss", "squared") != "squared":
-        return 0.0
-    return VALUES_ALPHA if use == "linear_regression" or options.get("output") == "value" else CLASSES_ALPHA
+    return {name: value for name, value in earlier.items() if name not in _PENALTIES} | dict(given)

@@ -13,15 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.models.loading.access import ANY_FILE
+from paramserver.tabular.linear_units import LINEAR_MODELS
 from paramserver.tabular.readers.formats import open_source
-from paramserver.tabular.recipes import DENSE_MODELS, Sections, apply_recipe, is_linear
+from paramserver.tabular.recipes import DENSE_MODELS, Sections, apply_recipe
 from paramserver.tabular.warm_start import open_start_at
 from paramserver.wire.errors import JobError, ParamserverError
 from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.job.schema import NEEDED_BY_SEARCH, Job, TrainSection
-
-#: The optimizer of classifiers without hidden layers, see `default_optimizer`.
-OPTIMIZERS = {"logistic_regression": "adagrad", "softmax_regression": "adagrad", "mlp": "adagrad"}
 
 #: The learning rate of each optimizer for linear models and for networks. Both assume standardised features, and labels
 #: that are either classes or standardised too.
@@ -84,7 +82,7 @@ def choose_problem(sections: Sections, use: str, base: Path, is_sparse: bool, ea
     apply_recipe(sections, use, is_sparse, earlier or _job_at_start(sections["task"].get("start"), base))
     if _uses_lbfgs(use, sections, base):
         optimizer["name"] = "lbfgs"
-        if use in DENSE_MODELS:
+        if use in LINEAR_MODELS:
             optimizer.setdefault("curvature", True)
     return use
 
@@ -95,7 +93,7 @@ def choose_steps(sections: Sections, use: str, rows: int, base: Path) -> None:
     if use in _SPARSE or takes_steps:
         rows = _rows_of_file(sections["data"], base) or rows
     if takes_steps:
-        _choose_epochs(sections, rows, _has_layers(use, sections))
+        _choose_epochs(sections, rows, has_layers=use == "mlp")
     for section, chosen in _local_sgd(use, sections, rows).items():
         sections.setdefault(section, {}).update(chosen)
 
@@ -103,7 +101,7 @@ def choose_steps(sections: Sections, use: str, rows: int, base: Path) -> None:
 def default_optimizer(sections: Sections, use: str) -> str:
     """Return the name of the optimizer for a built-in model."""
     if use != "linear_regression":
-        return "adam" if _has_layers(use, sections) else OPTIMIZERS.get(use, "sgd")
+        return "adam" if use == "mlp" else "adagrad" if use in LINEAR_MODELS else "sgd"
     if sections["task"].get("options", {}).get("loss", "squared") != "squared":
         # Only with the squared error does the size of the gradient indicate a suitable step size.
         return "adam"
@@ -114,7 +112,7 @@ def default_optimizer(sections: Sections, use: str) -> str:
 
 def choose_rate(sections: Sections, use: str) -> None:
     """Choose the learning rate of a built-in model, once its optimizer is chosen."""
-    optimizer, has_layers = sections["optimizer"], _has_layers(use, sections)
+    optimizer, has_layers = sections["optimizer"], use == "mlp"
     rates = NETWORK_RATES if has_layers else LINEAR_RATES
     if optimizer["name"] in rates:
         optimizer.setdefault("learning_rate", rates[optimizer["name"]])
@@ -123,11 +121,7 @@ def choose_rate(sections: Sections, use: str) -> None:
         optimizer.setdefault("initial_accumulator", 1.0)
 
 
-def _has_layers(use: str, sections: Sections) -> bool:
-    return use == "mlp" and not is_linear(use, sections)
-
-
-def _uses_lbfgs(model: Any, sections: Sections, base: Path) -> bool:
+def _uses_lbfgs(model: str, sections: Sections, base: Path) -> bool:
     """Return whether training uses L-BFGS to search for the minimum of the loss.
 
     It does if the user asks for it, and for linear models unless the user's settings imply another method.
@@ -136,7 +130,7 @@ def _uses_lbfgs(model: Any, sections: Sections, base: Path) -> bool:
     if name is not None:
         return bool(name == "lbfgs")
     train = sections.get("train", {})
-    if not is_linear(model, sections) or sections.get("privacy") is not None:
+    if model not in LINEAR_MODELS or sections.get("privacy") is not None:
         return False
     if sections["optimizer"] or sections["data"].get("hash") or "steps" in train:
         return False

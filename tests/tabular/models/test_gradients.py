@@ -20,6 +20,7 @@ LABELS = {
 CASES = [
     ("linear_regression", {}, "values"),
     ("linear_regression", {"l2": 0.1}, "classes"),
+    ("linear_regression", {"loss": "poisson"}, "classes"),
     ("logistic_regression", {}, "0/1"),
     ("logistic_regression", {"l2": 0.1}, "-1/+1"),
     ("softmax_regression", {}, "classes"),
@@ -29,6 +30,7 @@ CASES = [
     ("mlp", {"hidden": [5, 4], "activation": "tanh"}, "classes"),
     ("mlp", {"hidden": [5, 4]}, "values"),
     ("mlp", {"hidden": [6], "output": "value"}, "classes"),
+    ("mlp", {"hidden": [6], "loss": "poisson"}, "classes"),
     ("mlp", {"hidden": []}, "classes"),
 ]
 

@@ -55,45 +55,29 @@ class LinearRegression(LossOptions):
     """A loss of x · w + b, by default the mean squared error, plus (l2 + alpha / rows) · ‖w‖².
 
     w (features,) starts at zero. b (1,) is initialised from the labels of the first batch, so that labels far from zero
-    do not move weights that only the penalty constrains. Some losses add a parameter `scale`.
+    do not move weights that only the penalty constrains.
     """
 
     def init(self, rng: np.random.Generator, batch: Batch) -> Params:  # noqa: ARG002
         """Return weights of zero, and an intercept that suits the labels."""
-        batch = batch.standardized()
-        intercept, own = self.value_loss.start(batch)
-        return {"w": np.zeros(batch.flat.shape[1], batch.y.dtype), "b": np.full(1, intercept, batch.y.dtype)} | own
+        dtype = batch.x.dtype
+        return {"w": np.zeros(batch.flat.shape[1], dtype), "b": np.full(1, self._first_intercept(batch), dtype)}
 
     def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
         """Return the loss of the standardised labels, and its gradient."""
-        of_values, grad_of_loss = self.value_loss.of(params, batch.n)
-        loss, grad = _mean_loss(of_values, params, batch, batch.standardized().y)
-        return loss + penalise(self._penalty(batch), batch, params["w"], grad["w"]), grad | grad_of_loss
-
-    def _penalty(self, batch: Batch) -> Penalty:
-        """Return the penalty that gives the standardised labels the same minimum as the labels themselves."""
-        if batch.label_scaling is None or self.loss == "squared":
-            return self
-        # The penalty grows with the square of the labels' unit, but these losses only with the unit.
-        _, deviation = batch.label_scaling
-        return Penalty(l2=self.l2 * deviation, alpha=self.alpha * deviation)
-
-    def loss_unit(self, batch: Batch) -> float:
-        """Return the factor that converts the loss to the unit of the labels."""
-        return self.value_loss.unit(batch)
+        loss, grad = _mean_loss(self._value_loss, params, batch, batch.standardized().y)
+        return loss + penalise(self, batch, params["w"], grad["w"]), grad
 
     def dense_layers(self, params: Params, batch: Batch) -> list[Layer] | None:
         """Return the only layer; None if the loss has other terms."""
-        if not self._has_only_layers(params):
+        if not self._has_only_layers():
             return None
-        loss, _ = self.value_loss.of(params, batch.n)
-        return [Layer("w", "b", batch.flat, loss(_scores(params, batch), batch.standardized().y, None)[1])]
+        return [Layer("w", "b", batch.flat, self._value_loss(_scores(params, batch), batch.standardized().y, None)[1])]
 
     def curvature(self, params: Params, batch: Batch) -> Params:
         """Return the second derivative of the loss with respect to each parameter."""
-        return linear_curvature(
-            self._penalty(batch), params, "w", batch, self.value_loss.curvature(params, params["b"][0])
-        )
+        of_score = float(np.exp(params["b"][0])) if self.loss == "poisson" else 2.0
+        return linear_curvature(self, params, "w", batch, of_score)
 
     def axes(self, batch: Batch) -> Axes:  # noqa: ARG002
         """Return the axes: w has a number for each feature."""
@@ -105,7 +89,7 @@ class LinearRegression(LossOptions):
 
     def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
         """Return the values for x · w + b, shape (n,)."""
-        return self.value_loss.predict(_scores(params, batch), batch)
+        return self._values(_scores(params, batch), batch)
 
 
 class _LinearClassifier(Penalty):
@@ -118,7 +102,7 @@ class _LinearClassifier(Penalty):
 
     def dense_layers(self, params: Params, batch: Batch) -> list[Layer] | None:
         """Return the only layer; None if the loss has other terms."""
-        if not self._has_only_layers(params):
+        if not self._has_only_layers():
             return None
         loss = cross_entropy if params["w"].ndim == 2 else log_loss
         return [Layer("w", "b", batch.flat, loss(_scores(params, batch), batch.labels)[1])]

@@ -84,10 +84,10 @@ class Penalty(Penalised):
         check_l2(self.l2)
         check_l2(self.alpha, "alpha")
 
-    def _has_only_layers(self, params: Params) -> bool:
+    def _has_only_layers(self) -> bool:
         """Return whether the layers make up the whole gradient. A user's subclass may change the loss."""
         is_built_in = type(self).__module__.startswith("paramserver.")
-        return is_built_in and not (self.l2 or self.alpha or "scale" in params)
+        return is_built_in and not (self.l2 or self.alpha)
 
 
 def penalise(options: Penalty, batch: Batch, w: NDArray[Any], grad: NDArray[Any], *, of_two: bool = False) -> float:

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
 from paramserver.models.model import Axes, Layer, Params
-from paramserver.tabular.models.losses import cross_entropy, linear_curvature, penalise, softmax
+from paramserver.tabular.models.losses import cross_entropy, penalise, softmax
 from paramserver.tabular.models.option_checks import check_choice, check_count, describe_classes
 from paramserver.tabular.models.value_loss import LossOptions
 from paramserver.wire.errors import ModelError
@@ -34,8 +34,8 @@ class Mlp(LossOptions):
 
     hidden: Sequence[int] = (256,)
     activation: str = "relu"
-    #: Kind of the output. "auto": the type of the labels decides, see `wire.statistics.labels`. Any `loss` but
-    #: "squared" implies that the output is a value.
+    #: Kind of the output. "auto": the type of the labels decides, see `wire.statistics.labels`. The `loss`
+    #: "poisson" implies that the output is a value.
     output: str = "auto"
 
     def __post_init__(self) -> None:
@@ -75,40 +75,37 @@ class Mlp(LossOptions):
             params[f"w{layer}"] = weights.astype(batch.y.dtype)
             params[f"b{layer}"] = np.zeros(outputs, batch.y.dtype)
         if not self.classifies(batch):
-            params[f"b{len(self.hidden)}"][:], own = self.value_loss.start(batch)
-            params |= own
+            params[f"b{len(self.hidden)}"][:] = self._first_intercept(batch)
         return params
 
     def loss_and_grad(self, params: Params, batch: Batch, out: Params | None = None) -> tuple[float, Params]:
         """Return the loss and its gradient, by back-propagation; the gradient is written to `out` if given."""
         grad: Params = {} if out is None else out
-        loss, layers = self._backward(params, batch, grad)
+        loss, layers = self._backward(params, batch)
         for w, b, inputs, delta in layers:
             grad[w] = _product(inputs.T, delta, grad.get(w))
             grad[b] = np.add.reduce(delta, axis=0, out=grad.get(b))
-            loss += penalise(self, batch, params[w], grad[w], of_two=not self.hidden and delta.shape[1] == 2)
+            loss += penalise(self, batch, params[w], grad[w])
         return loss, grad
 
     def loss_unit(self, batch: Batch) -> float:
         """Return the factor that converts the loss to the unit of the labels."""
-        return 1.0 if self.classifies(batch) else self.value_loss.unit(batch)
+        return 1.0 if self.classifies(batch) else super().loss_unit(batch)
 
     def dense_layers(self, params: Params, batch: Batch) -> list[Layer] | None:
         """Return the layers, the last one first; None if the loss has other terms."""
-        if not self._has_only_layers(params):
+        if not self._has_only_layers():
             return None
-        return self._backward(params, batch, {})[1]
+        return self._backward(params, batch)[1]
 
-    def _backward(self, params: Params, batch: Batch, grad: Params) -> tuple[float, list[Layer]]:
-        """Return the loss and the layers. If the loss has its own parameters, their gradient is put in `grad`."""
+    def _backward(self, params: Params, batch: Batch) -> tuple[float, list[Layer]]:
+        """Return the loss and the layers."""
         *inputs, output = self._forward(params, batch)
         if self.classifies(batch):
             loss, delta = cross_entropy(output, batch.labels, batch.weights)
         else:
-            of_values, grad_of_loss = self.value_loss.of(params, batch.n)
-            loss, delta = of_values(output[:, 0], batch.standardized().y, batch.weights)
+            loss, delta = self._value_loss(output[:, 0], batch.standardized().y, batch.weights)
             delta = delta[:, None]
-            grad |= grad_of_loss
         layers = []
         for layer in reversed(range(len(inputs))):
             layers.append(Layer(f"w{layer}", f"b{layer}", inputs[layer], delta))
@@ -117,23 +114,10 @@ class Mlp(LossOptions):
                 delta *= self._slope(inputs[layer])
         return loss, layers
 
-    def curvature(self, params: Params, batch: Batch) -> Params:
-        """Return the second derivative of the loss for each parameter, assuming equally likely classes.
-
-        Raises:
-            ModelError: if there are hidden layers.
-        """
-        if self.hidden:
-            raise ModelError("optimizer.curvature = true needs a linear model: mlp with the option hidden = []")
-        share = 1 / params["b0"].size
-        is_class = self.classifies(batch)
-        of_score = share * (1 - share) if is_class else self.value_loss.curvature(params, params["b0"][0])
-        return linear_curvature(self, params, "w0", batch, of_score)
-
     def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
         """Return class numbers or values, shape (n,)."""
         output = self._forward(params, batch)[-1]
-        return np.argmax(output, axis=1) if self.classifies(batch) else self.value_loss.predict(output[:, 0], batch)
+        return np.argmax(output, axis=1) if self.classifies(batch) else self._values(output[:, 0], batch)
 
     def predict_proba(self, params: Params, batch: Batch) -> NDArray[Any]:
         """Return the probability of each class, shape (n, classes)."""

@@ -27,11 +27,12 @@ def check_count(option: str, value: Any, least: int) -> None:
         raise ModelError(f"option {option!r} is {value!r}; a whole number of {least} or more is expected")
 
 
-def check_choice(option: str, value: Any, allowed: Sequence[str]) -> None:
-    """Check that an option is one of the allowed words."""
+def check_choice(option: str, value: Any, allowed: Sequence[str], advice: str = "") -> None:
+    """Check that an option is one of the allowed words; `advice` ends the message."""
     if value not in allowed:
         hint = (did_you_mean(value, allowed) if isinstance(value, str) else "") or "."
-        raise ModelError(f"option {option!r} is {value!r}{hint} Allowed: {', '.join(allowed)}")
+        ending = f". {advice}" if advice else ""
+        raise ModelError(f"option {option!r} is {value!r}{hint} Allowed: {', '.join(allowed)}{ending}")
 
 
 def describe_classes(batch: Batch) -> str:

@@ -14,28 +14,16 @@ from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import DataSection
 from paramserver.wire.statistics.labels import label_text, labels_of
 
-#: The deviation of a normal distribution, divided by the median distance from its median.
-_DEVIATIONS_PER_MEDIAN = 1.4826
 #: How a job file may write the labels of a boolean column.
 _BOOLEANS = {"false": "0", "true": "1"}
 
 
-def add_label_moments(stats: pb.ShardStats, y: NDArray[Any], weights: NDArray[Any] | None, loss: str) -> None:
+def add_label_moments(stats: pb.ShardStats, y: NDArray[Any], weights: NDArray[Any] | None) -> None:
     """Add the mean and the variance of numeric labels, shape (n,), to the statistics of their shard.
-
-    For a loss that is meant to ignore outliers, they are estimated from medians. Otherwise a few outliers would shrink
-    the differences between all other labels to less than one step of the optimizer.
 
     Raises:
         DataError: if the labels are too large to have a finite variance.
     """
-    counted = y if weights is None else y[weights > 0]
-    if loss != "squared" and counted.size:
-        median = float(np.median(counted))
-        distances = np.abs(counted[counted != median] - median)
-        deviation = _DEVIATIONS_PER_MEDIAN * float(np.median(distances)) if distances.size else 0.0
-        stats.label_mean, stats.label_variance = median, deviation * deviation
-        return
     try:
         total = moments(y[:, None], weights)
     except DataError:

@@ -76,7 +76,7 @@ def statistics_of(
         weight=0.0 if rows.weights is None else float(rows.weights.sum(dtype=np.float64)),
     )
     if job.data.standardize_label and rows.y.ndim == 1 and not names:
-        add_label_moments(stats, rows.y, rows.weights, job.task.options.get("loss", "squared"))
+        add_label_moments(stats, rows.y, rows.weights)
     if job.data.class_weight and rows.y.ndim == 1 and stats.classes:
         stats.class_sizes.extend(class_sizes(rows.y, rows.weights, source.label_categories))
     return stats, feature_moments

@@ -33,7 +33,7 @@ from paramserver.models.model import Model, call
 from paramserver.system.new_files import write_text
 from paramserver.tabular.columns.column_roles import EVERY
 from paramserver.tabular.encoding import Encoding, log_unknown
-from paramserver.tabular.linear_units import to_training_units, unscaled
+from paramserver.tabular.linear_units import LINEAR_MODELS, to_training_units
 from paramserver.tabular.readers.formats import known_columns, open_source
 from paramserver.tabular.readers.memory import open_table
 from paramserver.tabular.saved_model import DATA, JOB, SCALING, THETA, SavedModel, publishable, write_theta
@@ -245,18 +245,12 @@ class TrainedModel:
         Raises:
             ModelError: if the model is not linear.
         """
-        # Some losses have a parameter of their own.
-        found = {*self.theta} - {"scale"}
-        names = next((names for names in (("w", "b"), ("w0", "b0")) if {*names} == found), None)
-        if names is None or self.job.task.use not in BUILT_IN:
+        if self.job.task.use not in LINEAR_MODELS:
             raise ModelError(
-                f"{self.job.task.name} has no coefficients; linear_regression, logistic_regression and "
-                "softmax_regression have them"
+                f"{self.job.task.name} has no coefficients; linear_regression and logistic_regression have them"
             )
-        theta = {new: self.theta[name].astype(np.float64) for new, name in zip("wb", names, strict=True)}
-        if self.job.task.use == "mlp":
-            theta = unscaled(self._encoding, theta, has_values=not len(self.classes))
-        return theta["w"].reshape(len(theta["w"]), -1), theta["b"]
+        w, b = (self.theta[name].astype(np.float64) for name in ("w", "b"))
+        return w.reshape(len(w), -1), b
 
     def evaluate(self, data: Any) -> dict[str, float]:
         """Return the scores on data with labels: a pair (x, y), a triple (x, y, weights of the rows), a table with a

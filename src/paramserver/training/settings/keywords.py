@@ -39,7 +39,8 @@ FAMILIAR_NAMES = {
     "metrics": "the scores that suit the model are always computed, and your own model can have a method metrics",
     "callbacks": "use progress, a function or a list of functions that get every update",
     "device": "models compute with numpy on CPUs, and only a PyTorch module takes a device",
-    "loss": "only linear_regression and mlp have several losses, such as loss='huber', and only for values",
+    "loss": "only linear_regression and mlp have several losses, such as loss='poisson', and only for values",
+    "quantile": "a quantile loss needs a model of your own, see docs/own-model.md",
     "shuffle": "every epoch visits the rows in a new random order",
     **dict.fromkeys(
         ("noise", "noise_multiplier", "delta", "target_epsilon"), "use privacy={'noise': 1.1, 'delta': 1e-5}"
@@ -58,7 +59,7 @@ class Settings(TypedDict, total=False):
     - Columns: label, features, ignore, categories, max_categories, numbers, hash, weight, class_weight, missing,
       standardize, standardize_label.
     - Batches: batch_size, batch_of, shards, shard_weights, sites, seed, dtype.
-    - Built-in models: hidden, activation, output, alpha, l2, classes, rank, scale, loss, quantile.
+    - Built-in models: hidden, activation, output, alpha, l2, classes, rank, scale, loss.
     - Optimizer: optimizer, learning_rate, momentum, nesterov, weight_decay, beta1, beta2, epsilon, rho,
       initial_accumulator, l1, l2, beta, curvature, clip_norm, groups.
     - Learning rate: schedule, warmup_steps, decay_steps, decay_rate, final_learning_rate.
@@ -82,8 +83,7 @@ class Settings(TypedDict, total=False):
     classes: int
     rank: int
     scale: float
-    loss: Literal["auto", "logistic", "squared", "huber", "absolute", "quantile", "poisson"] | Callable[..., Any] | None
-    quantile: float
+    loss: Literal["auto", "logistic", "squared", "poisson"] | Callable[..., Any] | None
     metrics: Mapping[str, Callable[[Any, Any], Any]]
     device: str
     amp: bool

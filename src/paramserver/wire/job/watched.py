@@ -13,8 +13,6 @@ KNOWN = {
     "log_loss": False,
     "r2": True,
     "rmse": False,
-    "mae": False,
-    "pinball_loss": False,
     "poisson_deviance": False,
 }
 
