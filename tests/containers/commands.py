@@ -18,9 +18,9 @@ SLOW_MODEL = """
 import os
 import time
 
-from paramserver.tabular.models.linear import SoftmaxRegression
+from paramserver.tabular.models.linear import LogisticRegression
 
-class Slow(SoftmaxRegression):
+class Slow(LogisticRegression):
     def loss_and_grad(self, params, batch):
         if not os.path.exists({marker!r}):
             time.sleep(0.5)

@@ -22,9 +22,9 @@ from tests.processes.forked import Process
 EXAMPLE = Path(__file__).parents[2] / "examples/kubernetes"
 
 MODEL = """
-from paramserver.tabular.models.linear import SoftmaxRegression
+from paramserver.tabular.models.linear import LogisticRegression
 
-class Mine(SoftmaxRegression):
+class Mine(LogisticRegression):
     pass
 """
 

@@ -19,7 +19,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from paramserver.tabular.models.linear import LinearRegression, LogisticRegression, SoftmaxRegression
+from paramserver.tabular.models.linear import LinearRegression, LogisticRegression
 from paramserver.tabular.models.mlp import Mlp
 from paramserver.wire.job.schema import DataSection
 from paramserver.wire.transport.features import CORE_KEYS, PROTOCOL
@@ -32,7 +32,7 @@ ADVICE = f"workers of protocol {PROTOCOL} compute something else: see the docstr
 MODELS = {
     "linear_regression": LinearRegression,
     "logistic_regression": LogisticRegression,
-    "softmax_regression": SoftmaxRegression,
+    "softmax_regression": LogisticRegression,
     "mlp": Mlp,
 }
 
@@ -46,7 +46,6 @@ JOBS: dict[str, tuple[str, dict[str, Any], int, dict[str, dict[str, Any]]]] = {
     "mlp, values": ("mlp", {"hidden": [2]}, 0, {}),
     "mlp, classes": ("mlp", {"hidden": [2], "activation": "tanh", "alpha": 30.0}, 3, {}),
     "penalties": ("linear_regression", {"l2": 0.1, "alpha": 30.0}, 0, {}),
-    "penalties, two columns": ("softmax_regression", {"l2": 0.1, "alpha": 30.0}, 2, {}),
     "batches of a step": ("linear_regression", {}, 0, {"data": {"batch_of": "step", "batch_size": 300, "shards": 3}}),
     "seed": ("linear_regression", {}, 0, {"train": {"seed": 7}}),
     "standardize": ("linear_regression", {}, 0, {"data": {"standardize": True}}),

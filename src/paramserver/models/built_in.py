@@ -7,7 +7,8 @@ Each is imported when a job needs it, so a job with its own model and examples i
 BUILT_IN = {
     "linear_regression": "paramserver.tabular.models.linear:LinearRegression",
     "logistic_regression": "paramserver.tabular.models.linear:LogisticRegression",
-    "softmax_regression": "paramserver.tabular.models.linear:SoftmaxRegression",
+    # Textbooks use this name if there are more than two classes.
+    "softmax_regression": "paramserver.tabular.models.linear:LogisticRegression",
     "mlp": "paramserver.tabular.models.mlp:Mlp",
     "sparse_logistic_regression": "paramserver.tabular.models.sparse:SparseLogisticRegression",
     "factorization_machine": "paramserver.tabular.models.sparse:FactorizationMachine",

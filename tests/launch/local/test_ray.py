@@ -22,16 +22,16 @@ pytestmark = [pytest.mark.filterwarnings("default"), pytest.mark.timeout(300)]
 HEALTH = {"health_check_period_ms": 500, "health_check_failure_threshold": 2}
 
 #: The built-in name would select a recipe, and so a different problem than the subclass below.
-FAST = "paramserver.tabular.models.linear:SoftmaxRegression"
+FAST = "paramserver.tabular.models.linear:LogisticRegression"
 
 SLOW = """
 import os
 import time
 from pathlib import Path
-from paramserver.tabular.models.linear import SoftmaxRegression
+from paramserver.tabular.models.linear import LogisticRegression
 from tests.processes.gate import Gate
 
-class Slow(SoftmaxRegression):
+class Slow(LogisticRegression):
     def loss_and_grad(self, params, batch):
         Gate(Path(os.environ["GATE"])).wait(batch.place[2])
         time.sleep(0.01)

@@ -52,7 +52,7 @@ def test_a_class_a_factory_and_an_instance_all_load_as_tasks(model_folder):
         ("mlp", {"activation": "rleu"}, r"'rleu', did you mean 'relu'\? Allowed: relu, tanh"),
         ("linear_regression", {"l2": -1}, r"'l2' is -1"),
         ("linear_regression", {"l2": "much"}, r"'l2' is 'much'"),
-        ("softmax_regression", {"classes": 2.5}, r"'classes' is 2.5"),
+        ("factorization_machine", {"rank": 2.5}, r"'rank' is 2.5"),
         ("own.py:Model", {"rates": 1}, r"no option 'rates', did you mean 'rate'\? Allowed: rate, depth"),
         ("own.py:Needs", {}, "needs the option 'size'"),
         ("own.py:Fails", {}, "ValueError: size is odd"),

@@ -55,7 +55,7 @@ def test_extreme_scores_neither_overflow_nor_lose_the_loss():
     assert loss == pytest.approx(5e3)
     assert grad["w"][0] == pytest.approx(5e3)
     params = {"w": np.array([[1.0, -1.0]], np.float32), "b": np.zeros(2, np.float32)}
-    loss, _ = loss_and_gradient(load_model("softmax_regression", {}), params, batch)
+    loss, _ = loss_and_gradient(load_model("logistic_regression", {}), params, batch)
     assert loss == pytest.approx(1e4)
 
 
@@ -63,8 +63,6 @@ def test_extreme_scores_neither_overflow_nor_lose_the_loss():
     ("use", "options", "classes", "message"),
     [
         ("logistic_regression", {}, 0, "found labels that are not classes"),
-        ("softmax_regression", {}, 0, "found labels that are not classes"),
-        ("softmax_regression", {"classes": 3}, 4, "up to 3 classes; found 4 classes"),
         ("mlp", {"output": "classes"}, 0, "found labels that are not classes"),
     ],
 )

@@ -129,7 +129,7 @@ def test_training_starts_from_a_saved_model(result: ps.Result, table: pd.DataFra
         np.testing.assert_allclose(further.theta["w"], result.theta["w"], rtol=1e-5, atol=1e-7)
     with pytest.raises(ps.RequestError, match="standardize=True"):
         ps.train("softmax_regression", "more.csv", start="saved", steps=1, **SETTINGS | {"standardize": False})
-    with pytest.raises(ps.RequestError, match=r"has the parameters b \(2,\), w \(4, 2\), but .* need b0"):
+    with pytest.raises(ps.RequestError, match=r"has the parameters b \(1,\), w \(4,\), but .* need b0"):
         ps.train("mlp", "more.csv", start="saved", steps=1, **SETTINGS)
 
 

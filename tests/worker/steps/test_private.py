@@ -30,7 +30,7 @@ class Mixing:
 #: Models, and their number of classes.
 MODELS = [
     *((load_model(name, {"loss": loss}), 0) for name in ("linear_regression", "mlp") for loss in LOSSES),
-    *((load_model(name, {}), n) for name in ("logistic_regression", "softmax_regression", "mlp") for n in (2, 3)),
+    *((load_model(name, {}), n) for name in ("logistic_regression", "mlp") for n in (2, 3)),
     (load_model("mlp", {"hidden": [4, 3], "activation": "tanh"}), 3),
     (load_model("logistic_regression", {"l2": 3.0}), 2),
     (load_model("mlp", {"alpha": 3.0}), 2),

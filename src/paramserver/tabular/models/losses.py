@@ -11,7 +11,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
-from paramserver.models.model import Params
 from paramserver.tabular.models.option_checks import check_l2
 
 #: Number of examples in a block, small enough to fit in the cache.
@@ -89,46 +88,17 @@ class Penalty(Penalised):
         is_built_in = type(self).__module__.startswith("paramserver.")
         return is_built_in and not (self.l2 or self.alpha)
 
+    def _strength(self, batch: Batch) -> float:
+        """Return λ."""
+        return self.l2 + self.alpha / (batch.total or batch.n)
 
-def penalise(options: Penalty, batch: Batch, w: NDArray[Any], grad: NDArray[Any], *, of_two: bool = False) -> float:
-    """Return λ · ‖w‖² and add its gradient, 2 · λ · w, to `grad` in place.
-
-    `of_two` means that `w` has a column for each of two classes, so only the difference of the columns matters. `alpha`
-    then penalises this difference, whose squared norm is twice ‖w‖².
-    """
-    l2 = _strength(options, batch, of_two)
-    if not l2:
-        return 0.0
-    grad += 2 * l2 * w
-    return l2 * float(np.sum(np.square(w), dtype=np.float64))
-
-
-def _strength(options: Penalty, batch: Batch, of_two: bool) -> float:
-    """Return λ."""
-    return options.l2 + options.alpha * (1 + of_two) / (batch.total or batch.n)
-
-
-def linear_curvature(options: Penalty, params: Params, weight: str, batch: Batch, of_score: float) -> Params:
-    """Return the second derivative of the loss of a linear model with respect to each parameter.
-
-    Args:
-        options: the penalties.
-        params: the parameters. All but the weights get the curvature of the intercept.
-        weight: the name of the weights, whose shape is (features,) or (features, outputs).
-        batch: the examples.
-        of_score: the second derivative of the loss of an example with respect to its score.
-    """
-    x, weights = batch.flat, batch.weights
-    each = np.ones(batch.n, batch.y.dtype) if weights is None else weights
-    if isinstance(x, np.ndarray):
-        squares = np.einsum("ij,ij,i->j", x, x, each)
-    else:
-        squares = np.bincount(x.indices, np.square(x.data) * np.repeat(each, np.diff(x.indptr)), x.shape[1])
-    of_intercept = of_score / batch.n * float(each.sum())
-    curvature = {name: np.full_like(values, of_intercept) for name, values in params.items()}
-    of_two = params[weight].shape[1:] == (2,)
-    curvature[weight].T[:] = of_score / batch.n * squares + 2 * _strength(options, batch, of_two)
-    return curvature
+    def _penalise(self, batch: Batch, w: NDArray[Any], grad: NDArray[Any]) -> float:
+        """Return λ · ‖w‖² and add its gradient, 2 · λ · w, to `grad` in place."""
+        strength = self._strength(batch)
+        if not strength:
+            return 0.0
+        grad += 2 * strength * w
+        return strength * float(np.sum(np.square(w), dtype=np.float64))
 
 
 def log_loss(

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
 from paramserver.models.model import Axes, Layer, Params
-from paramserver.tabular.models.losses import cross_entropy, penalise, softmax
+from paramserver.tabular.models.losses import cross_entropy, softmax
 from paramserver.tabular.models.option_checks import check_choice, check_count, describe_classes
 from paramserver.tabular.models.value_loss import LossOptions
 from paramserver.wire.errors import ModelError
@@ -85,7 +85,7 @@ class Mlp(LossOptions):
         for w, b, inputs, delta in layers:
             grad[w] = _product(inputs.T, delta, grad.get(w))
             grad[b] = np.add.reduce(delta, axis=0, out=grad.get(b))
-            loss += penalise(self, batch, params[w], grad[w])
+            loss += self._penalise(batch, params[w], grad[w])
         return loss, grad
 
     def loss_unit(self, batch: Batch) -> float:

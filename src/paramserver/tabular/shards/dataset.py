@@ -84,7 +84,7 @@ class TableDataset:
             if stats.names:
                 raise ModelError(
                     f"{use} predicts numbers, but the label is text, such as {stats.names[0]!r}: use "
-                    "softmax_regression or mlp to predict classes"
+                    "logistic_regression or mlp to predict classes"
                 )
             if self._job.data.class_weight:
                 raise ModelError(f"class_weight is for classes, but {use} predicts values here: leave it out")

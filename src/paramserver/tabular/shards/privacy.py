@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.model import Model
-from paramserver.tabular.models.linear import LogisticRegression, SoftmaxRegression
+from paramserver.tabular.models.linear import LogisticRegression
 from paramserver.tabular.models.mlp import Mlp
 from paramserver.tabular.readers.text.csv_dialect import NUMBER
 from paramserver.tabular.source import EmptyCell
@@ -69,7 +69,7 @@ def check_and_hide_labels(job: Job, stats: pb.ShardStats, model: Model) -> None:
 def _may_classify(model: Model, stats: pb.ShardStats) -> bool:
     if isinstance(model, Mlp):
         return model.loss == "squared" and model.output != "value" and stats.classes > 0
-    return isinstance(model, LogisticRegression | SoftmaxRegression)
+    return isinstance(model, LogisticRegression)
 
 
 @contextmanager

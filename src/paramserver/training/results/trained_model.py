@@ -231,11 +231,10 @@ class TrainedModel:
             import pandas as pd
         except ImportError:
             found = [dict(zip(names, output.tolist(), strict=True)) for output in outputs]
-            return found[0] if len(found) == 1 else dict(zip(classes, found, strict=False))
+            return found[0] if len(found) == 1 else dict(zip(classes, found, strict=True))
         if len(outputs) == 1:
             return pd.Series(outputs[0], names, name=name)
-        # The option `classes` of a model can be larger than the number of classes in the data.
-        return pd.DataFrame(dict(zip(classes, outputs, strict=False)), names)
+        return pd.DataFrame(dict(zip(classes, outputs, strict=True)), names)
 
     def linear(self) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
         """Return the weights of a linear model, shape (features, outputs), and its intercepts, shape (outputs,).

@@ -59,7 +59,7 @@ class Settings(TypedDict, total=False):
     - Columns: label, features, ignore, categories, max_categories, numbers, hash, weight, class_weight, missing,
       standardize, standardize_label.
     - Batches: batch_size, batch_of, shards, shard_weights, sites, seed, dtype.
-    - Built-in models: hidden, activation, output, alpha, l2, classes, rank, scale, loss.
+    - Built-in models: hidden, activation, output, alpha, l2, rank, scale, loss.
     - Optimizer: optimizer, learning_rate, momentum, nesterov, weight_decay, beta1, beta2, epsilon, rho,
       initial_accumulator, l1, l2, beta, curvature, clip_norm, groups.
     - Learning rate: schedule, warmup_steps, decay_steps, decay_rate, final_learning_rate.
@@ -80,7 +80,6 @@ class Settings(TypedDict, total=False):
     activation: Literal["relu", "tanh"]
     output: Literal["auto", "classes", "value"]
     alpha: float
-    classes: int
     rank: int
     scale: float
     loss: Literal["auto", "logistic", "squared", "poisson"] | Callable[..., Any] | None
