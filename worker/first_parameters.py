@@ -32,17 +32,12 @@ def first_parameters(model: Model, tables: dict[str, Table], data: JobData, batc
     if job.privacy is not None:
         # The initial parameters must not depend on the data.
         batch = replace(batch, x=np.zeros_like(batch.x), y=np.zeros_like(batch.y), numbers=None, examples=None)
-    try:
-        initial = data.dataset.initial_parameters(rng, batch, data.stats)
-    except ModelError as error:
-        if earlier is None:
-            raise
-        raise ModelError(f"{error}{earlier.describe_new(data.stats)}") from None
+    initial = data.dataset.initial_parameters(rng, batch, data.stats)
     _check_settings(job, model, tables, initial)
     if not tables:
         check_predictions(model, initial, batch)
     if earlier is not None:
-        initial = earlier.parameters(job, model, batch, data.stats, data.moments, initial)
+        initial = earlier.parameters(job, model, data.stats, data.moments, initial)
     return with_tables_apart(tables, initial)
 
 

@@ -285,10 +285,10 @@ def _categories(column: int, shards: list[pb.ShardStats], max_categories: int) -
         return pb.Categories(column=column, values=sorted(values), whole=all(each.whole for each in of_column))
     counts = Counter[str]()
     for each in of_column:
-        # Categories without counts come from earlier data.
         counts.update(dict(zip(each.values, each.counts or [2] * len(each.values), strict=True)))
     rest = any(each.rest for each in of_column)
-    if len(counts) > min(FEW_TEXTS, max_categories) and (not rest or any(each.counts for each in of_column)):
+    # Categories without counts are those of an earlier model, which has a feature for each of them.
+    if len(counts) > min(FEW_TEXTS, max_categories) and any(each.counts for each in of_column):
         # If few features are allowed, a category that occurs only once does not get one.
         least = 2 if max_categories <= FEW_CATEGORIES else 1
         chosen = sorted((-count, value) for value, count in counts.items() if count >= least)[:max_categories]

@@ -184,17 +184,14 @@ def test_a_custom_model_works_as_an_estimator() -> None:
     assert np.median(np.abs(model.predict(x) - y)) < 5
 
 
-def test_a_warm_start_learns_new_classes() -> None:
+def test_a_warm_start_keeps_its_classes() -> None:
     x = np.random.default_rng(0).normal(size=(200, 3))
     y = np.select([x[:, 0] > 0.5, x[:, 1] > 0], ["b", "c"], "a")
-    settings: dict[str, Any] = {"batch_size": 0, "epochs": 1000, "l2": 0.1, "standardize": False, "workers": 0}
-    warm = ps.Classifier(warm_start=True, **settings).fit(x[y != "b"], y[y != "b"])
-    assert warm.fit(x, y).classes_.tolist() == ["a", "b", "c"]
-    # The loss has a single minimum.
-    fresh = ps.Classifier(**settings).fit(x, y)
-    np.testing.assert_allclose(warm.predict_proba(x), fresh.predict_proba(x), atol=1e-3)
-    with pytest.raises(ValueError, match="not among the known classes"):
-        warm.fit(x, np.arange(200) % 2)
+    warm = ps.Classifier(warm_start=True).fit(x, y).fit(x[y != "b"], y[y != "b"])
+    assert warm.classes_.tolist() == ["a", "b", "c"]
+    assert warm.score(x[y != "b"], y[y != "b"]) > 0.95
+    with pytest.raises(ValueError, match=r"the label 'd', which is not among the known classes .* a new estimator"):
+        warm.fit(x, np.where(y == "b", "d", y))
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""A warm start continues from an earlier model and learns new rows, classes and categories."""
+"""A warm start continues from an earlier model and learns new keys. It refuses new classes and categories."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from scipy.sparse import csr_array
+from sklearn.metrics import log_loss
 
 import paramserver as ps
 from paramserver.wire.tensors.embeddings import Table, initial_rows
@@ -104,57 +105,22 @@ def make_mails(rows: int = 200) -> pd.DataFrame:
 MAILS = make_mails()
 #: One class and one category are still missing. Both sort between the others.
 FIRST_MAILS = MAILS[(MAILS["kind"] != "bill") & (MAILS["from"] != "Graz")]
-#: The loss has a single minimum, which these steps reach.
-UNTIL_CONVERGED: dict[str, Any] = {
-    "options": {"l2": 0.1},
-    "dtype": "float64",
-    "standardize": False,
-    "batch_size": 0,
-    "optimizer": "sgd",
-    "learning_rate": 0.5,
-    "epochs": 500,
-    "workers": 0,
-}
 
 
-@pytest.mark.long
-def test_new_classes_and_categories_are_learnt_as_well_as_from_scratch() -> None:
-    first = ps.train("softmax_regression", FIRST_MAILS, label="kind", **UNTIL_CONVERGED)
-    both = ps.train("softmax_regression", MAILS, label="kind", start=first, **UNTIL_CONVERGED)
-    fresh = ps.train("softmax_regression", MAILS, label="kind", **UNTIL_CONVERGED)
-    assert both.model is not None
-    assert both.model.classes.tolist() == ["advert", "bill", "invitation"]
-    for name in ("w", "b"):
-        np.testing.assert_allclose(both.theta[name], fresh.theta[name], atol=1e-6)
-    # Classes and categories that are rare in the new data are not forgotten.
-    again = ps.train("softmax_regression", FIRST_MAILS, label="kind", start=both, steps=1, workers=0, standardize=False)
-    assert again.theta["w"].shape == (5, 3)
-
-
-def test_earlier_parameters_are_matched_by_feature_and_class_names(tmp_path: Path) -> None:
-    settings: dict[str, Any] = {"label": "kind", "options": {"hidden": [4]}, "workers": 0}
-    first = ps.train("mlp", FIRST_MAILS, epochs=3, **settings)
-    first.save(tmp_path / "first")
-    MAILS.assign(a=MAILS["a"] + 5).to_csv(tmp_path / "mails.csv", index=False)
-    now = ps.train("mlp", tmp_path / "mails.csv", start=tmp_path / "first", steps=1, learning_rate=1e-9, **settings)
-    old, new = first.theta, now.theta
-    # a, b, Bari and Oslo, then advert and invitation.
-    np.testing.assert_allclose(new["w0"][[0, 1, 2, 4]], old["w0"], atol=1e-6)
-    np.testing.assert_allclose(new["b0"], old["b0"], atol=1e-6)
-    np.testing.assert_allclose(new["w1"][:, [0, 2]], old["w1"], atol=1e-6)
-    np.testing.assert_allclose(new["b1"][[0, 2]], old["b1"], atol=1e-6)
-    # The others start like those of a new model.
-    assert new["w0"][3].all()
-    assert new["w1"][:, 1].all()
-    assert abs(new["b1"][1]) < 1e-6
-    # Otherwise the earlier weights would mean something else.
-    assert now.model is not None
-    assert first.model is not None
-    scaling, before = (model.saved.encoding.scaling for model in (now.model, first.model))
-    assert scaling is not None
-    assert before is not None
-    np.testing.assert_allclose(scaling.mean[:2], before.mean[:2])
-    np.testing.assert_allclose(scaling.std[:2], before.std[:2])
+@pytest.mark.parametrize("labels", [MAILS["kind"], MAILS["kind"].map({"advert": 2, "bill": 3, "invitation": 5})])
+@pytest.mark.parametrize(("model", "options"), [("logistic_regression", {}), ("mlp", {"hidden": [4]})])
+def test_classes_and_categories_that_the_new_data_lacks_keep_their_meaning(
+    model: str, options: dict[str, Any], labels: pd.Series
+) -> None:
+    mails = MAILS.assign(kind=labels)
+    first = ps.train(model, mails, label="kind", options=options, epochs=3, workers=0)
+    # The mean of `a` differs too.
+    fewer = mails.loc[FIRST_MAILS.index]
+    now = ps.train(model, fewer, label="kind", start=first, batch_size=0, steps=1, learning_rate=1e-9, workers=0)
+    np.testing.assert_allclose(now.predict_proba(mails), first.predict_proba(mails), atol=1e-5)
+    # The labels of the new rows have their earlier class numbers.
+    expected = log_loss(fewer["kind"], first.predict_proba(fewer), labels=first.classes)
+    assert now.history[0].loss == pytest.approx(expected, abs=0.02)
 
 
 def test_sparse_data_can_have_more_columns_than_the_earlier_data() -> None:
@@ -171,6 +137,13 @@ def test_sparse_data_can_have_more_columns_than_the_earlier_data() -> None:
     np.testing.assert_allclose(scaling.std, own.std)
 
 
+def test_a_network_learns_new_features_of_sparse_data() -> None:
+    first = ps.train("mlp", (X[:, :20], Y), hidden=[4], epochs=2, workers=0)
+    now = ps.train("mlp", (X, Y), start=first, steps=1, learning_rate=1e-9, workers=0)
+    assert now.theta["w0"].shape == (30, 4)
+    np.testing.assert_allclose(now.theta["w0"][:20], first.theta["w0"], atol=1e-6)
+
+
 def test_old_and_new_categories_are_listed_with_their_keys() -> None:
     settings: dict[str, Any] = {"label": "kind", "hash": ["from"], "workers": 0}
     known = MAILS[MAILS["kind"] != "bill"]
@@ -181,7 +154,7 @@ def test_old_and_new_categories_are_listed_with_their_keys() -> None:
 
 
 class Own:
-    """A softmax regression that does not say how it grows."""
+    """A softmax regression that does not say that its labels are classes."""
 
     def init(self, rng: np.random.Generator, batch: Any) -> dict[str, Any]:  # noqa: ARG002
         return {"w": np.zeros((batch.x.shape[1], batch.classes))}
@@ -192,21 +165,17 @@ class Own:
         return float(np.square(delta).mean()), {"w": batch.x.T @ delta / batch.n}
 
 
-class Growing(Own):
-    """The same, with the missing method."""
-
-    def axes(self, batch: Any) -> dict[str, Any]:  # noqa: ARG002
-        return {"w": ("features", "classes")}
-
-
 @pytest.mark.parametrize(
     ("model", "first", "now", "message"),
     [
-        (Own, FIRST_MAILS, MAILS, r"does not know class 'bill', 'Graz' in column 'from', and Own cannot learn more"),
+        ("logistic_regression", FIRST_MAILS, MAILS, r"know class 'bill', 'Graz' in column 'from', .* without start"),
         (Own, FIRST_MAILS, MAILS[MAILS["kind"] != "bill"], r"does not know 'Graz' in column 'from'"),
         (Own, (X.toarray(), Y), (X.toarray(), 2 * Y), r"label 2 is none of the 2 classes"),
-        ("factorization_machine", (X, Y), (X, 2 * Y), r"cannot learn other classes .*; new in the data: class 2"),
-        ("logistic_regression", (X, Y * 0 + 1), (X, Y), r"cannot learn other classes .*; new in the data: class 0"),
+        (Own, (X.toarray(), Y), (X.toarray(), -Y), r"label -1 is none of the 2 classes"),
+        ("factorization_machine", (X, Y), (X, 2 * Y), r"does not know class 2"),
+        ("logistic_regression", (X, Y * 0 + 1), (X, Y), r"does not know class 0"),
+        ("mlp", (X, Y), (X, Y / 2), r"is values, but classes in the earlier data"),
+        ("mlp", (X, Y), (X, np.where(Y, "yes", "no")), r"is text, but numbers in the earlier data"),
         ("linear_regression", (X.toarray(), Y), (X.toarray()[:, 1:], Y), r"29 features, but the earlier data has 30"),
     ],
 )
@@ -215,24 +184,6 @@ def test_what_a_model_cannot_learn_is_named(model: Any, first: Any, now: Any, me
     start = ps.train(model, first, steps=2, workers=0, standardize=False, **settings)
     with pytest.raises(ps.RequestError, match=message):
         ps.train(model, now, start=start, steps=2, workers=0, standardize=False, **settings)
-
-
-def test_a_logistic_regression_of_two_classes_learns_a_third() -> None:
-    first = ps.train("logistic_regression", FIRST_MAILS, label="kind", workers=0)
-    now = ps.train("logistic_regression", MAILS, label="kind", start=first, steps=1, learning_rate=1e-9, workers=0)
-    old = FIRST_MAILS.drop(columns="kind")
-    # The new class begins with the score 0.
-    assert now.model is not None
-    assert now.model.classes.tolist() == ["advert", "bill", "invitation"]
-    advert, _, invitation = now.predict_proba(old).T
-    np.testing.assert_allclose(invitation / advert, np.divide(*first.predict_proba(old).T[::-1]), rtol=1e-5)
-
-
-def test_a_custom_model_can_define_how_it_grows() -> None:
-    first = ps.train(Growing, FIRST_MAILS, label="kind", steps=2, workers=0)
-    now = ps.train(Growing, MAILS, label="kind", start=first, steps=1, learning_rate=1e-9, workers=0)
-    np.testing.assert_allclose(now.theta["w"][np.ix_([0, 1, 2, 4], [0, 2])], first.theta["w"], atol=1e-6)
-    assert now.theta["w"].shape == (5, 3)
 
 
 @pytest.mark.long
@@ -246,18 +197,18 @@ def test_new_regression_labels_are_not_classes() -> None:
     np.testing.assert_allclose(now.theta["w"], fresh.theta["w"], atol=1e-3)
 
 
-def test_known_categories_keep_their_features_among_thousands_of_new_ones() -> None:
+def test_new_categories_share_the_feature_of_the_rare_ones() -> None:
     def visits(first: int, cities: int) -> pd.DataFrame:
         numbers = np.repeat(np.arange(first, first + cities), 2)
         return pd.DataFrame({"city": [f"c{n:04}" for n in numbers], "buys": np.where(numbers % 2, "yes", "no")})
 
-    settings: dict[str, Any] = {"label": "buys", "standardize": False, "workers": 0, "max_categories": 1000}
-    first = ps.train("softmax_regression", visits(0, 50), **settings)
-    now = ps.train("softmax_regression", visits(50, 1500), start=first, steps=1, learning_rate=1e-9, **settings)
-    # The last feature stands for all rare categories.
-    assert now.theta["w"].shape == (1001, 2)
-    np.testing.assert_allclose(now.theta["w"][:50], first.theta["w"], atol=1e-6)
-    assert (now.predict(visits(0, 50)[["city"]]) == visits(0, 50)["buys"]).all()
+    first = ps.train("logistic_regression", visits(0, 150), label="buys", max_categories=120, workers=0)
+    later = visits(150, 50).assign(buys="yes")
+    # The limit of the new job does not matter.
+    now = ps.train("logistic_regression", later, label="buys", start=first, max_categories=110, alpha=0, workers=0)
+    assert "the 120 most frequent have a feature each, and the others share one" in " ".join(now.data.notes)
+    np.testing.assert_allclose(now.theta["w"][:120], first.theta["w"][:120], atol=1e-6)
+    assert now.theta["w"][120] > first.theta["w"][120] + 0.01
 
 
 def test_the_earlier_model_decides_whether_features_are_standardised(tmp_path: Path) -> None:

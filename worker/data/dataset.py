@@ -79,9 +79,6 @@ class EarlierModel(Protocol):
         """Add what is known from the earlier data to the statistics of a shard, and return its moments."""
 
     def parameters(
-        self, job: Job, model: Model, batch: Batch, now: pb.DatasetStats, moments: Moments | None, initial: Params
+        self, job: Job, model: Model, now: pb.DatasetStats, moments: Moments | None, initial: Params
     ) -> Params:
-        """Return the earlier parameters. New features and classes keep their values from `initial`."""
-
-    def describe_new(self, now: pb.DatasetStats) -> str:
-        """Return the end of a message that names the classes and categories which it does not have."""
+        """Return the earlier parameters. New features of sparse data keep their values from `initial`."""

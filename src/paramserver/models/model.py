@@ -20,9 +20,6 @@ from paramserver.wire.tensors.layout import Array, Layout, is_finite
 #: Tensors by name.
 Params: TypeAlias = dict[str, NDArray[Any]]
 
-#: For each tensor, what each of its axes runs over: "features", "classes", or None for anything else.
-Axes: TypeAlias = dict[str, tuple[str | None, ...]]
-
 
 class Layer(NamedTuple):
     """A fully connected layer, `inputs` · weight + bias, after back-propagation."""
@@ -52,9 +49,6 @@ class Model(Protocol):
     - `classifies(batch)` returns whether the labels are classes.
     - `curvature(params, batch)` returns the second derivative of the loss for each parameter, in gradient form. With
       `optimizer.curvature = true`, the optimizer `lbfgs` then takes fewer steps.
-    - `axes(batch)` says which axes of the parameters have an element for each feature or class, as in
-      `{"w": ("features", "classes"), "b": ("classes",)}`. With it, training that continues from an earlier model can
-      learn new classes and categories.
     - `local_steps(params, batches, learning_rate)` takes the local steps between two exchanges, with its own
       optimizer, and returns the mean loss and the new parameters. Only for `train.local_update = "difference"`.
     - `learn(params, places, batch, learning_rate)` does the same for a model with embedding tables.

@@ -297,7 +297,7 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
         missing: what to do with empty cells: `"error"`, `"drop"` the row, or use the `"mean"`.
         workers: number of worker processes. By default, short trainings run in this process. The result is the same.
         random_state: seed for the initial weights and the order of rows.
-        warm_start: start each `fit` from the result of the previous one. New classes are added to the earlier ones.
+        warm_start: start each `fit` from the result of the previous one. The classes and categories stay the same.
         early_stopping: `fit` ends after this many validations in a row without a lower loss; 0: never. The model is
             validated after each epoch, on `eval_set` if given, or else on a held-out tenth of the rows.
         class_weight: weights by class, or `"balanced"`.
@@ -325,15 +325,9 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
                 each epoch, and keeps the parameters with the lowest loss.
         """
         start = self._begin_fit()
-        known = None
         X, y = self._checked(X, y, reset=start is None)
-        if start is not None:
-            is_alike = y.dtype.kind == self.classes_.dtype.kind
-            known = np.union1d(self.classes_, y) if is_alike else self.classes_
-            # Renumber the earlier classes by their positions among all classes.
-            start = start.with_classes(np.searchsorted(known, self.classes_))
         rows, validation = self._with_validation(self._rows_to_learn(X, y, sample_weight), eval_set)
-        return self._fit_classes(rows, validation, known, start, self.epochs)
+        return self._fit_classes(rows, validation, None if start is None else self.classes_, start, self.epochs)
 
     def partial_fit(self, X: Any, y: Any, classes: Any = None, sample_weight: Any = None) -> Self:
         """Train for one more epoch, on these rows. The first call needs all classes and fixes the scaling."""
@@ -356,8 +350,11 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
         classes = np.unique(y) if known is None else known
         if len(classes) < 2:
             raise ValueError(f"y has only one class, {classes[0]!r}; at least 2 classes are expected")
-        if not np.isin(y, classes).all():
-            raise ValueError(f"y has labels that are not among the known classes {classes}")
+        if unknown := y[~np.isin(y, classes)].tolist():
+            raise ValueError(
+                f"y has the label {unknown[0]!r}, which is not among the known classes {classes}: leave out such rows, "
+                "or fit a new estimator"
+            )
         rows = x, np.searchsorted(classes, y), weights
         if validation is not None:
             x_val, y_val, weights_val = validation

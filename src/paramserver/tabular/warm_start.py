@@ -1,44 +1,37 @@
 """The earlier model that a job starts from, see `task.start`.
 
-Its parameters are mapped into the new model by the names of their features and classes.
+The new data is encoded like the earlier data, so every parameter keeps its meaning. Only sparse data can bring new
+features.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
-from paramserver.models.batches import Batch
+from paramserver.models.built_in import BUILT_IN
 from paramserver.models.embeddings import declared_tables
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
-from paramserver.models.model import Model, Params, call, classifies
+from paramserver.models.model import Model, Params
 from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.linear_units import has_linear_shapes, to_training_units
 from paramserver.tabular.saved_model import DATA, JOB, SCALING, THETA, read_description, read_tensors, read_theta
-from paramserver.tabular.shards.warm_start_statistics import (
-    add_earlier,
-    class_places,
-    feature_places,
-    new_categories,
-    new_classes,
-    with_earlier_scaling,
-)
+from paramserver.tabular.shards.warm_start_statistics import adopt_categories, adopt_labels, with_earlier_scaling
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ModelError, RequestError, how_to_set
+from paramserver.wire.errors import DataError, ModelError, RequestError, how_to_set
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Keys, Table, ascending, tensor_names, versions_name
 from paramserver.wire.tensors.layout import Array
 
-Places = NDArray[np.int64]
+#: The tensors of built-in models that have a row for each feature.
+_OF_FEATURES = frozenset({"w", "w0"})
 
 
 class WarmStart(NamedTuple):
@@ -58,44 +51,40 @@ class WarmStart(NamedTuple):
         return None if self.encoding is None else self.encoding.stats
 
     def add_to(self, now: pb.ShardStats, moments: Moments | None, model: Model) -> Moments | None:
-        """Add what is known from the earlier data to the statistics of a shard, and return its moments.
+        """Give the statistics of a shard the encoding of the earlier data, and return its moments.
 
         Raises:
-            DataError: if the data has other columns.
-            ModelError: if the data has classes or categories that the model cannot learn.
+            DataError: if the data has other columns or another kind of label.
+            ModelError: if the data has classes or categories that the earlier model has no parameters for.
         """
         if self.encoding is None:
             return moments
         stats, scaling = self.encoding.stats, self.encoding.scaling
-        add_earlier(now, stats)
-        if moments is not None and scaling is not None:
-            moments = with_earlier_scaling(moments, now.rows, scaling)
-            del now.counts[:]
-        if hasattr(model, "axes"):
-            return moments
-        # Numeric labels may be values, so skip them here. If they are classes, `Batch.labels` detects new ones.
-        new = [*(new_classes(now, stats) if now.names else []), *new_categories(now, stats)]
-        if new:
+        if not now.sparse and now.features != stats.features:
+            raise DataError(f"the data has {now.features} features, but the earlier data has {stats.features}")
+        if new := [*adopt_labels(now, stats, model), *adopt_categories(now, stats)]:
             raise ModelError(
-                f"{self} does not know {', '.join(new[:3])}, and {type(model).__name__} cannot learn more: give it a "
-                "method `axes`, see docs/own-model.md, leave out these rows, or train without start"
+                f"{self} does not know {', '.join(new[:3])}{', …' * (len(new) > 3)}, and has no parameters for new "
+                "classes or categories: leave out these rows, or train without start"
             )
-        now.classes, now.labels[:] = stats.classes, stats.labels
-        del now.categories[:]
-        now.categories.extend(stats.categories)
-        return moments
+        now.features = max(now.features, stats.features)
+        # Decides whether features are centred.
+        now.sparse = stats.sparse
+        if moments is None or scaling is None:
+            return moments
+        del now.counts[:]
+        return with_earlier_scaling(moments, now.rows, scaling)
 
     def parameters(
-        self, job: Job, model: Model, batch: Batch, now: pb.DatasetStats, moments: Moments | None, initial: Params
+        self, job: Job, model: Model, now: pb.DatasetStats, moments: Moments | None, initial: Params
     ) -> Params:
         """Return the parameters that training begins with. For embedding tables, see `TableRows.tensors`.
 
-        These are the earlier model's parameters. New features and classes keep their initial parameters.
+        These are the earlier model's parameters. New features of sparse data keep their initial parameters.
 
         Args:
             job: the job that starts from them.
             model: its model.
-            batch: the first batch.
             now: the statistics of its data.
             moments: the moments of their features, if the job needs them.
             initial: its initial parameters outside the tables.
@@ -118,19 +107,20 @@ class WarmStart(NamedTuple):
         if reads_examples(model):
             # The other tensors are those of layers that are not trained.
             start = {name: values for name, values in start.items() if name in initial}
-        if job.task.use == "logistic_regression" and start.keys() == initial.keys():
-            start = _with_score_of_each(start, initial)
+        if job.task.use in BUILT_IN and encoding.features > trained_by[1].features:
+            start = _with_new_features(start, initial)
         # PyTorch modules have whole tables among their initial parameters.
         tables = {name: table for name, table in declared_tables(model, learns=True).items() if name not in initial}
         of_tables = {tensor for table in tables for tensor in tensor_names(table)}
-        axes = self._axes(job, model, batch, now)
-        placed = {name: _placed(values, start.get(name), axes.get(name)) for name, values in initial.items()}
-        theta = {name: values for name, values in placed.items() if values is not None}
+        theta = {
+            name: start[name].astype(values.dtype, order="C")
+            for name, values in initial.items()
+            if name in start and start[name].shape == values.shape
+        }
         if len(theta) < len(initial) or start.keys() - map(versions_name, tables) != theta.keys() | of_tables:
             raise ModelError(
                 f"{self} has the parameters {_listed(start)}, but this model and its data need "
                 + ", ".join([_listed(initial), *sorted(of_tables)])
-                + self.describe_new(now)
             )
         for name, table in tables.items():
             keys, rows = tensor_names(name)
@@ -138,33 +128,6 @@ class WarmStart(NamedTuple):
             if (versions := start.get(versions_name(name))) is not None:
                 theta[versions_name(name)] = self._versions(name, start[keys], versions)
         return theta
-
-    def describe_new(self, now: pb.DatasetStats) -> str:
-        """Return the end of a message that names the classes and categories which the earlier model does not have."""
-        stats = now if self.encoding is None else self.encoding.stats
-        new = [*new_classes(now, stats), *new_categories(now, stats)]
-        return f"; new in the data: {', '.join(new[:3])}" if new else ""
-
-    def _axes(self, job: Job, model: Model, batch: Batch, now: pb.DatasetStats) -> dict[str, list[Places | None]]:
-        """Return, for each tensor and axis, the index that each element had in the earlier model, see `_placed`.
-
-        Raises:
-            ModelError: if the new classes would change what the old ones mean.
-        """
-        if self.encoding is None:
-            return {}
-        before = self.encoding.stats
-        named = call(model, "axes", batch) if hasattr(model, "axes") else {}
-        used = {name for axes in named.values() for name in axes}
-        places: dict[str | None, Places] = {"classes": class_places(now, before)}
-        if "features" in used:
-            places["features"] = feature_places(job.data, now, before)
-        is_classifier, numbers = classifies(model, batch), np.arange(before.classes)
-        # Without an output for each class, the classes must keep their numbers.
-        stay = "classes" in used or np.array_equal(places["classes"][: numbers.size], numbers)
-        if is_classifier != classifies(model, replace(batch, classes=before.classes)) or (is_classifier and not stay):
-            raise ModelError(f"{job.task.use} cannot learn other classes than those of {self}{self.describe_new(now)}")
-        return {tensor: [places.get(name) for name in axes] for tensor, axes in named.items()}
 
     def _rows(self, job: Job, name: str, table: Table, keys: Keys, rows: Array) -> Array:
         """Return the rows of a table, with the `memory` columns if this job uses them."""
@@ -234,40 +197,13 @@ def open_start_at(name: str, path: Path) -> WarmStart:
     return WarmStart(name, job, encoding, partial(read_tensors, path))
 
 
-def _placed(initial: Array, earlier: Array | None, axes: Sequence[Places | None] | None) -> Array | None:
-    """Return a tensor with its earlier values, and with initial values where it has grown.
-
-    Args:
-        initial: the initial values.
-        earlier: the earlier values.
-        axes: for each axis, the earlier index of each element, or −1 for a new one; None if nothing moves.
-
-    Returns:
-        None if the earlier values do not fit.
-    """
-    if earlier is None or earlier.ndim != initial.ndim:
-        return None
-    to, source = [], []
-    for size, before, places in zip(initial.shape, earlier.shape, axes or [None] * initial.ndim, strict=True):
-        if size == before:
-            # A fixed number of classes can be larger than that in the data.
-            known = np.arange(0) if places is None else places
-            places = np.append(known, np.arange(known.size, size))
-        elif places is None or (size, before) != (places.size, np.count_nonzero(places >= 0)):
-            return None
-        to.append(np.flatnonzero(places >= 0))
-        source.append(places[places >= 0])
-    placed = initial.copy()
-    placed[np.ix_(*to)] = earlier[np.ix_(*source)]
-    return placed
-
-
-def _with_score_of_each(start: Mapping[str, Array], initial: Mapping[str, Array]) -> Mapping[str, Array]:
-    """Convert a binary logistic regression, which has a single score, to one score per class if `initial` has that."""
-    if start["w"].ndim == initial["w"].ndim:
-        return start
-    w, b = start["w"], start["b"]
-    return {"w": np.column_stack([np.zeros_like(w), w]), "b": np.append(np.zeros_like(b), b)}
+def _with_new_features(start: Mapping[str, Array], initial: Params) -> Mapping[str, Array]:
+    """Return the earlier parameters of a built-in model, with initial weights for the features after the last one."""
+    grown = dict(start)
+    for name in start.keys() & initial.keys() & _OF_FEATURES:
+        if start[name].shape[1:] == initial[name].shape[1:]:
+            grown[name] = np.concatenate([start[name], initial[name][len(start[name]) :]])
+    return grown
 
 
 def _listed(theta: Mapping[str, Array]) -> str:

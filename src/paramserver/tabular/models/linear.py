@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
-from paramserver.models.model import Axes, Layer, Params
+from paramserver.models.model import Layer, Params
 from paramserver.tabular.models.losses import Loss, Penalty, cross_entropy, log_loss, softmax, two_classes
 from paramserver.tabular.models.option_checks import describe_classes
 from paramserver.tabular.models.value_loss import LossOptions
@@ -92,10 +92,6 @@ class LinearRegression(LossOptions, _LinearModel):
     def _curvature_of_score(self, params: Params) -> float:
         return float(np.exp(params["b"][0])) if self.loss == "poisson" else 2.0
 
-    def axes(self, batch: Batch) -> Axes:  # noqa: ARG002
-        """Return the axes: w has a number for each feature."""
-        return {"w": ("features",)}
-
     def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
         """Return False: even integer labels are treated as values."""
         return False
@@ -134,10 +130,6 @@ class LogisticRegression(_LinearModel):
         # All classes are equally likely.
         share = 1 / max(2, params["b"].size)
         return share * (1 - share)
-
-    def axes(self, batch: Batch) -> Axes:
-        """Return the axes: w has a number for each feature, and for each class if there are more than two."""
-        return {"w": ("features", "classes"), "b": ("classes",)} if batch.classes > 2 else {"w": ("features",)}
 
     def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
         """Return True."""

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
-from paramserver.models.model import Axes, Params
+from paramserver.models.model import Params
 from paramserver.tabular.models.losses import Penalised, squared_loss
 from paramserver.tabular.models.online_learning import learn_pairs
 from paramserver.tabular.models.option_checks import check_count, check_l2, check_scale
@@ -96,10 +96,6 @@ class MatrixFactorization(Penalised):
         """Return a weight for each row, proportional to the number of examples it has learnt from; ones if unknown."""
         # The sum of the squared gradients of the bias.
         return rows[:, 1 + self.rank] if rows.shape[1] == 3 + self.rank else np.ones(len(rows))
-
-    def axes(self, batch: Batch) -> Axes:  # noqa: ARG002
-        """Return no axes: only the tables grow."""
-        return {}
 
     def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
         """Return False: even integer labels are treated as values."""

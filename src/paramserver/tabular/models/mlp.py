@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
-from paramserver.models.model import Axes, Layer, Params
+from paramserver.models.model import Layer, Params
 from paramserver.tabular.models.losses import cross_entropy, softmax
 from paramserver.tabular.models.option_checks import check_choice, check_count, describe_classes
 from paramserver.tabular.models.value_loss import LossOptions
@@ -124,12 +124,6 @@ class Mlp(LossOptions):
         if not self.classifies(batch):
             raise ModelError("this mlp predicts values, which have no probabilities")
         return softmax(self._forward(params, batch)[-1])
-
-    def axes(self, batch: Batch) -> Axes:
-        """Return the axes: the first layer has weights for each feature, and the last an output for each class."""
-        last, output = len(self.hidden), "classes" if self.classifies(batch) else None
-        first = {"w0": ("features", None)} if last else {}
-        return first | {f"w{last}": (None if last else "features", output), f"b{last}": (output,)}
 
     def classifies(self, batch: Batch) -> bool:
         """Return whether the labels are classes and not values; see `output`."""

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
-from paramserver.models.model import Axes, Params
+from paramserver.models.model import Params
 from paramserver.tabular.models.losses import Penalised, log_loss, squared_loss, two_classes
 from paramserver.tabular.models.online_learning import learn_scores
 from paramserver.tabular.models.option_checks import (
@@ -60,10 +60,6 @@ class SparseLogisticRegression:
     def learn(self, params: Params, places: dict[str, NDArray[np.int32]], batch: Batch, learning_rate: float) -> float:
         """Learn example by example, and return the mean loss; see `online_learning`."""
         return learn_scores(params, places, batch, learning_rate, is_logistic=True)
-
-    def axes(self, batch: Batch) -> Axes:  # noqa: ARG002
-        """Return no axes: only the tables grow."""
-        return {}
 
     def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
         """Return True."""
@@ -162,10 +158,6 @@ class FactorizationMachine(Penalised):
         totals = sum_rows(weighted, x.indptr)
         pairs = np.square(totals).sum(axis=1) - sum_rows(np.square(weighted).sum(axis=1), x.indptr)
         return _weighted_sum(params, batch) + pairs / 2 + params["b"], weighted, totals
-
-    def axes(self, batch: Batch) -> Axes:  # noqa: ARG002
-        """Return no axes: only the tables grow."""
-        return {}
 
     def classifies(self, batch: Batch) -> bool:
         """Return whether the labels are two classes and not values; see `loss`."""

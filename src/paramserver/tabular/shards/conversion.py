@@ -74,7 +74,7 @@ def batch_labels(
         return make_read_only(result.astype(dtype)), make_read_only(result) if (result < 0).any() else None
     # In float32, labels that are far from 0 would lose their differences before they are standardised.
     labels = make_read_only(np.array(in_dtype(y, np.dtype(np.float64) if stats.label_deviation else dtype)))
-    if not known and stats.classes and y.ndim == 1 and (y >= stats.classes).any():
+    if not known and stats.classes and y.ndim == 1 and ((y < 0) | (y >= stats.classes)).any():
         # The classes are 0, 1, 2, …, but there may be new labels if the job starts from an earlier model.
         known = labels_of(stats)
     numbers = class_numbers(y, known) if known and y.ndim == 1 else _exact(y, labels)
