@@ -58,6 +58,8 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
     _output: ClassVar[str]
     #: The number of rows since the last `fit` began, or the sum of their weights, and the `alpha` for all of them.
     _weight_so_far = _whole_alpha = 0.0
+    #: The model that `warm_start` and `partial_fit` start from. It uses class numbers.
+    _trained: TrainedModel | None = field(default=None, init=False)
     #: The trained model, after `fit`.
     model_: TrainedModel = field(init=False)
 
@@ -111,9 +113,24 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
             )
         return {**settings, **(self.settings or {})}
 
+    def fit(self, X: Any, y: Any, sample_weight: Any = None, eval_set: Any = None) -> Self:
+        """Train on a table or array X, shape (n, features), and labels y, shape (n,).
+
+        Args:
+            X: the features.
+            y: the labels.
+            sample_weight: the weight of each row.
+            eval_set: validation data `(X_val, y_val)`, or `(X_val, y_val, weights)`. The model is scored on it after
+                each epoch, and keeps the parameters with the lowest loss.
+        """
+        self._weight_so_far = 0.0
+        start = self._trained if self.warm_start else None
+        rows = self._rows_to_learn(X, y, sample_weight, reset=start is None)
+        return self._fit(*self._with_validation(rows, eval_set), start, self.epochs)
+
     def _fit(
         self, rows: _Rows, validation: _Rows | None, start: TrainedModel | None, epochs: float | None, **more: Any
-    ) -> None:
+    ) -> Self:
         """Train on checked data, with `more` settings."""
         settings, options = self._settings(rows[0], start, epochs) | more, self._options()
         weight = len(rows[1]) if rows[2] is None else float(rows[2].sum())
@@ -147,31 +164,27 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
             # A hyperparameter search must stop too, instead of continuing with an unfinished model.
             raise KeyboardInterrupt
         assert result.model is not None
-        #: The model that `warm_start` and `partial_fit` start from. It uses class numbers.
         self._trained = result.model
+        # An array does not have the names of its features.
+        self.model_ = result.model.with_columns(getattr(self, "feature_names_in_", ()))
         if not self._weight_so_far:
             self._whole_alpha = result.job.task.options.get("alpha", 0.0)
         self._weight_so_far += weight
         self.loss_curve_ = [point.loss for point in result.history]
         self.validation_scores_ = [{"epoch": each.epoch, **each.scores} for each in result.validations]
+        return self
 
-    def _begin_fit(self) -> TrainedModel | None:
-        """Forget the rows of earlier calls, and return the model that `fit` starts from, if any."""
-        self._weight_so_far = 0.0
-        return self._trained if self.warm_start and hasattr(self, "model_") else None
-
-    def _check_first_part(self, rows: _Rows) -> None:
-        """Warn if the first call of `partial_fit` has too few rows to scale the data."""
-        if len(rows[1]) < MIN_FIRST_ROWS and self.standardize is not False:
+    def _rows_of_part(self, x: Any, y: Any, weights: Any) -> _Rows:
+        """Return the rows for `partial_fit`, and warn if its first call has too few to scale the data."""
+        is_first = self._trained is None
+        rows = self._rows_to_learn(x, y, weights, reset=is_first)
+        if is_first and len(rows[1]) < MIN_FIRST_ROWS and self.standardize is not False:
             warn_once(
                 log,
                 f"the first call of partial_fit fixes the scaling of the data, but it has only {len(rows[1])} rows: "
                 f"give it at least {MIN_FIRST_ROWS}, or scale the data yourself and set standardize=False",
             )
-
-    def _named(self, model: TrainedModel) -> TrainedModel:
-        """Return the model with the names of the features, which an array does not have."""
-        return model.with_columns(getattr(self, "feature_names_in_", ()))
+        return rows
 
     @property
     def coef_(self) -> NDArray[np.float64]:
@@ -215,8 +228,10 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         kinds = [np.float64, np.float32]
         return validate_data(self, x, *y, reset=reset, accept_sparse="csr", dtype=kinds, ensure_all_finite=nan)
 
-    def _rows_to_learn(self, x: Any, y: NDArray[Any], weights: Any) -> _Rows:
-        """Return the training rows. Rows that `missing="drop"` removes have no effect on classes and weights."""
+    def _rows_to_learn(self, x: Any, y: Any, weights: Any, reset: bool) -> _Rows:
+        """Return the checked training rows. Those that `missing="drop"` removes do not affect classes and weights."""
+        x, y = self._checked(x, y, reset=reset)
+        y = y if is_classifier(self) else np.asarray(y, np.float64)
         _check_labels(y)
         if is_classifier(self):
             check_classification_targets(y)
@@ -314,40 +329,27 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
 
     class_weight: Any = None
 
-    def fit(self, X: Any, y: Any, sample_weight: Any = None, eval_set: Any = None) -> Self:
-        """Train on a table or array X, shape (n, features), and labels y, shape (n,).
-
-        Args:
-            X: the features.
-            y: the labels.
-            sample_weight: the weight of each row.
-            eval_set: validation data `(X_val, y_val)`, or `(X_val, y_val, weights)`. The model is scored on it after
-                each epoch, and keeps the parameters with the lowest loss.
-        """
-        start = self._begin_fit()
-        X, y = self._checked(X, y, reset=start is None)
-        rows, validation = self._with_validation(self._rows_to_learn(X, y, sample_weight), eval_set)
-        return self._fit_classes(rows, validation, None if start is None else self.classes_, start, self.epochs)
-
     def partial_fit(self, X: Any, y: Any, classes: Any = None, sample_weight: Any = None) -> Self:
-        """Train for one more epoch, on these rows. The first call needs all classes and fixes the scaling."""
-        is_first = not hasattr(self, "model_")
-        if is_first and classes is None:
+        """Train for one more epoch, on these rows. The first call fixes the classes, categories and scaling."""
+        start = self._trained
+        if start is None and classes is None:
             raise ValueError("the first call of partial_fit needs classes, a list of all labels that can occur")
-        X, y = self._checked(X, y, reset=is_first)
-        rows = self._rows_to_learn(X, y, sample_weight)
-        if is_first:
-            self._check_first_part(rows)
-            return self._fit_classes(rows, None, np.unique(classes), None, 1)
-        if classes is not None and not np.array_equal(np.unique(classes), self.classes_):
+        x, y, weights = rows = self._rows_of_part(X, y, sample_weight)
+        if start is None:
+            self.classes_ = np.unique(classes)
+            # Start from a model that has no parameters, but knows all classes and these rows' columns and scaling.
+            with self._job_on(x, np.zeros(len(y)), weights) as (job, access):
+                start = TrainedModel(Mlp(), job, read_encoding(job, access), {})
+            start = start.with_classes(np.arange(len(self.classes_)))
+        elif classes is not None and not np.array_equal(np.unique(classes), self.classes_):
             raise ValueError(f"classes are {classes}, but the first call had {self.classes_}")
-        return self._fit_classes(rows, None, self.classes_, self._trained, 1)
+        return self._fit(rows, None, start, 1)
 
-    def _fit_classes(
-        self, rows: _Rows, validation: _Rows | None, known: Any, start: TrainedModel | None, epochs: float | None
+    def _fit(
+        self, rows: _Rows, validation: _Rows | None, start: TrainedModel | None, epochs: float | None, **more: Any
     ) -> Self:
         x, y, weights = rows
-        classes = np.unique(y) if known is None else known
+        classes = np.unique(y) if start is None else self.classes_
         if len(classes) < 2:
             raise ValueError(f"y has only one class, {classes[0]!r}; at least 2 classes are expected")
         if unknown := y[~np.isin(y, classes)].tolist():
@@ -361,13 +363,8 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
             if unknown := y_val[~np.isin(y_val, classes)].tolist():
                 raise ValueError(f"eval_set has the label {unknown[0]!r}, which y does not have: leave out such rows")
             validation = x_val, np.searchsorted(classes, y_val), weights_val
-        if start is None and known is not None:
-            # Start from a model that has no parameters, but knows all classes and these rows' columns and scaling.
-            with self._job_on(*rows) as (job, access):
-                start = TrainedModel(Mlp(), job, read_encoding(job, access), {}).with_classes(np.arange(len(known)))
-        self._fit(rows, validation, start, epochs, **self._class_weight(classes))
-        self.classes_ = classes
-        self.model_ = self._named(self._trained.with_classes(classes))
+        super()._fit(rows, validation, start, epochs, **more, **self._class_weight(classes))
+        self.classes_, self.model_ = classes, self.model_.with_classes(classes)
         return self
 
     def _class_weight(self, classes: NDArray[Any]) -> dict[str, Any]:
@@ -381,6 +378,7 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
     def predict(self, X: Any) -> NDArray[Any]:
         """Return the class of each row."""
         check_is_fitted(self)
+        assert self._trained is not None
         return np.asarray(self.classes_[self._trained.predict(self._checked(X, reset=False))])
 
     def predict_proba(self, X: Any) -> NDArray[Any]:
@@ -431,37 +429,9 @@ class Regressor(RegressorMixin, _Estimator):  # type: ignore[misc]
         # Without its name, the loss of a warm start would be that of the earlier model.
         return None if options is None else options | {"loss": self.loss}
 
-    def fit(self, X: Any, y: Any, sample_weight: Any = None, eval_set: Any = None) -> Self:
-        """Train on a table or array X, shape (n, features), and values y, shape (n,).
-
-        Args:
-            X: the features.
-            y: the values.
-            sample_weight: the weight of each row.
-            eval_set: validation data `(X_val, y_val)`, or `(X_val, y_val, weights)`. The model is scored on it after
-                each epoch, and keeps the parameters with the lowest loss.
-        """
-        start = self._begin_fit()
-        X, y = self._checked(X, y, reset=start is None)
-        rows = self._rows_to_learn(X, np.asarray(y, np.float64), sample_weight)
-        rows, validation = self._with_validation(rows, eval_set)
-        return self._fit_values(rows, validation, start, self.epochs)
-
     def partial_fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
-        """Train for one more epoch, on these rows. The first call fixes the scaling."""
-        start = getattr(self, "_trained", None)
-        X, y = self._checked(X, y, reset=start is None)
-        rows = self._rows_to_learn(X, np.asarray(y, np.float64), sample_weight)
-        if start is None:
-            self._check_first_part(rows)
-        return self._fit_values(rows, None, start, 1)
-
-    def _fit_values(
-        self, rows: _Rows, validation: _Rows | None, start: TrainedModel | None, epochs: float | None
-    ) -> Self:
-        self._fit(rows, validation, start, epochs)
-        self.model_ = self._named(self._trained)
-        return self
+        """Train for one more epoch, on these rows. The first call fixes the categories and the scaling."""
+        return self._fit(self._rows_of_part(X, y, sample_weight), None, self._trained, 1)
 
     def predict(self, X: Any) -> NDArray[Any]:
         """Return the value of each row."""
