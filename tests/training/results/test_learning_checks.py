@@ -30,7 +30,6 @@ def notes(model: str, data: Any, **how: Any) -> str:
         ("linear_regression", Y, {"optimizer": "lbfgs", "steps": 5}, "not found the minimum after 5 steps"),
         ("linear_regression", Y, {"optimizer": "sgd", "learning_rate": 1.1, "epochs": 30}, "the loss has risen from"),
         ("softmax_regression", np.ones(500, int), {}, "all labels are the same"),
-        ("linear_regression", np.full(500, 0.5), {}, "all labels are the same"),
         ("softmax_regression", RARE, {}, "predicts the same for all of 500 rows"),
     ],
 )

@@ -75,13 +75,6 @@ def rows_removed(job: Job, status: Status) -> str:
     return f"{named} removed {status.removed_rows:,} rows from embedding tables: raise the limit to keep more of them"
 
 
-def one_value(stats: pb.DatasetStats, labels: NDArray[Any]) -> str:
-    """Warn if all labels are the same floating-point value; this is not known before training."""
-    if stats.classes or not len(labels) or (labels != labels[0]).any():
-        return ""
-    return "all labels are the same, so there is nothing to learn: check the column of labels"
-
-
 def same_prediction(predicted: NDArray[Any], labels: NDArray[Any]) -> str:
     """Warn if the model predicts the same for all rows, although their labels differ."""
     if not len(predicted) or (predicted != predicted[0]).any() or (labels == labels[0]).all():
@@ -109,8 +102,7 @@ def after_training(
     if not found:
         # The data may exist only on other machines, or be read differently there.
         with suppress(ParamserverError, OSError):
-            predicted, labels = _sample(job, status, model, theta, access)
-            found += [one_value(status.stats, labels), same_prediction(predicted, labels)]
+            found.append(same_prediction(*_sample(job, status, model, theta, access)))
     return [*filter(None, [*found, rows_removed(job, status)])]
 
 

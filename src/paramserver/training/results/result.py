@@ -117,11 +117,6 @@ class Result:
         return None if self.data is None else privacy_of(self.job, self.data.rows)
 
     @property
-    def bytes_saved(self) -> int:
-        """Bytes that `local_steps` saved: an exchange after every batch would have needed this many more."""
-        return self.bytes_exchanged * (self.job.train.local_steps - 1)
-
-    @property
     def coefficients(self) -> Any:
         """The weights of a linear model by the name of the feature, see `TrainedModel.coefficients`."""
         return self._trained().coefficients
@@ -179,7 +174,6 @@ class Result:
             "seconds": self.seconds,
             "loss": self.loss,
             "bytes_exchanged": self.bytes_exchanged,
-            "bytes_saved": self.bytes_saved,
             "gradient_counts": self.gradient_counts,
             "modes": {str(step): mode for step, mode in self.modes.items()},
             "metrics": self.metrics,
