@@ -23,8 +23,70 @@ from paramserver.wire.errors import ModelError
 from paramserver.wire.tensors.embeddings import Keys, Table
 
 
+class _SparseModel:
+    """A model with one score for each example: the log-odds of the second class, or a value if it does not classify.
+
+    Unless a subclass adds to it, the score is the intercept `b` plus a weight from the table `w` for each feature.
+    """
+
+    l2 = 0.0
+
+    def tables(self) -> dict[str, Table]:
+        """Return the table of the weights."""
+        return {"w": Table(2, memory=1)}
+
+    def keys(self, batch: Batch) -> dict[str, Keys]:
+        """Return the key of every stored entry of x, for each table.
+
+        Raises:
+            ModelError: if x is dense.
+        """
+        if isinstance(batch.x, np.ndarray):
+            raise ModelError(
+                "the features are dense; a model with tables needs sparse data: a scipy.sparse matrix, an svmlight "
+                "file, or a table with columns in `hash`"
+            )
+        return dict.fromkeys(self.tables(), np.asarray(batch.x.indices, dtype=np.int64))
+
+    def init(self, rng: np.random.Generator, batch: Batch) -> Params:  # noqa: ARG002
+        """Return the intercept: zero for classes, and the mean label of the batch for values.
+
+        Raises:
+            ModelError: if the model classifies, but the labels are not two classes.
+        """
+        if not self.classifies(batch):
+            return {"b": batch.mean_label}
+        if batch.classes not in (1, 2):
+            raise ModelError(
+                f"{type(self).__name__} needs labels 0/1 or -1/+1 to classify; found {describe_classes(batch)}"
+            )
+        return {"b": np.zeros(1, batch.y.dtype)}
+
+    def learn(self, params: Params, places: dict[str, NDArray[np.int32]], batch: Batch, learning_rate: float) -> float:
+        """Learn example by example, and return the mean loss; see `online_learning`."""
+        return learn_scores(params, places, batch, learning_rate, self.classifies(batch), self.l2)
+
+    def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
+        """Return True."""
+        return True
+
+    def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
+        """Return class numbers 0 and 1, or values, shape (n,)."""
+        scores = self._scores(params, batch)
+        return np.asarray(scores > 0, dtype=np.int64) if self.classifies(batch) else scores
+
+    def predict_proba(self, params: Params, batch: Batch) -> NDArray[Any]:
+        """Return the probability of each class, shape (n, classes)."""
+        if not self.classifies(batch):
+            raise ModelError("this model predicts values, which have no probabilities")
+        return two_classes(self._scores(params, batch))
+
+    def _scores(self, params: Params, batch: Batch) -> NDArray[Any]:
+        return np.asarray(_weighted_sum(params, batch) + params["b"])
+
+
 @dataclass(frozen=True)
-class SparseLogisticRegression:
+class SparseLogisticRegression(_SparseModel):
     """Mean log loss of two classes, labelled 0/1 or −1/+1, with one weight per feature in the table `w`.
 
     Weights and `b` start at zero. With the optimizer `ftrl` this is the model of McMahan et al., "Ad Click Prediction:
@@ -34,48 +96,15 @@ class SparseLogisticRegression:
     Warning: with other optimizers hardly any weight is zero. Interactions between features are not learned.
     """
 
-    def tables(self) -> dict[str, Table]:
-        """Return the one table."""
-        return {"w": Table(2, memory=1)}
-
-    def keys(self, batch: Batch) -> dict[str, Keys]:
-        """Return the key of every stored entry of x."""
-        return {"w": _keys(batch)}
-
-    def init(self, rng: np.random.Generator, batch: Batch) -> Params:  # noqa: ARG002
-        """Return the intercept.
-
-        Raises:
-            ModelError: if the labels do not have two classes.
-        """
-        _check_two_classes("sparse_logistic_regression", batch)
-        return {"b": np.zeros(1, batch.y.dtype)}
-
     def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
         """Return the loss and its gradient."""
-        loss, delta = log_loss(_weighted_sum(params, batch) + params["b"], batch.labels, batch.weights)
+        loss, delta = log_loss(self._scores(params, batch), batch.labels, batch.weights)
         each = batch.x.data * np.repeat(delta, np.diff(batch.x.indptr))
         return loss, {"w": each[:, None], "b": delta.sum(keepdims=True)}
 
-    def learn(self, params: Params, places: dict[str, NDArray[np.int32]], batch: Batch, learning_rate: float) -> float:
-        """Learn example by example, and return the mean loss; see `online_learning`."""
-        return learn_scores(params, places, batch, learning_rate, is_logistic=True)
-
-    def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
-        """Return True."""
-        return True
-
-    def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
-        """Return class numbers 0 and 1, shape (n,)."""
-        return np.asarray(_weighted_sum(params, batch) + params["b"] > 0, dtype=np.int64)
-
-    def predict_proba(self, params: Params, batch: Batch) -> NDArray[Any]:
-        """Return the probability of each class, shape (n, classes)."""
-        return two_classes(_weighted_sum(params, batch) + params["b"])
-
 
 @dataclass(frozen=True)
-class FactorizationMachine(Penalised):
+class FactorizationMachine(_SparseModel, Penalised):
     """Second-order factorization machine: a weight (table `w`) and `rank` factors (table `v`) for each feature.
 
         s(x) = b + Σᵢ wᵢ·xᵢ + Σ_{i<j} ⟨vᵢ, vⱼ⟩·xᵢ·xⱼ
@@ -101,23 +130,7 @@ class FactorizationMachine(Penalised):
 
     def tables(self) -> dict[str, Table]:
         """Return both tables."""
-        return {"w": Table(2, memory=1), "v": Table(self.rank + 1, self.scale, memory=1)}
-
-    def keys(self, batch: Batch) -> dict[str, Keys]:
-        """Return the key of every stored entry of x, for both tables."""
-        keys = _keys(batch)
-        return {"w": keys, "v": keys}
-
-    def init(self, rng: np.random.Generator, batch: Batch) -> Params:  # noqa: ARG002
-        """Return the intercept: zero, or the mean label of the batch for the squared error.
-
-        Raises:
-            ModelError: if the labels do not fit the loss.
-        """
-        if self.classifies(batch):
-            _check_two_classes("factorization_machine with loss = 'logistic'", batch)
-            return {"b": np.zeros(1, batch.y.dtype)}
-        return {"b": batch.mean_label}
+        return super().tables() | {"v": Table(self.rank + 1, self.scale, memory=1)}
 
     def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
         """Return the loss and its gradient."""
@@ -136,20 +149,8 @@ class FactorizationMachine(Penalised):
                 grad[name] += (2 * self.l2 / batch.n) * rows
         return loss, grad | {"b": delta.sum(keepdims=True)}
 
-    def learn(self, params: Params, places: dict[str, NDArray[np.int32]], batch: Batch, learning_rate: float) -> float:
-        """Learn example by example, and return the mean loss; see `online_learning`."""
-        return learn_scores(params, places, batch, learning_rate, self.classifies(batch), self.l2)
-
-    def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
-        """Return class numbers 0 and 1, or values, shape (n,)."""
-        score = self._forward(params, batch)[0]
-        return np.asarray(score > 0, dtype=np.int64) if self.classifies(batch) else score
-
-    def predict_proba(self, params: Params, batch: Batch) -> NDArray[Any]:
-        """Return the probability of each class, shape (n, classes)."""
-        if not self.classifies(batch):
-            raise ModelError("this factorization machine predicts values, which have no probabilities")
-        return two_classes(self._forward(params, batch)[0])
+    def _scores(self, params: Params, batch: Batch) -> NDArray[Any]:
+        return self._forward(params, batch)[0]
 
     def _forward(self, params: Params, batch: Batch) -> tuple[NDArray[Any], NDArray[Any], NDArray[Any]]:
         """Return the scores, vᵢ·xᵢ for each stored entry of x, and the sum of these for each example."""
@@ -176,17 +177,3 @@ def sum_rows(values: NDArray[Any], starts: NDArray[Any]) -> NDArray[Any]:
     if filled.any():
         sums[filled] = np.add.reduceat(values, starts[:-1][filled], axis=0)
     return sums
-
-
-def _keys(batch: Batch) -> Keys:
-    if isinstance(batch.x, np.ndarray):
-        raise ModelError(
-            "the features are dense; a model with tables needs sparse data: a scipy.sparse matrix, an svmlight file, "
-            "or a table with columns in `hash`"
-        )
-    return np.asarray(batch.x.indices, dtype=np.int64)
-
-
-def _check_two_classes(what: str, batch: Batch) -> None:
-    if batch.classes not in (1, 2):
-        raise ModelError(f"{what} needs labels 0/1 or -1/+1; found {describe_classes(batch)}")
