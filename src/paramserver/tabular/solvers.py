@@ -102,7 +102,7 @@ def default_optimizer(sections: Sections, use: str) -> str:
     """Return the name of the optimizer for a built-in model."""
     if use != "linear_regression":
         return "adam" if use == "mlp" else "adagrad" if use in LINEAR_MODELS else "sgd"
-    if sections["task"].get("options", {}).get("loss", "squared") != "squared":
+    if sections["task"].get("options", {}).get("loss") == "poisson":
         # Only with the squared error does the size of the gradient indicate a suitable step size.
         return "adam"
     # Adagrad cannot diverge, however correlated the features are, but its steps suit only standardised labels.

@@ -156,15 +156,7 @@ def _unscaled_label(job: Job, source: Source, rows: SelectedRows) -> tuple[str, 
 def _needs_usual_labels(job: Job, label_type: str) -> bool:
     """Return whether the model predicts values, and learns large ones slowly."""
     use, options = job.task.use, job.task.options
-    loss = options.get("loss", "squared")
-    adapts = job.optimizer.uses_line_search or (use, loss, job.optimizer.name) == (
-        "linear_regression",
-        "squared",
-        "sgd",
-    )
-    if job.data.standardize_label or adapts or loss == "poisson":
+    adapts = job.optimizer.uses_line_search or (use, job.optimizer.name) == ("linear_regression", "sgd")
+    if job.data.standardize_label or adapts or options.get("loss") == "poisson":
         return False
-    says_value = use == "linear_regression" or (
-        use == "mlp" and (options.get("output") == "value" or loss != "squared")
-    )
-    return says_value or label_type == "float"
+    return use == "linear_regression" or (use == "mlp" and options.get("output") == "value") or label_type == "float"
