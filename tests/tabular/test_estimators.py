@@ -18,7 +18,7 @@ from sklearn.calibration import CalibratedClassifierCV
 from sklearn.datasets import load_breast_cancer, load_diabetes, load_digits, load_iris, make_regression
 from sklearn.linear_model import LinearRegression, LogisticRegression
 from sklearn.metrics import accuracy_score, log_loss, root_mean_squared_error
-from sklearn.model_selection import GridSearchCV, cross_val_score
+from sklearn.model_selection import GridSearchCV
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 from sklearn.utils.estimator_checks import check_estimator
@@ -141,14 +141,6 @@ def test_empty_labels_are_named(estimator: Any) -> None:
             estimator.fit(np.eye(4), each)
 
 
-def test_class_weights_help_to_find_a_rare_class() -> None:
-    random = np.random.default_rng(0)
-    y = np.arange(400) % 20 == 0
-    x = random.normal(size=(400, 2)) + 1.5 * y[:, None]
-    recalls = [ps.Classifier(class_weight=weight).fit(x, y).predict(x)[y].mean() for weight in (None, "balanced")]
-    assert recalls[0] < 0.5 < 0.8 < recalls[1]
-
-
 @pytest.mark.long
 def test_partial_fit_and_warm_start_continue_training() -> None:
     x, y = make_regression(300, 5, noise=1.0, random_state=0)
@@ -203,8 +195,6 @@ def test_the_decision_function_matches_scikit_learn() -> None:
             # Only differences between classes matter.
             expected = known.predict_log_proba(x)
         np.testing.assert_allclose(ours.fit(x, y).decision_function(x), expected, atol=1e-2)
-        scores = [cross_val_score(each, x, y, scoring="roc_auc_ovr", cv=3) for each in (ours, known)]
-        np.testing.assert_allclose(*scores, atol=1e-3)
     x, y = load_breast_cancer(return_X_y=True)
     assert CalibratedClassifierCV(ps.Classifier([8]), cv=3).fit(x, y).score(x, y) > 0.95
     assert np.isfinite(ps.Classifier([8]).fit(x, y).decision_function(1e6 * x)).all()

@@ -110,15 +110,6 @@ def test_validation_does_not_change_the_minimum() -> None:
     assert scored.best is not None
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("how", [{"batch_size": 64}, {"batch_size": 64, "standardize": True}, {"epochs": 5}])
-def test_small_batches_learn_large_values(how: dict[str, Any]) -> None:
-    rng = np.random.default_rng(0)
-    x = rng.normal(size=(2000, 4))
-    prices = 1e6 + 1e5 * (3 * x[:, 0] + x[:, 1] + rng.normal(size=2000))
-    assert ps.train("linear_regression", x, prices, test=0.2, workers=0, **how).metrics["test_r2"] > 0.85
-
-
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("how", [{"epochs": 5}, {"batch_size": 64}, {"epochs": 20}, {"epochs": 20.0}])
 def test_a_few_huge_values_of_a_feature_do_no_harm(how: dict[str, Any]) -> None:

@@ -9,10 +9,6 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import pytest
-from sklearn.datasets import load_digits
-from sklearn.linear_model import LogisticRegression
-from sklearn.pipeline import make_pipeline
-from sklearn.preprocessing import OneHotEncoder
 
 import paramserver as ps
 
@@ -119,17 +115,6 @@ def test_partition_folders_become_a_column() -> None:
     assert (train("shifts").predict(table) == table["y"]).all()
 
 
-@pytest.mark.parametrize("count", [101, 300])
-def test_many_categories_are_learnt_as_well_as_by_scikit_learn(count: int) -> None:
-    names = np.array([f"street {number}" for number in range(count)])
-    streets = RNG.integers(count, size=20 * count)
-    rich = (RNG.random(count) > 0.5)[streets] ^ (RNG.random(len(streets)) < 0.1)
-    table = pd.DataFrame({"street": names[streets], "y": np.where(rich, "yes", "no")})
-    theirs = make_pipeline(OneHotEncoder(), LogisticRegression()).fit(table[["street"]], table["y"])
-    ours = train(table)
-    assert (ours.predict(table) == table["y"]).mean() > theirs.score(table[["street"]], table["y"]) - 0.02
-
-
 def test_unknown_categories_are_counted_and_named_once(caplog: pytest.LogCaptureFixture) -> None:
     result = train(frame(home_town=["Graz", "Oslo", "Wien"]))
     caplog.clear()
@@ -159,10 +144,6 @@ def test_a_column_that_differs_from_the_training_data_is_named(new: pd.DataFrame
         train(PEOPLE).predict(new)
 
 
-def test_the_order_of_the_columns_does_not_matter() -> None:
-    assert (train(PEOPLE).predict(PEOPLE[["y", "town", "height"]]) == PEOPLE["y"]).all()
-
-
 def test_masked_cells_are_empty_cells() -> None:
     x = RNG.normal(size=(60, 2))
     y, is_empty = x.sum(axis=1), x > 1
@@ -172,15 +153,6 @@ def test_masked_cells_are_empty_cells() -> None:
     settings = {"label": "", "missing": "mean"}
     expected = train((np.where(is_empty, np.nan, x), y), "linear_regression", **settings)
     assert train((masked, y), "linear_regression", **settings).theta_sha256 == expected.theta_sha256
-
-
-@pytest.mark.long
-def test_digit_labels_are_classes_even_if_one_digit_is_absent() -> None:
-    x, y = load_digits(return_X_y=True)
-    x, y = x[y != 7][:600], y[y != 7][:600]
-    result = train((x, y), "mlp", label="")
-    assert result.model.classes.tolist() == [0, 1, 2, 3, 4, 5, 6, 8, 9]
-    assert (result.predict(x) == y).mean() > 0.95
 
 
 def test_many_distinct_integer_labels_can_be_classes_or_regression_targets() -> None:

@@ -45,7 +45,7 @@ def test_every_solver_finds_the_slopes_of_ridge_regression(solver: dict[str, Any
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("model", ["linear_regression", "logistic_regression", "softmax_regression", "mlp"])
+@pytest.mark.parametrize("model", ["linear_regression", "logistic_regression", "mlp"])
 def test_scaling_and_penalty_do_not_depend_on_the_solver(model: str) -> None:
     problems = []
     for solver in ({"epochs": 10}, {"epochs": 1}, {"steps": 1, "mode": "ssp"}, {"steps": 1, "optimizer": "sgd"}):

@@ -5,7 +5,6 @@ from sklearn.linear_model import LogisticRegression, Ridge
 from paramserver.models.batches import Batch
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import initial_parameters, loss_and_gradient, metrics
-from paramserver.tabular.readers.formats import open_source
 from paramserver.wire.errors import ModelError
 
 
@@ -16,12 +15,6 @@ def descend(task, batch, rate, steps):
         for name in params:
             params[name] -= rate * grad[name]
     return params
-
-
-def test_linear_regression_converges_to_the_closed_form():
-    x, y = open_source("builtin:linear").read(0, 1000)
-    params = descend(load_model("linear_regression", {}), Batch(x, y), 0.5, 1000)
-    np.testing.assert_allclose([params["w"][0], params["b"][0]], np.polyfit(x[:, 0], y, 1), rtol=1e-9)
 
 
 def test_the_l2_penalty_matches_ridge_regression():

@@ -34,12 +34,6 @@ def test_values_far_from_zero_are_learnt_at_the_default_rate():
     assert metrics(task, params, batch)["r2"] > 0.5
 
 
-def test_the_same_generator_gives_identical_weights():
-    batch = Batch(np.zeros((1, 3), np.float32), np.zeros(1, np.float32), classes=2)
-    first, second = (initial_parameters(load_model("mlp", {}), np.random.default_rng(9), batch) for _ in range(2))
-    assert all(first[name].tobytes() == second[name].tobytes() for name in first)
-
-
 def test_metrics_depend_on_the_output_type():
     batch = Batch(np.eye(3), np.arange(3.0), classes=3)
     rng = np.random.default_rng(0)

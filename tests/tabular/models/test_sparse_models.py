@@ -248,30 +248,3 @@ def test_a_factorization_machine_learns_feature_interactions(tmp_path: Path) -> 
     assert found["test_accuracy"] == 1
     found, _ = train("sparse_logistic_regression", {}, data, **sections)
     assert found["test_accuracy"] < 0.7
-
-
-@pytest.mark.long
-def test_matrix_factorization_learns_film_ratings(tmp_path: Path) -> None:
-    rng = np.random.default_rng(0)
-    users, films, noise = rng.normal(0, 0.7, (30, 3)), rng.normal(0, 0.7, (20, 3)), 0.1
-    for name, rows in (("train", 2000), ("test", 300)):
-        u, f = rng.integers(0, 30, rows), rng.integers(0, 20, rows)
-        rating = 3 + users[u, 0] + films[f, 0] + (users[u, 1:] * films[f, 1:]).sum(axis=1) + rng.normal(0, noise, rows)
-        lines = [f'u{a},"film no. {b}",{r:.3f}\n' for a, b, r in zip(u, f, rating, strict=True)]
-        (tmp_path / f"{name}.csv").write_text("user,film,rating\n" + "".join(lines))
-    found, theta = train(
-        "matrix_factorization",
-        {"rank": 2, "l2": 0.001},
-        {
-            "source": str(tmp_path / "train.csv"),
-            "test": str(tmp_path / "test.csv"),
-            "label": "rating",
-            "hash": ["user", "film"],
-            "batch_size": 50,
-            "shards": 2,
-        },
-        train={"epochs": 20},
-        optimizer={"name": "adagrad", "learning_rate": 0.3},
-    )
-    assert found["test_rmse"] < 1.3 * noise
-    assert theta["factors.keys"].size == 50

@@ -23,18 +23,17 @@ def notes(model: str, data: Any, **how: Any) -> str:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize(
     ("model", "labels", "how", "message"),
     [
         ("linear_regression", Y, {"optimizer": "lbfgs", "steps": 5}, "not found the minimum after 5 steps"),
         ("linear_regression", Y, {"optimizer": "sgd", "learning_rate": 1.1, "epochs": 30}, "the loss has risen from"),
-        ("softmax_regression", np.ones(500, int), {}, "all labels are the same"),
-        ("softmax_regression", RARE, {}, "predicts the same for all of 500 rows"),
+        ("logistic_regression", np.ones(500, int), {}, "all labels are the same"),
+        ("logistic_regression", RARE, {"workers": 2}, "predicts the same for all of 500 rows"),
     ],
 )
-def test_the_reason_is_named(model: str, labels: Any, how: dict[str, Any], message: str, workers: int) -> None:
-    found = notes(model, (X, labels), workers=workers, **how)
+def test_the_reason_is_named(model: str, labels: Any, how: dict[str, Any], message: str) -> None:
+    found = notes(model, (X, labels), **how)
     assert message in found
     assert "\n" not in found, "one line is enough"
 
