@@ -18,6 +18,7 @@ from paramserver.models.built_in import BUILT_IN
 from paramserver.models.embeddings import declared_tables
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
+from paramserver.models.loading.session_objects import PREFIX
 from paramserver.models.model import Model, Params
 from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.linear_units import has_linear_shapes, to_training_units
@@ -65,7 +66,7 @@ class WarmStart(NamedTuple):
         if new := [*adopt_labels(now, stats, model), *adopt_categories(now, stats)]:
             raise ModelError(
                 f"{self} does not know {', '.join(new[:3])}{', …' * (len(new) > 3)}, and has no parameters for new "
-                "classes or categories: leave out these rows, or train without start"
+                "classes or categories: leave out these rows, or train a new model without start"
             )
         now.features = max(now.features, stats.features)
         # Decides whether features are centred.
@@ -153,7 +154,8 @@ class WarmStart(NamedTuple):
         return versions - int(versions.max(initial=0))
 
     def __str__(self) -> str:
-        return f"task.start = {self.name!r}"
+        # The name of an object in memory means nothing to the user.
+        return "the earlier model" if self.name.startswith(PREFIX) else f"task.start = {self.name!r}"
 
 
 def open_start(job: Job, access: Access) -> WarmStart:
