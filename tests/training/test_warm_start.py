@@ -153,6 +153,15 @@ def test_old_and_new_categories_are_listed_with_their_keys() -> None:
     assert {*now.data.keys.values()} <= {*now.theta["w.keys"].tolist()}
 
 
+@pytest.mark.parametrize(("before", "now"), [([], ["from"]), (["from"], ["from", "a"])])
+def test_other_hashed_columns_than_before_are_refused(before: list[str], now: list[str]) -> None:
+    settings: dict[str, Any] = {"label": "kind", "standardize": False, "steps": 1, "workers": 0}
+    mails = FIRST_MAILS.assign(a=FIRST_MAILS["a"].round().astype(int))
+    first = ps.train("logistic_regression", mails, hash=before, **settings)
+    with pytest.raises(ps.ModelError, match=r"was trained with hash = .* hash the same columns"):
+        ps.train("logistic_regression", mails, hash=now, start=first, **settings)
+
+
 class Own:
     """A softmax regression that does not say that its labels are classes."""
 

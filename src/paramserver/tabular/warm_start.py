@@ -162,7 +162,7 @@ def open_start(job: Job, access: Access) -> WarmStart:
     """Open what a job starts from: a saved model, a run directory or a file of parameters.
 
     Raises:
-        ModelError: if there is no model, it is damaged, or the job has another value of `data.standardize`.
+        ModelError: if there is no model, it is damaged, or the job scales or hashes its data differently.
     """
     name = job.task.start
     if name in access.objects:
@@ -181,6 +181,12 @@ def open_start(job: Job, access: Access) -> WarmStart:
     if start.job is not None and start.job.data.standardize != job.data.standardize:
         same = how_to_set("data.standardize", start.job.data.standardize)
         raise ModelError(f"{start} was trained with other scaling: set {same}")
+    # A matrix factorization always hashes both of its columns, however the job names them.
+    if start.job is not None and {*start.job.data.hash} != {*job.data.hash} and job.task.use != "matrix_factorization":
+        raise ModelError(
+            f"{start} was trained with hash = {start.job.data.hash}, so its parameters do not fit hash = "
+            f"{job.data.hash}: hash the same columns, or train a new model without start"
+        )
     return start
 
 
