@@ -76,7 +76,7 @@ def statistics_of(
         weight=0.0 if rows.weights is None else float(rows.weights.sum(dtype=np.float64)),
     )
     if job.data.standardize_label and rows.y.ndim == 1 and not names:
-        add_label_moments(stats, rows.y, rows.weights, job.task.options.get("loss", "squared"))
+        add_label_moments(stats, rows.y, rows.weights)
     if job.data.class_weight and rows.y.ndim == 1 and stats.classes:
         stats.class_sizes.extend(class_sizes(rows.y, rows.weights, source.label_categories))
     return stats, feature_moments
@@ -156,15 +156,7 @@ def _unscaled_label(job: Job, source: Source, rows: SelectedRows) -> tuple[str, 
 def _needs_usual_labels(job: Job, label_type: str) -> bool:
     """Return whether the model predicts values, and learns large ones slowly."""
     use, options = job.task.use, job.task.options
-    loss = options.get("loss", "squared")
-    adapts = job.optimizer.uses_line_search or (use, loss, job.optimizer.name) == (
-        "linear_regression",
-        "squared",
-        "sgd",
-    )
-    if job.data.standardize_label or adapts or loss == "poisson":
+    adapts = job.optimizer.uses_line_search or (use, job.optimizer.name) == ("linear_regression", "sgd")
+    if job.data.standardize_label or adapts or options.get("loss") == "poisson":
         return False
-    says_value = use == "linear_regression" or (
-        use == "mlp" and (options.get("output") == "value" or loss != "squared")
-    )
-    return says_value or label_type == "float"
+    return use == "linear_regression" or (use == "mlp" and options.get("output") == "value") or label_type == "float"

@@ -29,7 +29,7 @@ class Settings(TypedDict, total=False):
     - Section `server`: partitions, durability, snapshot_every_s, lease_s, stuck_s, absent_s, balance, max_bad_pushes,
       table_max_rows, table_max_age.
     - Section `wire`: push, pull, exact_every.
-    - Options of built-in models: l2, alpha, loss, quantile, classes, hidden, activation, output, rank, scale.
+    - Options of built-in models: l2, alpha, loss, hidden, activation, output, rank, scale.
     - PyTorch modules: loss, metrics, device, amp.
     - Whole sections, as dicts: task, train, optimizer, stop, wire, privacy.
     """
@@ -109,8 +109,6 @@ class Settings(TypedDict, total=False):
     exact_every: int
     alpha: float
     loss: str | Callable[..., Any] | None
-    quantile: float
-    classes: int
     hidden: Sequence[int]
     activation: str
     output: str
