@@ -38,7 +38,7 @@ def last_denominator(job: Job, model: FrameworkModel, samples: int) -> float | N
             stacklevel=1,
         )
     elif doubt and _combines_losses(job):
-        _ask_for_denominator(job, doubt)
+        _ask_for_denominator(job, doubt, "If it has no single denominator, set shards=1")
     return denominator if _is_mean(job) and denominator != samples else None
 
 
@@ -51,13 +51,12 @@ def _combines_losses(job: Job) -> bool:
     return job.data.shards > 1 or bool(job.data.validation or job.data.test)
 
 
-def _ask_for_denominator(job: Job, reason: str) -> None:
+def _ask_for_denominator(job: Job, reason: str, otherwise: str) -> None:
     """Raise if a denominator would change the steps. If it would change only the scores, warn."""
     if job.data.shards > 1 and _is_mean(job):
         raise ModelError(
             f"{reason}, so a step of {job.data.shards} shards would differ from the gradient of the whole batch: "
-            f"{STATE_DENOMINATOR}. If the loss is not such a mean, set shards=1, or state len(labels) to accept the "
-            "difference"
+            f"{STATE_DENOMINATOR}. {otherwise}"
         )
     warnings.warn(f"{reason}, so the loss may differ from that of all rows at once: {STATE_DENOMINATOR}", stacklevel=1)
 
@@ -92,7 +91,12 @@ def check_additive(model: FrameworkModel, data: JobData, theta: Params, shard: i
         return
     reason = "the losses of two half batches do not combine to the loss of both"
     if stated is None:
-        _ask_for_denominator(data.job, reason)
+        otherwise = (
+            "The cause may also be a loss that is not a mean, or an output that depends on the other rows of its "
+            "batch, as with unmasked padding. Then set shards=1, or state len(labels): each shard then has its own "
+            "loss, and you get only a note"
+        )
+        _ask_for_denominator(data.job, reason, otherwise)
     elif data.job.data.shards > 1:
         warnings.warn(
             f"{reason}, even with their denominators, so a step may differ from the gradient of the whole batch: to "

@@ -5,11 +5,14 @@ Comparing the losses of half batches finds this only by chance if a class or an 
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 
 #: What `backward_is_uneven` has found, for messages.
 UNEVEN = "the loss is a cross entropy with class weights, ignored labels or a varying number of targets"
-#: Maximum number of operations between the loss and a cross entropy in it, such as adding a penalty.
+#: Maximum number of operations between the loss and a cross entropy in it. A search of the whole graph would slow
+#: down every step.
 _MAX_DISTANCE = 6
 
 
@@ -26,12 +29,21 @@ def backward_is_uneven(loss: torch.Tensor, rows: int) -> bool:
             is_regular = shares.numel() > 0 and shares.numel() % rows == 0
             is_uneven |= not is_regular or bool((shares.min() < shares.max()) | (shares.max() == 0))
 
-    nodes, level = set(), {loss.grad_fn} - {None}
-    for _ in range(_MAX_DISTANCE):
-        nodes |= level
-        level = {each for node in level for each, _ in node.next_functions} - {None}
-    for node in nodes:
+    for node in _near(loss):
         if node.name().startswith("NllLoss"):
             node.register_hook(look)
     loss.backward()
     return is_uneven
+
+
+def _near(loss: torch.Tensor) -> set[Any]:
+    """Return the last operations before a loss. Additions do not count, since a penalty may add one for each tensor."""
+    nodes, level = set(), [loss.grad_fn]
+    for _ in range(_MAX_DISTANCE):
+        further = list[Any]()
+        while level:
+            if (node := level.pop()) is not None and node not in nodes:
+                nodes.add(node)
+                (level if node.name().startswith("AddBackward") else further).extend(f for f, _ in node.next_functions)
+        level = further
+    return nodes

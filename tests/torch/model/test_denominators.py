@@ -135,6 +135,29 @@ def test_one_row_of_a_weighted_class_is_noticed_in_any_step() -> None:
         ps.train(nn.Linear(3, 2), (x, y), loss=lambda scores, y: criterion(scores, y) / 2, **settings)
 
 
+def test_class_weights_are_noticed_behind_a_penalty_for_each_tensor() -> None:
+    x, y = torch.randn(4000, 3), torch.arange(4000) // 3999
+    module = nn.Sequential(*(nn.Linear(3, 3) for _ in range(8)))
+
+    def penalised(scores: Any, y: Any) -> Any:
+        loss = functional.cross_entropy(scores, y, torch.tensor([1.0, 100.0, 1.0]))
+        for tensor in module.parameters():
+            loss = loss + 1e-4 * tensor.pow(2).sum()
+        return loss
+
+    with pytest.raises(ps.ParamserverError, match=f"class weights.*{REQUEST}"):
+        ps.train(module, (x, y), loss=penalised, **STEP | {"batch_size": 40, "steps": 100, "shards": 2, "lr": 0.001})
+
+
+def test_the_rounding_of_amp_is_not_taken_for_a_missing_denominator() -> None:
+    torch.manual_seed(0)
+    data, settings = (torch.randn(64, 6), torch.randint(3, (64,))), STEP | {"amp": True, "steps": 5, "shards": 4}
+    result = ps.train(nn.Linear(6, 3), data, loss=lambda scores, _: -functional.logsigmoid(scores).mean(), **settings)
+    assert result.data.notes == ()
+    with pytest.raises(ps.ParamserverError, match=REQUEST):
+        ps.train(Tagger(), examples(0), loss=MASKED["selected"][0], **settings)
+
+
 @pytest.mark.parametrize("is_sparse", [False, True])
 def test_a_masked_mean_is_noticed_despite_augmentation_and_embedding_tables(is_sparse: bool) -> None:
     ids, labels = examples(0)

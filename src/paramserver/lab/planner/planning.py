@@ -74,9 +74,17 @@ class Plan:
         if self.warning:
             paragraphs.append(f"Warning: {self.warning}.")
         option = f"--server {self.server}" if self.server and best.workers else f"--workers {best.workers}"
-        paragraphs += [f"Use {best.title}:", f"    paramserver train {job_file} {option}"]
+        command = f"    paramserver train {job_file} {option}"
         if best.changes:
-            paragraphs += ["Change these lines of the job file:", indent(as_toml(best.changes), "    ")]
+            lines_to_change = indent(as_toml(best.changes), "    ")
+            paragraphs += [
+                f"Use {best.title}. Change these lines of the job file:",
+                lines_to_change,
+                "Then run:",
+                command,
+            ]
+        else:
+            paragraphs += [f"Use {best.title}:", command]
         return "\n\n".join(paragraphs)
 
 

@@ -16,7 +16,7 @@ from paramserver.wire.errors import ModelError, how_to_set
 
 LOSSES = ("squared", "poisson")
 #: Where a user turns who needs a loss that is not built in.
-_OTHER_LOSSES = "For another loss, such as a robust or a quantile loss, write your own model: see docs/own-model.md"
+_OTHER_LOSSES = "For another loss, write your own model, as examples/huber.py does: see docs/own-model.md"
 
 #: Above this score, the exponential continues as a straight line, so that an overshooting trial step stays finite.
 _LARGEST_SCORE = 50.0

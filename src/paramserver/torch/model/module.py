@@ -255,7 +255,8 @@ class TorchModule(FrameworkModel):
                 inputs, target = self._objective.split(placed.moved(batch.examples.take_each_seeded(batch.x)))
             else:
                 inputs, target = self._inputs(placed, batch)
-            loss, denominator, _ = self._objective.compute(placed.forward.uncompiled, inputs, target)
+            # Without `amp`, whose rounding would look like a loss that does not add up.
+            loss, denominator, _ = Objective(self._objective.loss).compute(placed.forward.uncompiled, inputs, target)
         return float(loss.detach()), batch.n if denominator is None else denominator
 
     def _backward(self, placed: _OnDevice, batch: Batch) -> float:
