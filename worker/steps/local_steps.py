@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import numpy as np
 
 from paramserver.models.batches import Batch
-from paramserver.models.model import (
-    Model,
-    Params,
-    call,
-    checked_pair,
-)
+from paramserver.models.model import Model, Params
+from paramserver.wire.errors import ModelError
 from paramserver.worker.data.job_data import JobData
 
 #: Returns the loss and the gradient for θ, a batch, its shard and its step.
@@ -38,27 +34,16 @@ def local_steps(
     algorithm 1). With Nesterov momentum on the server it is the outer step of DiLoCo (Douillard et al., "DiLoCo:
     Distributed Low-Communication Training of Language Models", 2023, algorithm 1), whose inner optimizer is AdamW.
 
-    A model with the method `local_steps` takes these steps itself.
-
     Warning: on shards with different distributions, each local θ drifts towards the optimum of its own shard, and more
     so for a larger H. θ then does not reach the optimum of all data.
     """
     train, optimizer = data.job.train, data.job.optimizer
     rate = optimizer.learning_rate if train.local_learning_rate is None else train.local_learning_rate
-    numbers = range(step * train.local_steps, (step + 1) * train.local_steps)
     if train.local_update == "difference" and hasattr(model, "local_steps"):
-        sizes: list[int] = []
-
-        def batches() -> Iterator[Batch]:
-            for number in numbers:
-                batch = data.batch(shard, number)
-                sizes.append(batch.n)
-                yield batch
-
-        with data.in_step(shard, step):
-            result = call(model, "local_steps", theta, batches(), rate)
-            loss, new = checked_pair(theta, result, "local_steps", "parameters")
-        return (loss, {name: theta[name] - new[name] for name in theta}, sum(sizes))
+        raise ModelError(
+            f"{type(model).__name__}.local_steps would never be called, because a job's local steps are plain gradient "
+            "descent: remove the method. To take them with your own optimizer, see docs/local-steps.md"
+        )
     averaged = optimizer.averaged(theta)
     local = {name: values.copy() for name, values in theta.items()}
     readonly = {name: values.view() for name, values in local.items()}
@@ -66,7 +51,7 @@ def local_steps(
         values.flags.writeable = False
     gradients = {name: np.zeros_like(values) for name, values in theta.items()}
     loss_sum, samples = 0.0, 0
-    for number in numbers:
+    for number in range(step * train.local_steps, (step + 1) * train.local_steps):
         batch = data.batch(shard, number)
         loss, arrays = gradient_of(readonly, batch, shard, number)
         loss_sum += batch.n * loss

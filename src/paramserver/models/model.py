@@ -49,9 +49,8 @@ class Model(Protocol):
     - `classifies(batch)` returns whether the labels are classes.
     - `curvature(params, batch)` returns the second derivative of the loss for each parameter, in gradient form. With
       `optimizer.curvature = true`, the optimizer `lbfgs` then takes fewer steps.
-    - `local_steps(params, batches, learning_rate)` takes the local steps between two exchanges, with its own
-      optimizer, and returns the mean loss and the new parameters. Only for `train.local_update = "difference"`.
-    - `learn(params, places, batch, learning_rate)` does the same for a model with embedding tables.
+    - `learn(params, places, batch, learning_rate)` takes the local steps of a model with embedding tables, and returns
+      the mean loss. Only for `train.local_update = "difference"`.
     - `dense_layers(params, batch)` returns a `Layer` for each layer, or None unless they make up the whole gradient. A
       private job then clips the examples without computing their gradients one by one. ε holds only if each row of a
       layer depends on its own example alone.
@@ -199,17 +198,11 @@ def loss_and_gradient(model: Model, params: Params, batch: Batch, out: Params | 
             raise
         except Exception as error:
             raise _failure(model, "loss", error) from error
-    pair = checked_pair(params, result, "loss_and_grad", "gradient")
-    _check_weights(batch)
-    return pair
-
-
-def checked_pair(params: Params, result: Any, method: str, second: str) -> tuple[float, Params]:
-    """Return the loss and the arrays that a method has returned; error messages call the arrays `second`."""
     if not isinstance(result, tuple) or len(result) != 2:
-        raise ModelError(f"{method} returned {describe(result)}; a pair (loss, {second}) is expected")
-    arrays = _checked_arrays(params, result[1])
-    return checked_loss(result[0]), arrays
+        raise ModelError(f"loss_and_grad returned {describe(result)}; a pair (loss, gradient) is expected")
+    gradient, loss = _checked_arrays(params, result[1]), checked_loss(result[0])
+    _check_weights(batch)
+    return loss, gradient
 
 
 def curvature(model: Model, params: Params, batch: Batch) -> Params:

@@ -7,7 +7,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.wire.errors import JobError
+import paramserver as ps
+from paramserver.tabular.models.linear import LinearRegression
+from paramserver.wire.errors import JobError, ModelError
 from paramserver.wire.job.schema import Job
 from tests import jobs
 from tests.in_process import Training, at_once, initialise
@@ -128,6 +130,17 @@ def test_one_local_step_of_either_kind_is_the_normal_step() -> None:
     assert all(same.theta[name].tobytes() == value.tobytes() for name, value in plain.theta.items())
     difference = make_job({"learning_rate": 1.0}, local_update="difference", local_learning_rate=0.3)
     np.testing.assert_allclose(result(Training(difference).finish(None)), result(plain), rtol=1e-12)
+
+
+class WithOwnSteps(LinearRegression):
+    def local_steps(self) -> None:
+        """Stand for the steps of another optimizer."""
+
+
+def test_a_method_for_local_steps_is_refused_and_not_ignored() -> None:
+    x = np.arange(8.0)[:, None]
+    with pytest.raises(ModelError, match=r"WithOwnSteps\.local_steps would never be called"):
+        ps.train(WithOwnSteps(), (x, x[:, 0]), workers=0, local_update="difference", local_learning_rate=0.1)
 
 
 def test_an_epoch_has_fewer_steps_and_the_same_batches() -> None:
