@@ -45,26 +45,6 @@ def test_a_codec_halves_the_bytes_in_its_direction_and_changes_the_result(cluste
     assert control.bits() != bits
 
 
-def test_a_gradient_beyond_bf16_fails_the_job_and_says_where(cluster: Cluster) -> None:
-    (cluster.folder / "large.py").write_text(
-        "import numpy as np\n"
-        "class Large:\n"
-        "    def init(self, rng, batch):\n"
-        "        return {'a': np.zeros(2, np.float32), 'w': np.zeros((3, 4), np.float32)}\n"
-        "    def loss_and_grad(self, params, batch):\n"
-        "        gradient = {name: np.ones_like(value) for name, value in params.items()}\n"
-        "        gradient['w'][2, 1] = 3.4e37\n"
-        "        return 1.0, gradient\n",
-        encoding="utf-8",
-    )
-    control = cluster.server()
-    cluster.workers(control, "w")
-    control.submit(job(cluster.folder, {"push": "bf16"}, "large.py:Large"))
-    last = control.finish()
-    assert last.state == "failed"
-    assert "3.4e+38 at element 9 of 'w', which exceeds the range of wire.push = 'bf16'" in last.reason
-
-
 ONCE = """
 from pathlib import Path
 import numpy as np

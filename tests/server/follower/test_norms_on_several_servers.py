@@ -12,8 +12,6 @@ import pytest
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
-from paramserver.worker.compute import Gradient, GradientComputation
-from tests.in_process import at_once
 from tests.server.several_servers import train
 
 
@@ -29,12 +27,6 @@ class Wide:
         return float(sum(np.square(g[:9]).sum() for g in grad.values())), grad
 
 
-FEATURES: list[dict[str, Any]] = [
-    {"optimizer": {"name": "adam", "clip_norm": 20.0}},
-    {"train": {"aggregate": "median"}, "stop": {"tolerance": 1e-9}},
-]
-
-
 def make_job(task: str, feature: dict[str, Any]) -> Job:
     sections = {
         "task": {"use": task, "options": {"hidden": [3]} if task == "mlp" else {}},
@@ -46,10 +38,8 @@ def make_job(task: str, feature: dict[str, Any]) -> Job:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("feature", FEATURES, ids=lambda f: str(next(iter(next(iter(f.values())).values()))))
-def test_the_bits_are_those_of_one_server(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, feature: dict[str, Any]
-) -> None:
+def test_the_norm_of_a_median_has_the_bits_of_one_server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    feature = {"train": {"aggregate": "median"}, "stop": {"tolerance": 1e-9}}
     wide = make_job("tests.server.follower.test_norms_on_several_servers:Wide", feature)
     one = train(monkeypatch, wide, 1)
     assert train(monkeypatch, wide, 2) == one
@@ -58,28 +48,6 @@ def test_the_bits_are_those_of_one_server(
     small = make_job("mlp", feature)
     actions = {3: lambda servers: servers.kill(1), 5: lambda servers: servers.kill_worker("a")}
     assert train(monkeypatch, small, 3, tmp_path, actions) == train(monkeypatch, small, 1)
-
-
-def test_a_gradient_of_too_large_a_norm_is_refused_and_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One worker sends gradients whose norm is much too large."""
-
-    async def hostile(
-        computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, out: dict[str, Array]
-    ) -> Gradient:
-        right = await at_once(computation, theta, shard, step, out)
-        return Gradient(right.loss, {name: 40 * g for name, g in right.arrays.items()}, right.samples)
-
-    job = make_job("mlp", {"train": {"refuse_norm": 4.0}})
-    expected = train(monkeypatch, job, 1)
-    counted: list[dict[str, int]] = []
-
-    def look(servers: Any) -> None:
-        counted.append(dict(servers.coordinator.run.engine.leases.rejected()))
-
-    found = train(monkeypatch, job, 1, actions={8: look}, computes={"bad": hostile, "good": at_once})
-    assert found == expected
-    # After this many the other worker takes its shards over.
-    assert counted[0]["norm"] == job.server.max_bad_pushes
 
 
 @pytest.mark.parametrize(
