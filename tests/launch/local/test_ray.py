@@ -84,6 +84,7 @@ def nodes(code: Path) -> Iterator[dict[str, Callable[[], None]]]:
             cluster.shutdown()
 
 
+@pytest.mark.long
 def test_ray_matches_a_local_run_bit_for_bit_even_if_it_loses_nodes(
     nodes: dict[str, Callable[[], None]], code: Path, tmp_path: Path
 ) -> None:

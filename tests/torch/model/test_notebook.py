@@ -45,6 +45,6 @@ def test_a_cell_shows_the_progress_and_the_result_and_the_module_has_the_trained
     notebook.metadata.kernelspec = {"name": "python3", "display_name": "", "language": "python"}
     nbclient.NotebookClient(notebook, timeout=100, resources={"metadata": {"path": str(tmp_path)}}).execute()
     progress, result = (output["data"]["text/html"] for output in notebook.cells[1].outputs if "data" in output)
-    assert "step 30 of 30" in progress
+    assert "step 30/30" in progress
     assert "worker-0" in result
     assert "worker-1" in result

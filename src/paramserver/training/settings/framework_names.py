@@ -20,7 +20,8 @@ FAMILIAR_NAMES = {
     "sample_weight": "give the weights of the rows as in train(model, (X, y, weights)), or weight='column'",
     "metrics": "the scores that suit the model are always computed, and your own model can have a method metrics",
     "device": "models compute with numpy on CPUs, and only a PyTorch module takes a device",
-    "loss": "only linear_regression and mlp have several losses, such as loss='huber', and only for values",
+    "loss": "only linear_regression and mlp have several losses, such as loss='poisson', and only for values",
+    "quantile": "a quantile loss needs a model of your own, see docs/own-model.md",
     **dict.fromkeys(("noise", "clip", "delta"), "it is a key of privacy, as in privacy={'noise': 1.1, 'clip': 1.0}"),
     **{option: use_example("train.aggregate", method) for option, method in OPTIONS_OF_EXAMPLES.items()},
 }
