@@ -45,7 +45,6 @@ FILES: dict[str, tuple[str, str, pd.DataFrame, dict[str, Any]]] = {
     "comments": ("# by hand\n# in kg, rounded\nsize,y\n", "1.5,no\n9.5,yes\n2.5,no\n", SIZES, {}),
     "Windows": ("\ufeffsize,y\r\n", "1.5,no\r\n\r\n9.5,yes\r\n2.5,no\r\n", SIZES, {}),
     "line break": ('"size\n(kg)",y\n', "1.5,no\n9.5,yes\n2.5,no\n", SIZES.rename(columns={"size": "size\n(kg)"}), {}),
-    "percent": ("vat,y\n", "7%,no\n19%,yes\n8.5%,no\n", frame(vat=[7, 19, 8.5]), {"numbers": ["vat"]}),
     "categories": ("shop,y\n", "3,no\n12,yes\n101,no\n", frame(shop=["3", "12", "101"]), {"categories": ["shop"]}),
 }
 
@@ -69,10 +68,10 @@ def test_row_numbers_are_dropped_from_a_compressed_file_too() -> None:
 
 
 def test_a_job_file_sets_the_kinds_of_columns() -> None:
-    write("table.csv", "id,shop,vat,y\n", "7,3,7%,no\n5,12,7%,yes\n9,101,19%,no\n")
+    write("table.csv", "id,shop,vat,y\n", "7,3,7,no\n5,12,7,yes\n9,101,19,no\n")
     Path("job.toml").write_text("""
         task.use = "softmax_regression"
-        data = { source = "table.csv", label = "y", categories = ["shop"], numbers = ["vat"], ignore = ["id"] }
+        data = { source = "table.csv", label = "y", categories = ["shop"], ignore = ["id"] }
     """)
     result = ps.train(ps.Job.from_toml("job.toml"), workers=0, standardize=True)
     assert result.data is not None

@@ -87,9 +87,6 @@ def test_thousands_separators_are_not_mistaken_for_decimal_points(tmp_path: Any)
     (tmp_path / "prices.csv").write_text(f'price,y\n{rows}\n"878,600",1\n')
     given: dict[str, Any] = {"label": "y", "steps": 1, "workers": 0}
     with pytest.raises(
-        ps.RequestError, match=r":22: column 'price' holds .* '878,600': correct the cell, .* in `numbers`"
+        ps.RequestError, match=r":22: column 'price' holds .* '878,600': correct the cell, convert the column"
     ):
         ps.train("mlp", str(tmp_path / "prices.csv"), **given)
-    result = ps.train("mlp", str(tmp_path / "prices.csv"), numbers=["price"], **given)
-    assert result.data is not None
-    assert result.data.mean == pytest.approx([(sum(range(20)) + 878_600) / 21])

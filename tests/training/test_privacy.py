@@ -226,7 +226,7 @@ def test_a_private_row_never_becomes_the_header(tmp_path: Path) -> None:
         ps.train("logistic_regression", tmp_path / "rows.csv", privacy=PRIVATE)
 
 
-@pytest.mark.parametrize("data", [{"validation": "./d.csv"}, {"missing": "drop"}, {"numbers": ["a"]}])
+@pytest.mark.parametrize("data", [{"validation": "./d.csv"}, {"missing": "drop"}])
 def test_a_submitted_job_is_checked_too(data: dict[str, Any]) -> None:
     with pytest.raises(ps.JobError, match="cannot be combined with privacy"):
         ps.Job.from_dict({"task": {"use": "mlp"}, "data": {"source": "d.csv"} | data, "privacy": PRIVATE})

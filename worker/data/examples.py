@@ -22,7 +22,7 @@ from paramserver.worker.data.batch_order import BatchOrder, batches_of, dealt_ro
 from paramserver.worker.data.row_sketch import sketch_of_examples, values_of
 
 #: Keys of the section `data` that choose or change columns. If any is set, the data is treated as a table.
-_OF_TABLES = ("label", "standardize", "hash", "features", "ignore", "categories", "numbers", "weight")
+_OF_TABLES = ("label", "standardize", "hash", "features", "ignore", "categories", "weight")
 
 
 class ExampleShard:

@@ -201,7 +201,7 @@ def _rows_of_file(data: Mapping[str, Any], base: Path) -> int:
     """Return the exact number of rows of a small file; 0 for any other source."""
     if not 0 < _size(base / str(data["source"])) <= _SMALL_BYTES:
         return 0
-    choice = {key: data[key] for key in ("label", "hash", "features", "ignore", "numbers", "weight") if key in data}
+    choice = {key: data[key] for key in ("label", "hash", "features", "ignore", "weight") if key in data}
     # Workers report what is wrong with the data.
     with suppress(ParamserverError, TypeError):
         return open_source(str(data["source"]), access=replace(ANY_FILE, base=base), allow_missing=True, **choice).rows

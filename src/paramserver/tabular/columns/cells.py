@@ -32,10 +32,6 @@ _EMPTY = pa.nulls(1, pa.string())[0]
 _FIRST_DAY, _SPACE = _strings("1970-01-01", " ")
 #: The types that are tried for text that is not numeric.
 OTHER_TYPES = pa.bool_(), pa.timestamp("us"), pa.timestamp("us", "UTC")
-#: Symbols that `formatted_numbers` removes.
-SIGNS = r"[%$€£¥]"
-#: Thousands separators other than a comma or a point.
-BETWEEN_DIGITS = r"[\s'\x{00a0}\x{202f}]"
 
 
 def kind_of(type_: Any) -> Kind | None:
@@ -112,18 +108,6 @@ def typed(strings: Any, decimal: str = ".") -> Any:
         # Times of day are fractions of a day.
         return pc.binary_join_element_wise(_FIRST_DAY, cells, _SPACE).cast(pa.timestamp("us"))
     return strings
-
-
-def formatted_numbers(strings: Any, decimal: str = ".") -> Any:
-    """Return text as an Arrow array of numbers if all cells are like `12%` or `1,234.50`; otherwise unchanged."""
-    comma = "," if decimal == "." else "."
-    cells = pc.utf8_trim_whitespace(pc.replace_substring_regex(with_nulls(strings), SIGNS, ""))
-    cells = pc.replace_substring_regex(cells, BETWEEN_DIGITS, comma)
-    # A comma that is not followed by three digits may be a decimal mark.
-    pattern = rf"^[-+]?(\d{{1,3}}(\{comma}\d{{3}})+(\{decimal}\d*)?|\d+(\{decimal}\d*)?|\{decimal}\d+)([eE][-+]?\d+)?$"
-    if not pc.all(pc.match_substring_regex(cells, pattern), min_count=0).as_py():
-        return strings
-    return pc.replace_substring(pc.replace_substring(cells, comma, ""), decimal, ".").cast(pa.float64())
 
 
 def as_text(cells: Any) -> Any:

@@ -32,9 +32,8 @@ class Choice:
     #: The columns to use as features; empty: all others.
     features: Sequence[str] = ()
     ignore: Sequence[str] = ()
-    #: Numeric columns to treat as categories, and text columns to parse as numbers.
+    #: Numeric columns to treat as categories.
     categories: Sequence[str] = ()
-    numbers: Sequence[str] = ()
     #: The column of row weights.
     weight: str = ""
     #: Whether missing values become NaN. Otherwise they are an error.
@@ -139,7 +138,7 @@ class Columns:
             free = [name for name in left if name not in chosen] or self.names
             wanted = choice.label or number
             label = self.find("label", wanted) if wanted else free[-1]
-        refuse_both(self.origin, {"label": [label], "weight": [weight], "ignore": ignored, "features": chosen})
+        _refuse_both(self.origin, {"label": [label], "weight": [weight], "ignore": ignored, "features": chosen})
         features = tuple(chosen or [name for name in left if name != label])
         if not features:
             raise DataError(
@@ -170,7 +169,7 @@ class Columns:
         return DataError(f"{self.origin}: {problem}{hint} Columns: {', '.join(self.names)}")
 
 
-def refuse_both(origin: str, uses: Mapping[str, Collection[str | None]]) -> None:
+def _refuse_both(origin: str, uses: Mapping[str, Collection[str | None]]) -> None:
     """Check that no column is named in two keys of the job.
 
     Raises:

@@ -7,7 +7,6 @@ only most of them do, an error asks the user to decide.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -19,7 +18,6 @@ from paramserver.models.loading.error_text import quote
 from paramserver.tabular.columns.cells import (
     Kind,
     as_text,
-    formatted_numbers,
     is_text,
     kind_of,
     numbers,
@@ -44,17 +42,12 @@ class Column:
         origin: the source, for error messages.
         name: the name of the column.
         kind: its kind, if known.
-        is_formatted: whether it may hold numbers as text, such as `12%`.
         decimal: the decimal mark of a csv file; empty for typed tables, where the kind is never inferred from text.
     """
 
-    def __init__(
-        self, origin: str, name: str, kind: Kind | None = None, *, is_formatted: bool = False, decimal: str = ""
-    ) -> None:
+    def __init__(self, origin: str, name: str, kind: Kind | None = None, decimal: str = "") -> None:
         self.name, self.kind = name, kind
-        self._origin, self._is_typed = origin, not decimal
-        #: Parses text into typed values.
-        self._typed = partial(formatted_numbers if is_formatted else typed, decimal=decimal or ".")
+        self._origin, self._decimal, self._is_typed = origin, decimal, not decimal
         #: The code of each category. Codes count up in the order in which the categories were read.
         self.categories: dict[str, int] = {}
         #: Whether all cells so far were whole numbers. `reader` updates this only for the columns in `data.hash`.
@@ -127,14 +120,14 @@ class Column:
         if self.kind in ("category", kind_of(cells.type)):
             return cells
         strings = as_text(cells)
-        cells = self._typed(strings)
+        cells = typed(strings, self._decimal)
         if not self._fit(cells):
             raise self._wrong_cell(strings, place)
         return cells
 
     def _inferred(self, strings: Any, place: Callable[[int], str]) -> Any:
         """Return text from a csv file with its inferred type."""
-        cells = self._typed(strings)
+        cells = typed(strings, self._decimal)
         if pa.types.is_integer(cells.type) and pc.any(pc.match_substring_regex(strings, r"^\s*0\d")).as_py():
             # Keep integers with leading zeros, such as zip codes, as text.
             return strings
@@ -152,9 +145,10 @@ class Column:
         start, stop = 0, len(strings)
         while stop - start > 1:
             middle = (start + stop) // 2
-            start, stop = (middle, stop) if self._fit(self._typed(strings[start:middle])) else (start, middle)
+            is_fit = self._fit(typed(strings[start:middle], self._decimal))
+            start, stop = (middle, stop) if is_fit else (start, middle)
         others = "dates such as 2024-12-31" if self.kind == "date" else "numbers"
         return DataError(
             f"{place(start)}: column {self.name!r} holds {others}, but also {quote(strings[start].as_py())}: correct "
-            "the cell, or train with this column in `numbers`, `categories` or `ignore`"
+            "the cell, convert the column first, for example with pandas, or name it in `categories` or `ignore`"
         )

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.tabular.columns.cells import Kind
-from paramserver.tabular.columns.column_roles import EVERY, UNNAMED_LABEL, Columns, refuse_both
+from paramserver.tabular.columns.column_roles import EVERY, UNNAMED_LABEL, Columns
 from paramserver.tabular.columns.column_types import LOOKS, Column
 from paramserver.tabular.source import ArraySource, Rows
 from paramserver.tabular.sparse import HASHED_FEATURES, Features, hashed, mapped_csr
@@ -58,26 +58,19 @@ class TableReader:
             return [columns.find(use, name) for name in wanted if self._is_new or name in columns.names]
 
         keyed = [*features] if [*choice.hash] == [EVERY] else [*dict.fromkeys(named("hash", choice.hash))]
-        numbers = named("numbers", choice.numbers)
-        kinds: dict[str, Kind] = dict.fromkeys(numbers, "number")
+        kinds: dict[str, Kind]
         if choice.known is None:
-            categories = named("categories", choice.categories)
-            refuse_both(origin, {"categories": categories, "numbers": numbers})
-            kinds |= dict.fromkeys(categories, "category")
+            kinds = dict.fromkeys(named("categories", choice.categories), "category")
         else:
-            kinds |= {name: choice.known.kinds.get(number, "number") for number, name in enumerate(features)}
+            kinds = {name: choice.known.kinds.get(number, "number") for number, name in enumerate(features)}
             if label is not None and choice.known.has_text_label:
                 kinds[label] = "category"
         if unused := {*keyed} - {*features}:
             raise DataError(f"{origin}: column {min(unused)!r} is in `hash`, but is no feature")
         kinds |= dict.fromkeys(keyed, "category")
-
-        def column(name: str) -> Column:
-            return Column(origin, name, kinds.get(name), is_formatted=name in numbers, decimal=decimal)
-
-        self._features = [*map(column, features)]
-        self._label = None if label is None else column(label)
-        self._weight = None if weight is None else Column(origin, weight, "number", decimal=decimal)
+        self._features = [Column(origin, name, kinds.get(name), decimal) for name in features]
+        self._label = None if label is None else Column(origin, label, kinds.get(label), decimal)
+        self._weight = None if weight is None else Column(origin, weight, "number", decimal)
         #: The features that become keys.
         self._hashed = [features.index(name) for name in keyed]
         #: The names of the columns that are read.

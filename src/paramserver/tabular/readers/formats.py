@@ -156,7 +156,7 @@ def open_data(job: Job, access: Access = ANY_FILE, learnt: pb.DatasetStats | Non
 
 def column_choice(data: DataSection) -> dict[str, Any]:
     """Return which columns to read besides the label, as `open_source` takes it."""
-    keys = ("hash", "features", "ignore", "categories", "numbers", "weight")
+    keys = ("hash", "features", "ignore", "categories", "weight")
     return {key: getattr(data, key) for key in keys} | {"allow_missing": data.missing != "error"}
 
 

@@ -34,7 +34,6 @@ _COLUMN_SETTINGS = (
     "ignore",
     "hash",
     "categories",
-    "numbers",
     "weight",
     "label",
     "class_weight",

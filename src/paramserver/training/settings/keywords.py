@@ -19,7 +19,7 @@ class Settings(TypedDict, total=False):
 
     - Section `task`: start.
     - Section `data`: validate_every, label, shards, shard_weights, sites, batch_size, batch_of, standardize,
-      standardize_label, hash, features, ignore, categories, max_categories, numbers, weight, class_weight, missing.
+      standardize_label, hash, features, ignore, categories, max_categories, weight, class_weight, missing.
     - Section `train`: mode, backup_workers, staleness, max_delay, staleness_scaling, reduce, aggregate, refuse_norm,
       local_steps, local_update, local_learning_rate, epochs, steps, seed, dtype.
     - Section `optimizer`: learning_rate, momentum, nesterov, weight_decay, beta1, beta2, epsilon, rho,
@@ -49,7 +49,6 @@ class Settings(TypedDict, total=False):
     ignore: Sequence[str | int]
     categories: Sequence[str | int]
     max_categories: int
-    numbers: Sequence[str | int]
     weight: str | int
     class_weight: Literal["balanced"] | Mapping[Any, float] | None
     missing: Literal["error", "drop", "mean"]

@@ -53,7 +53,6 @@ REQUIRED: dict[str, tuple[Any, str]] = {
     "task.start": ("", "the earlier model is not covered by ε"),
     "data.standardize": (False, "it reveals exact means; scale the columns yourself, with public numbers"),
     "data.missing": ("error", "it reveals exact means or counts; fill empty cells yourself, with a public value"),
-    "data.numbers": ([], "one cell can change how the others are read; convert the column yourself"),
     "data.hash": ([], "the model would reveal which values occur"),
     "data.categories": ([], "the model would reveal which categories occur"),
     "data.standardize_label": (False, "the mean and the deviation of the labels are exact"),

@@ -111,8 +111,6 @@ class DataSection(Section):
     categories: list[str] = Field(default_factory=list, fail_fast=True)
     #: Maximum number of categories per column that get their own feature. The rarest share one extra feature.
     max_categories: int = Field(default=FEW_CATEGORIES, ge=1, le=MAX_CATEGORIES)
-    #: Columns of text that are numbers, such as `12%` or `1,234.50`.
-    numbers: list[str] = Field(default_factory=list, fail_fast=True)
     #: The column with the weight of each row, 0 or more; empty: all rows count alike.
     weight: str = ""
     #: A factor for the weights of each class, such as `{ spam = 5 }`; `"balanced"` gives all classes the same total

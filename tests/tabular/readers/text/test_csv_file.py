@@ -187,8 +187,8 @@ ROWS = "1,2\n" * 30
             ":3: column 'a' holds dates such as 2024-12-31, but also '2024-02-30'",
         ),
         ("a,y\n2024-02-28,1\n1/2/2024,1\n", {}, ":3: column 'a' holds dates such as 2024-12-31, but also '1/2/2024'"),
-        ('a,y\n"1,234.5",1\n', {}, ":2: column 'a' holds numbers, but also '1,234.5'.*`numbers`"),
-        ("a,y\n12%,1\nabout 7,1\n", {"numbers": ["a"]}, ":3: column 'a' holds numbers, but also 'about 7'"),
+        ('a,y\n"1,234.5",1\n', {}, ":2: column 'a' holds numbers, but also '1,234.5'.*convert the column"),
+        ("a,y\n12%,1\n7%,1\n", {}, ":2: column 'a' holds numbers, but also '12%'.*convert the column"),
         # The choice of columns.
         (",y\n0,1\n", {}, "there is no feature besides.*without a name"),
         (
@@ -203,8 +203,7 @@ ROWS = "1,2\n" * 30
         ("a,b,y\n1,2,3\n", {"weight": "y", "label": "y"}, "'y' cannot be in `label` and in `weight`"),
         ("a,b,y\n1,2,3\n", {"ignore": ["a"], "features": ["a"]}, "'a' cannot be in `ignore` and in `features`"),
         ("a,b,y\n1,2,3\n", {"weight": "a", "features": ["a"]}, "'a' cannot be in `weight` and in `features`"),
-        ("a,b,y\n1,2,3\n", {"categories": ["a"], "numbers": ["a"]}, "'a' cannot be in `categories` and in `numbers`"),
-        ("a,b,y\n1,2,3\n", {"numbers": ["size"]}, "no column 'size' for `numbers`. Columns: a, b, y"),
+        ("a,b,y\n1,2,3\n", {"categories": ["size"]}, "no column 'size' for `categories`. Columns: a, b, y"),
         ("a,b,y\n1,2,3\n", {"ignore": ["a", "b"]}, "there is no feature besides the label"),
         ("a,b,y\n1,2,3\n1,-6,3\n", {"weight": "b"}, ":3: the weight is -6"),
         # Hashed columns.
@@ -283,16 +282,15 @@ def test_incompatible_other_data_are_refused(write: Write, text: str, message: s
 @pytest.mark.parametrize(
     ("text", "titles", "columns"),
     [
-        ("id,town,price\n7,Graz,$3\n8,,\n", ("town", "price"), [["Graz", None], [3, None]]),
-        ("Graz,$3\nUlm,$4\n", (), [["Graz", "Ulm"], [3, 4]]),
+        ("id,town,price\n7,Graz,3\n8,,\n", ("town", "price"), [["Graz", None], [3, None]]),
+        ("Graz,3\nUlm,4\n", (), [["Graz", "Ulm"], [3, 4]]),
     ],
 )
 def test_new_rows_need_neither_titles_nor_label(
     write: Write, text: str, titles: tuple[str, ...], columns: list[Any]
 ) -> None:
     known = TrainingColumns(titles, "fee", {0: "category"}, False, 2)
-    numbers = ["price", "fee"] if titles else ["1", "2"]
-    source = open_source(write(text), known=known, has_label=False, allow_missing=True, numbers=numbers)
+    source = open_source(write(text), known=known, has_label=False, allow_missing=True)
     assert cells(source)[0] == columns
 
 
