@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 
 from paramserver.models.loading.access import Access
-from paramserver.tabular.readers import array_files
 from paramserver.tabular.readers.formats import open_source
 from paramserver.wire.errors import DataError
 
@@ -45,15 +44,11 @@ def test_a_table_is_memory_mapped(tmp_path, label):
 
 
 @pytest.mark.parametrize("save", [np.savez, np.savez_compressed])
-def test_the_arrays_of_a_large_archive_are_mapped(tmp_path, monkeypatch, save):
+def test_the_arrays_of_an_archive_are_read(tmp_path, save):
     save(tmp_path / "data.npz", other=np.arange(100), x=np.asfortranarray(X), y=Y)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    for limit in (1 << 20, 1):
-        monkeypatch.setattr(array_files, "LARGE_BYTES", limit)
-        x, y = open_source("data.npz", access=Access.unrestricted(tmp_path)).read(3, 11)
-        np.testing.assert_array_equal(x, X[3:11])
-        np.testing.assert_array_equal(y, Y[3:11])
-        assert mapped(x) == (limit == 1)
+    x, y = open_source("data.npz", access=Access.unrestricted(tmp_path)).read(3, 11)
+    np.testing.assert_array_equal(x, X[3:11])
+    np.testing.assert_array_equal(y, Y[3:11])
 
 
 def test_the_label_names_the_array_of_labels_in_an_archive(tmp_path):

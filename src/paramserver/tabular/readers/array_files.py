@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import zipfile
-from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.models.files.cache import entry
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.error_text import detail
 from paramserver.tabular.columns.column_roles import Choice
 from paramserver.tabular.readers.memory import MemoryReader
-from paramserver.tabular.readers.npy_folder import LARGE_BYTES
 from paramserver.tabular.source import ArraySource
 from paramserver.wire.errors import DataError, did_you_mean
 
@@ -41,7 +37,7 @@ def open_npy(path: Path, access: Access, choice: Choice) -> ArraySource:
 def open_npz(path: Path, choice: Choice) -> ArraySource:
     """Return the arrays `x` and `y` of a .npz file as a source; the label is the name of `y`.
 
-    A large file is unpacked once on each machine, so that all workers can memory-map its arrays.
+    Every worker holds the arrays in memory. Large arrays belong in .npy files, which are memory-mapped.
 
     Raises:
         DataError: if the file is malformed or an array is missing.
@@ -53,28 +49,12 @@ def open_npz(path: Path, choice: Choice) -> ArraySource:
             if missing := [name for name in wanted if name not in archive.files]:
                 hint = did_you_mean(missing[0], archive.files) or "."
                 raise DataError(f"{path}: no array {missing[0]!r}{hint} Arrays: {', '.join(archive.files)}")
-            arrays = _unpacked(path, wanted) or [archive[name] for name in wanted]
+            arrays = [archive[name] for name in wanted]
     except (zipfile.BadZipFile, ValueError, OSError, EOFError) as error:
         raise DataError(f"{path}: not a readable .npz file: {detail(error)}") from None
     source = MemoryReader(str(path), choice).source(tuple(arrays) if choice.has_label else arrays[0])
     source.label = label
     return source
-
-
-def _unpacked(path: Path, names: Sequence[str]) -> list[NDArray[Any]]:
-    """Return arrays of a large archive from the cache; [] if it is small, or the cache cannot be written."""
-    state = path.stat()
-    if state.st_size < LARGE_BYTES:
-        return []
-
-    def unpack(folder: Path) -> None:
-        with zipfile.ZipFile(path) as archive:
-            archive.extractall(folder, [f"{name}.npy" for name in names])
-
-    with suppress(OSError):
-        folder = entry(str(path.resolve()), (state.st_size, state.st_mtime_ns, names), unpack)
-        return [_load(folder / f"{name}.npy") for name in names]
-    return []
 
 
 def _load(path: Path) -> NDArray[Any]:
