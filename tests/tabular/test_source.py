@@ -5,7 +5,7 @@ from scipy.sparse import csr_array
 
 from paramserver.models.loading.access import Access
 from paramserver.tabular.readers.formats import open_source
-from paramserver.tabular.source import ArraySource
+from paramserver.tabular.source import Source
 from paramserver.wire.errors import DataError
 
 
@@ -14,32 +14,28 @@ from paramserver.wire.errors import DataError
 def test_the_first_value_that_is_not_finite_is_named(monkeypatch, order, block):
     monkeypatch.setattr("paramserver.tabular.selection.BLOCK_VALUES", block)
     x, y = np.zeros((30, 4), order=order), np.zeros(30)
-    ArraySource("data", x, y).read(0, 30)
+    Source("data", x, y).read(0, 30)
     x[17, 2] = np.nan
     x[20, 0] = np.inf
     for features in (x, csr_array(x)):
         with pytest.raises(
             DataError, match=r"data: row 17, counted from 0: feature 'c' is empty \(NaN\)\. Set missing"
         ):
-            ArraySource("data", features, y, ["a", "b", "c", "d"]).read(5, 30)
+            Source("data", features, y, ["a", "b", "c", "d"]).read(5, 30)
     y[3] = -np.inf
     with pytest.raises(DataError, match="row 3, counted from 0: the label is infinite"):
-        ArraySource("data", x, y).read(0, 30)
+        Source("data", x, y).read(0, 30)
 
 
 CUSTOM_SOURCES = """
 import numpy as np
 X, Y = np.load("PATH/x.npy"), np.load("PATH/y.npy")
 def whole(): return X, Y
-def part(start, stop): return X[start:stop], Y[start:stop]
-part.rows = len(X)
 """
 
 
 @pytest.mark.parametrize("wrong", ["x", "y"])
-@pytest.mark.parametrize(
-    "source", ["table.npy", "x.npy", "data.npz", "own.py:whole", "own.py:part", "a.parquet", "a.csv"]
-)
+@pytest.mark.parametrize("source", ["table.npy", "x.npy", "data.npz", "own.py:whole", "a.parquet", "a.csv"])
 def test_every_source_refuses_missing_values_when_the_row_is_read(tmp_path, source, wrong):
     x, y = np.ones((9, 3)), np.ones(9)
     (x if wrong == "x" else y)[6] = np.nan

@@ -43,12 +43,9 @@ def take_long(what: str) -> None:
     assert HEARD.wait(5.0), f"no heartbeat during {what}"
 
 
-def load(start: int, stop: int) -> tuple[Any, Any]:
+def load() -> tuple[Any, Any]:
     take_long("reading")
-    return np.ones((stop - start, 2)), np.ones(stop - start)
-
-
-load.rows = 8  # type: ignore[attr-defined]
+    return np.ones((8, 2)), np.ones(8)
 
 
 class Slow:
@@ -97,8 +94,7 @@ def test_heartbeats_continue_while_data_is_read_or_user_code_runs(monkeypatch: p
     assert WAITED == {
         "the constructor": 1,
         "tables": 1,
-        # One read of a row to count the features, and 7 reads for the row ranges of the two shards.
-        "reading": 8,
+        "reading": 1,
         "preparing": 1,
         "init": 1,
         "keys": 4,

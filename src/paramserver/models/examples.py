@@ -73,20 +73,24 @@ def load_unconverted(name: str, access: Access) -> Any:
     else:
         data = load_object(name, access, DataError)
         if inspect.isroutine(data):
-            if {"start", "stop"} <= {*inspect.signature(data).parameters}:
-                return None
             data = call_source(name, data)
     return None if _is_table(data) else data
 
 
-def call_source(name: str, function: Callable[..., Any], **rows: int) -> Any:
+def call_source(name: str, function: Callable[..., Any]) -> Any:
     """Return what the user's function returns.
 
     Raises:
-        DataError: if it fails.
+        DataError: if it needs arguments, or fails.
     """
     try:
-        return function(**rows)
+        inspect.signature(function).bind()
+    except TypeError as error:
+        raise DataError(
+            f"{name!r} needs arguments ({error}); a function without arguments is expected, which returns all data"
+        ) from None
+    try:
+        return function()
     except ParamserverError:
         raise
     except Exception as error:

@@ -204,8 +204,8 @@ class Encoding:
 
     def _features_by_code(self, column: int, categories: Sequence[str]) -> NDArray[np.int64]:
         """Return the feature of each category of a source, or −1 if it is unknown. The last is for missing values."""
-        held, known = self._known.get(column, ((), np.empty(0, np.int64)))
-        if held is not categories or len(known) != len(categories) + 1:
+        held, known = self._known.get(column, (None, np.empty(0, np.int64)))
+        if held is not categories:
             assert self._starts is not None
             described = self._categories[column]
             order = {category: code for code, category in enumerate(described.values)}

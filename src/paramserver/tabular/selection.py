@@ -39,12 +39,12 @@ class Selection:
 
     def take(self, rows: NDArray[np.int64]) -> Features:
         """Return a copy of these rows, in the given order."""
-        return _copy(self.matrix, rows if self.rows is None else self.rows[rows])
+        return take_rows(self.matrix, rows if self.rows is None else self.rows[rows])
 
     def read(self, start: int = 0, stop: int | None = None) -> Features:
         """Return a range of rows, by default all. It is not a copy if the whole matrix is selected."""
         if self.rows is not None:
-            return _copy(self.matrix, self.rows[start:stop])
+            return take_rows(self.matrix, self.rows[start:stop])
         stop = len(self) if stop is None else min(stop, len(self))
         return self.matrix if stop - start == len(self) else row_range(self.matrix, start, stop)
 
@@ -57,8 +57,3 @@ class Selection:
     def column(self, column: int) -> NDArray[Any]:
         """Return a column of a dense matrix, shape (len(self),)."""
         return np.asarray(self.matrix[slice(None) if self.rows is None else self.rows, column])
-
-
-def _copy(x: Features, rows: NDArray[np.int64]) -> Features:
-    # `take` would first copy the whole array if it is not contiguous, such as a table without its label column.
-    return np.asarray(x)[rows] if isinstance(x, np.ndarray) and not x.flags.c_contiguous else take_rows(x, rows)

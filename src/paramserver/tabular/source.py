@@ -1,8 +1,7 @@
-"""The interface of data sources, and the source for arrays."""
+"""The data that every reader returns: arrays of features, labels and weights, with a description of their columns."""
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -14,7 +13,7 @@ from paramserver.models.loading.error_text import quote
 from paramserver.tabular.columns.cells import Kind
 from paramserver.tabular.columns.column_roles import TrainingColumns
 from paramserver.tabular.selection import Selection
-from paramserver.tabular.sparse import HASHED_FEATURES, Features, row_range, stack_rows
+from paramserver.tabular.sparse import HASHED_FEATURES, Features, row_range
 from paramserver.wire.errors import DataError
 
 #: The advice for rows without a label.
@@ -66,88 +65,13 @@ class SelectedRows(NamedTuple):
         return SelectedRows(self.x.only(rows), self.y[rows], None if self.weights is None else self.weights[rows])
 
 
-def select_all(rows: Rows) -> SelectedRows:
-    """Return a selection of all these rows."""
-    return SelectedRows(Selection(rows.x), rows.y, rows.weights)
-
-
-def concatenate_rows(parts: Sequence[Rows]) -> Rows:
-    """Return the rows of all parts."""
-    x, y, weights = zip(*parts, strict=True)
-    return Rows(stack_rows(x), np.concatenate(y), None if weights[0] is None else np.concatenate(weights))
-
-
 def place_in(name: str) -> Callable[[int], str]:
     """Return a function that says for error messages where a row of a source is."""
     return lambda row: f"{name}: row {row}, counted from 0"
 
 
-class Source(ABC):
-    """A table of examples that can be read in parts."""
-
-    #: Number of examples, at least 1.
-    rows: int
-    #: Number of features, at least 1.
-    features: int
-    #: Names of the features, in order. Empty if the source has none. An svmlight file has only the index
-    #: of its first feature here.
-    columns: tuple[str, ...] = ()
-    #: Name of the label, such as "species" or "column 4". Empty if it has none.
-    label: str = ""
-    #: Assumptions that the user should check, each a whole sentence.
-    notes: tuple[str, ...] = ()
-    #: The shape of one example, such as (28, 28) for images; empty if it is (features,). `read` returns flat examples.
-    shape: tuple[int, ...] = ()
-    #: The categories of each text column, by column number in x. x holds codes, which are indices into this list. Later
-    #: reads can append categories. With `data.hash`, x holds hashes, and only the first categories are listed.
-    categories: Mapping[int, Sequence[str]] = MappingProxyType({})
-    #: The columns in `data.hash` that hold whole numbers.
-    whole: Sequence[int] = ()
-    #: The features that hold dates, as days since 1970.
-    dates: Sequence[int] = ()
-    #: The categories of the label; None if it is not text.
-    label_categories: Sequence[str] | None = None
-    #: The type of numeric labels: "bool", "integer" or "float".
-    label_type: str = "float"
-    #: Returns where a row is, for error messages.
-    place: Callable[[int], str]
-
-    def describe_column(self, column: int | None) -> str:
-        """Return how error messages refer to a feature, or to the label if `column` is None."""
-        if column is None:
-            return f"the label {self.label!r}" if self.label else "the label"
-        # With hashed columns, the other features keep their column numbers.
-        has_names = self.features in (len(self.columns), HASHED_FEATURES)
-        return f"feature {self.columns[column]!r}" if has_names else f"feature {column}"
-
-    @property
-    def known(self) -> TrainingColumns:
-        """The columns that test data and new rows must match, if this is the training data."""
-        kinds: dict[int, Kind] = dict.fromkeys(self.dates, "date")
-        if self.features != HASHED_FEATURES:
-            kinds |= dict.fromkeys(self.categories, "category")
-        return TrainingColumns(self.columns, self.label, kinds, self.label_categories is not None, self.features)
-
-    def read(self, start: int, stop: int) -> tuple[Features, NDArray[Any]]:
-        """Return x (stop − start, features) and y (stop − start,) of these rows."""
-        return self.read_rows(start, stop)[:2]
-
-    @abstractmethod
-    def read_rows(self, start: int, stop: int) -> Rows:
-        """Return these rows with their weights, without reading others."""
-
-    @abstractmethod
-    def select(self, rows: NDArray[np.int64]) -> SelectedRows:
-        """Return the rows with these numbers, which are ascending and have no repeats."""
-
-    @property
-    @abstractmethod
-    def rows_at_hand(self) -> Rows:
-        """The rows that are available without reading: all rows of an array, or the first rows of other sources."""
-
-
-class ArraySource(Source):
-    """Arrays as a source. If they are memory-mapped, `read` returns a view of the file.
+class Source:
+    """A table of examples. Its arrays may be memory-mapped, so their values are checked only when rows are read.
 
     Args:
         name: the source, for error messages.
@@ -162,6 +86,33 @@ class ArraySource(Source):
     Raises:
         DataError: if `x` and `y` are not numeric, or have different numbers of rows.
     """
+
+    #: Number of examples, at least 1.
+    rows: int
+    #: Number of features, at least 1.
+    features: int
+    #: Names of the features, in order. Empty if the source has none. An svmlight file has only the index
+    #: of its first feature here.
+    columns: tuple[str, ...] = ()
+    #: Name of the label, such as "species" or "column 4". Empty if it has none.
+    label: str = ""
+    #: Assumptions that the user should check, each a whole sentence.
+    notes: tuple[str, ...] = ()
+    #: The shape of one example, such as (28, 28) for images; empty if it is (features,). `read` returns flat examples.
+    shape: tuple[int, ...] = ()
+    #: The categories of each text column, by column number in x. x holds codes, which are indices into this list.
+    #: With `data.hash`, x holds hashes, and only the first categories are listed.
+    categories: Mapping[int, Sequence[str]] = MappingProxyType({})
+    #: The columns in `data.hash` that hold whole numbers.
+    whole: Sequence[int] = ()
+    #: The features that hold dates, as days since 1970.
+    dates: Sequence[int] = ()
+    #: The categories of the label; None if it is not text.
+    label_categories: Sequence[str] | None = None
+    #: The type of numeric labels: "bool", "integer" or "float".
+    label_type: str = "float"
+    #: Returns where a row is, for error messages.
+    place: Callable[[int], str]
 
     def __init__(
         self,
@@ -205,8 +156,24 @@ class ArraySource(Source):
             raise DataError(f"{self.place(wrong[0])}: the weight is {value}; 0 or a positive number is expected")
         self._weights = weights
 
-    def read_rows(self, start: int, stop: int) -> Rows:
-        """Return views of these rows.
+    def describe_column(self, column: int | None) -> str:
+        """Return how error messages refer to a feature, or to the label if `column` is None."""
+        if column is None:
+            return f"the label {self.label!r}" if self.label else "the label"
+        # With hashed columns, the other features keep their column numbers.
+        has_names = self.features in (len(self.columns), HASHED_FEATURES)
+        return f"feature {self.columns[column]!r}" if has_names else f"feature {column}"
+
+    @property
+    def known(self) -> TrainingColumns:
+        """The columns that test data and new rows must match, if this is the training data."""
+        kinds: dict[int, Kind] = dict.fromkeys(self.dates, "date")
+        if self.features != HASHED_FEATURES:
+            kinds |= dict.fromkeys(self.categories, "category")
+        return TrainingColumns(self.columns, self.label, kinds, self.label_categories is not None, self.features)
+
+    def read(self, start: int, stop: int) -> tuple[Features, NDArray[Any]]:
+        """Return views of x (stop − start, features) and y (stop − start,) of these rows.
 
         Raises:
             DataError: if a value is infinite, or missing without `allow_missing`.
@@ -214,22 +181,22 @@ class ArraySource(Source):
         x, y = row_range(self._x, start, stop), self._y[start:stop]
         for part, block in Selection(x).blocks():
             self._check_finite(block, y[part], range(start, stop)[part])
-        return Rows(x, y, None if self._weights is None else self._weights[start:stop])
+        return x, y
+
+    def read_all(self) -> Rows:
+        """Return all rows with their weights, checked as in `read`."""
+        return Rows(*self.read(0, self.rows), self._weights)
 
     def select(self, rows: NDArray[np.int64]) -> SelectedRows:
-        """Return these rows without copying their features.
-
-        Raises:
-            DataError: like `read_rows`.
-        """
-        selected = select_all(self.rows_at_hand).only(rows)
+        """Return these ascending rows without copying their features, checked as in `read`."""
+        selected = SelectedRows(Selection(self._x), self._y, self._weights).only(rows)
         for part, block in selected.x.blocks():
             self._check_finite(block, selected.y[part], rows[part])
         return selected
 
     @property
-    def rows_at_hand(self) -> Rows:
-        """All rows, unchecked."""
+    def unchecked(self) -> Rows:
+        """All rows. Their values may be infinite or missing."""
         return Rows(self._x, self._y, self._weights)
 
     @property

@@ -78,8 +78,8 @@ def row_range(x: Features, start: int, stop: int) -> Features:
 def take_rows(x: Features, rows: NDArray[np.int64]) -> Features:
     """Return a copy of some rows, dense or csr, in the given order."""
     if isinstance(x, np.ndarray):
-        # Faster than indexing: by 20 % for long rows, and three times as fast for a few short ones.
-        return x.take(rows, axis=0)
+        # `take` is up to three times as fast as indexing, but it would first copy an array that is not contiguous.
+        return x.take(rows, axis=0) if x.flags.c_contiguous else np.asarray(x)[rows]
     begins = x.indptr[rows].astype(np.int64)
     counts = x.indptr[rows + 1] - begins
     starts = np.concatenate([[0], np.cumsum(counts)])
@@ -91,15 +91,6 @@ def rows_in_block(x: Features, values: int) -> int:
     """Return how many rows, dense or csr, hold about this number of values; at least 1."""
     stored = x.shape[0] * x.shape[1] if isinstance(x, np.ndarray) else len(x.data)
     return int(max(1, values * x.shape[0] // max(1, stored)))
-
-
-def stack_rows(parts: Sequence[Features]) -> Features:
-    """Return the rows of all parts as one matrix; the parts are all dense or all csr."""
-    if isinstance(parts[0], np.ndarray):
-        return np.concatenate(parts)
-    from scipy.sparse import vstack
-
-    return vstack(parts, format="csr")
 
 
 def _csr_array() -> Any:

@@ -17,52 +17,6 @@ from paramserver.wire.statistics.moments import Moments
 from tests.in_process import Training, at_once
 from tests.shard_rows import rows_of_shard
 
-#: A source whose rows are wider from the fifth on, as where shards come from files of different width.
-UNEVEN_WIDTHS = """
-import numpy as np
-
-def load(start, stop):
-    x = np.arange(8.0 * 3).reshape(8, 3)[start:stop]
-    return (x if start >= 4 else x[:, :2]), x[:, 0]
-
-load.rows = 8
-"""
-
-TASK = """
-import numpy as np
-
-class Mean:
-    def init(self, rng, batch):
-        return {"m": np.zeros(1, batch.y.dtype)}
-
-    def loss_and_grad(self, params, batch):
-        error = params["m"] - batch.y
-        return float(np.mean(error**2)), {"m": 2 * error.mean(keepdims=True)}
-"""
-
-
-def make_job(folder: Path, **data: Any) -> Job:
-    (folder / "unlike_data.py").write_text(UNEVEN_WIDTHS)
-    (folder / "mean_task.py").write_text(TASK)
-    return Job.from_dict(
-        {
-            "task": {"use": f"{folder}/mean_task.py:Mean"},
-            "data": {"source": f"{folder}/unlike_data.py:load", "shards": 4, "batch_size": 0, **data},
-            "train": {"steps": 2},
-        }
-    )
-
-
-@pytest.mark.parametrize("standardize", [False, True])
-def test_rows_of_different_width_end_the_job_with_both_sides_named(tmp_path: Path, standardize: bool) -> None:
-    engine = (
-        Training(make_job(tmp_path, standardize=standardize), access=Access.unrestricted()).finish(at_once).run.engine
-    )
-    assert engine.phase == "failed"
-    # The kind tells a client that the request was wrong, and not the run.
-    assert engine.failure == "data"
-    assert "row 6, counted from 0: 3 features found, but the first row has 2" in engine.reason
-
 
 def combine(*all_stats: dict[str, Any], standardize: bool = False) -> tuple[pb.DatasetStats, Any]:
     held = CollectedStats()

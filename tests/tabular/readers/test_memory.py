@@ -78,7 +78,7 @@ def test_every_container_gives_the_same_table(tmp_path: Path, kind: str) -> None
     with pytest.raises(DataError, match=r"'size'.*missing=\"mean\""):
         table(label="sold").read(0, 4)
     chosen = table(features=["new", "built"], weight="rooms", label="sold")
-    assert (chosen.columns, chosen.read_rows(1, 3).weights.tolist()) == (("new", "built"), [4, 5])
+    assert (chosen.columns, chosen.read_all().weights[1:3].tolist()) == (("new", "built"), [4, 5])
 
 
 X, Y = np.arange(12.0).reshape(6, 2), np.array([0, 1, 1, 0, 1, 0])
@@ -102,7 +102,7 @@ def test_features_and_labels_may_be_passed_separately(x: Any, y: Any) -> None:
 def test_labels_may_be_text_and_rows_may_have_weights() -> None:
     source = open_table("data", (X, np.where(Y, "spam", "ham"), [1, 2, 3, 4, 5, 6]))
     assert cells(source)[1] == ["ham", "spam", "spam", "ham", "spam", "ham"]
-    assert source.read_rows(1, 3).weights.tolist() == [2, 3]
+    assert source.read_all().weights[1:3].tolist() == [2, 3]
 
 
 def test_images_keep_their_shape(tmp_path: Path) -> None:
@@ -117,7 +117,7 @@ def test_written_arrays_are_mapped_and_keep_their_type(tmp_path: Path) -> None:
     source = open_source(write_table(tmp_path / "data", open_table("data", (X.astype(np.float32), Y, np.ones(6)))))
     x, _ = source.read(0, 6)
     assert (x.dtype, isinstance(x.base, np.memmap)) == (np.float32, True)
-    assert source.read_rows(0, 6).weights.tolist() == [1] * 6
+    assert source.read_all().weights.tolist() == [1] * 6
     sparse = open_source(write_table(tmp_path / "sparse", open_table("sparse", (coo_array(X), Y))))
     assert (sparse.read(1, 3)[0].toarray().tolist(), sparse.features) == (X[1:3].tolist(), 2)
 

@@ -10,7 +10,7 @@ from paramserver.tabular.readers.formats import open_data, open_source
 from paramserver.tabular.readers.text import csv_file, svmlight_file
 from paramserver.tabular.shards.scoring import open_test
 from paramserver.tabular.shards.shard import Shard
-from paramserver.tabular.source import ArraySource
+from paramserver.tabular.source import Source
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import DataSection, Job
@@ -253,7 +253,7 @@ def test_integer_labels_stay_exact_for_framework_modules(tmp_path):
 def test_a_value_beyond_float32_is_refused(kind, wrong):
     x, y = np.ones((4, 2)), np.ones(4)
     (x if wrong == "x" else y)[3] = -1e39
-    shard = Shard(job("data", shards=1), 0, ArraySource("data", kind(x), y))
+    shard = Shard(job("data", shards=1), 0, Source("data", kind(x), y))
     with pytest.raises(DataError, match=r"the value 1e\+39, which is too large for float32"):
         shard.prepare(Encoding(PLAIN_DATA, pb.DatasetStats(rows=4, features=2, sparse=kind is csr_array)))
 

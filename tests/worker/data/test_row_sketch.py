@@ -13,7 +13,7 @@ from paramserver.models.array_examples import ArrayExamples
 from paramserver.models.examples import Examples
 from paramserver.models.loading.access import Access
 from paramserver.tabular.shards.dataset import sketch_of_table
-from paramserver.tabular.source import ArraySource
+from paramserver.tabular.source import Source
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.source_version import versions_differ
@@ -32,12 +32,6 @@ def whole(seed=None):
 
 def seeded():
     return whole(0)
-
-def ranges(start, stop):
-    x, y = whole()
-    return x[start:stop], y[start:stop]
-
-ranges.rows = 200
 """
 
 
@@ -60,7 +54,7 @@ class Augmented(Examples):
 @pytest.mark.parametrize("scale", [1e-9, 1, 1e9])
 @pytest.mark.parametrize(
     ("kind", "sketch_of"),
-    [(ArrayExamples, sketch_of_examples), (lambda x, y: ArraySource("rows", x, y), sketch_of_table)],
+    [(ArrayExamples, sketch_of_examples), (lambda x, y: Source("rows", x, y), sketch_of_table)],
 )
 def test_different_rows_are_detected_but_rounding_differences_are_not(kind: Any, sketch_of: Any, scale: float) -> None:
     x = X * np.float32(scale)
@@ -76,7 +70,7 @@ def test_augmented_examples_are_compared_by_their_targets() -> None:
     assert versions_differ(version, sketch_of_examples(Augmented(ORDER)))
 
 
-@pytest.mark.parametrize("function", ["whole", "ranges", "seeded"])
+@pytest.mark.parametrize("function", ["whole", "seeded"])
 def test_a_worker_that_joins_later_needs_the_same_rows(tmp_path: Path, function: str) -> None:
     (tmp_path / "drawn.py").write_text(SOURCES)
     data = {"source": f"drawn.py:{function}", "shards": 2}

@@ -66,14 +66,12 @@ def test_a_shard_of_large_data_has_few_ranges_from_all_over_the_data() -> None:
 
 #: Enough rows for blocks of two rows in two shards.
 ROWS = 2101
-RANGES = """
+FUNCTION = """
 import numpy as np
-table = np.load(__file__.replace("ranges.py", "data.npy"))
-def load(start, stop):
-    return table[start:stop]
-load.rows = len(table)
+def load():
+    return np.load(__file__.replace("rows.py", "data.npy"))
 """
-SOURCES = ["data.npy", "data.csv", "data.parquet", "data.feather", "data.svm", "ranges.py:load"]
+SOURCES = ["data.npy", "data.csv", "data.parquet", "data.feather", "data.svm", "rows.py:load"]
 
 
 @pytest.fixture(params=["small", "cached"])
@@ -92,7 +90,7 @@ def shard_of(table: Any, folder: Path, source: str, shard: int) -> tuple[Job, Sh
     frame.to_parquet(folder / "data.parquet", row_group_size=500)
     frame.to_feather(folder / "data.feather", chunksize=500)
     (folder / "data.svm").write_text("".join(f"{y} 1:{a} 2:{b}\n" for a, b, y in table))
-    (folder / "ranges.py").write_text(RANGES)
+    (folder / "rows.py").write_text(FUNCTION)
     data = {"source": source, "shards": 2, "batch_size": 100}
     job = Job.from_dict({"task": {"use": "any"}, "data": data, "train": {"seed": 7}})
     return job, Shard(job, shard, open_data(job, Access.unrestricted(folder)))

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from paramserver.tabular.columns.cells import Kind
 from paramserver.tabular.columns.column_roles import EVERY, UNNAMED_LABEL, Columns
 from paramserver.tabular.columns.column_types import LOOKS, Column
-from paramserver.tabular.source import ArraySource, Rows
+from paramserver.tabular.source import Rows, Source
 from paramserver.tabular.sparse import HASHED_FEATURES, Features, hashed, mapped_csr
 from paramserver.wire.errors import DataError
 from paramserver.wire.statistics.labels import MAX_CATEGORIES, common_type
@@ -27,7 +27,7 @@ _MOSTLY, _FEW_ROWS = 0.9, 50
 _DECIMAL, _FEW_NUMBERS = re.compile(r"-?\d+[.,]\d+"), 10
 
 
-def describe_labels(source: ArraySource, column: Column) -> None:
+def describe_labels(source: Source, column: Column) -> None:
     """Record the categories or the type of the labels in a source."""
     if column.kind == "category":
         source.label_categories = [*column.categories]
@@ -102,10 +102,10 @@ class TableReader:
         y = np.zeros(rows) if self._label is None else self._label.read_labels(table[self._label.name], place)
         return Rows(x, y, None if self._weight is None else self._weight.read(table[self._weight.name], place))
 
-    def source(self, rows: Rows) -> ArraySource:
+    def source(self, rows: Rows) -> Source:
         """Wrap the result of `read` in a source."""
         options: dict[str, Any] = {"weights": rows.weights, "allow_missing": self._allow_missing, "place": self._place}
-        source = ArraySource(self._origin, rows.x, rows.y, self.columns, self.label, **options)
+        source = Source(self._origin, rows.x, rows.y, self.columns, self.label, **options)
         kinds = [column.kind for column in self._features]
         source.categories = {n: [*self._features[n].categories] for n, kind in enumerate(kinds) if kind == "category"}
         source.whole = [number for number in self._hashed if self._features[number].is_whole]

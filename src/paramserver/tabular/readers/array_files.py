@@ -12,12 +12,12 @@ from numpy.typing import NDArray
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.error_text import detail
 from paramserver.tabular.columns.column_roles import Choice
-from paramserver.tabular.readers.memory import MemoryReader
-from paramserver.tabular.source import ArraySource
+from paramserver.tabular.readers.memory import as_source
+from paramserver.tabular.source import Source
 from paramserver.wire.errors import DataError, did_you_mean
 
 
-def open_npy(path: Path, access: Access, choice: Choice) -> ArraySource:
+def open_npy(path: Path, access: Access, choice: Choice) -> Source:
     """Return a .npy file as a source; its label is a column of it (default: the last) or another .npy file.
 
     Raises:
@@ -25,16 +25,16 @@ def open_npy(path: Path, access: Access, choice: Choice) -> ArraySource:
     """
     table = _load(path)
     if not choice.label.endswith(".npy"):
-        return MemoryReader(str(path), choice).source(table)
+        return as_source(str(path), table, choice)
     labels = access.data_path(choice.label)
     if not labels.is_file():
         raise DataError(f"{path}: no such label file: {labels}")
-    source = MemoryReader(str(path), choice).source((table, _load(labels)))
+    source = as_source(str(path), (table, _load(labels)), choice)
     source.label = labels.name
     return source
 
 
-def open_npz(path: Path, choice: Choice) -> ArraySource:
+def open_npz(path: Path, choice: Choice) -> Source:
     """Return the arrays `x` and `y` of a .npz file as a source; the label is the name of `y`.
 
     Every worker holds the arrays in memory. Large arrays belong in .npy files, which are memory-mapped.
@@ -52,7 +52,7 @@ def open_npz(path: Path, choice: Choice) -> ArraySource:
             arrays = [archive[name] for name in wanted]
     except (zipfile.BadZipFile, ValueError, OSError, EOFError) as error:
         raise DataError(f"{path}: not a readable .npz file: {detail(error)}") from None
-    source = MemoryReader(str(path), choice).source(tuple(arrays) if choice.has_label else arrays[0])
+    source = as_source(str(path), tuple(arrays) if choice.has_label else arrays[0], choice)
     source.label = label
     return source
 

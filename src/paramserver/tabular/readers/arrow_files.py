@@ -13,14 +13,14 @@ from pyarrow import ipc, parquet
 from paramserver.models.loading.error_text import detail
 from paramserver.tabular.columns.column_roles import Choice, cleaned
 from paramserver.tabular.readers.parts import Part, open_parts
-from paramserver.tabular.source import ArraySource, place_in
+from paramserver.tabular.source import Source, place_in
 from paramserver.wire.errors import DataError
 
 #: Maximum number of rows that are converted at once.
 BLOCK_ROWS = 1 << 16
 
 
-def open_arrow(path: Path, parts: Sequence[Path], choice: Choice) -> ArraySource:
+def open_arrow(path: Path, parts: Sequence[Path], choice: Choice) -> Source:
     """Return the rows of one or several Parquet or Feather files as a source, see `open_parts`."""
     files = [ArrowFile(path, part) for part in parts]
     # An empty part may lack the columns of the others.

@@ -11,8 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.tabular.columns.column_roles import Choice
-from paramserver.tabular.readers.memory import MemoryReader
-from paramserver.tabular.source import ArraySource
+from paramserver.tabular.readers.memory import as_source
+from paramserver.tabular.source import Source
 from paramserver.wire.errors import DataError, did_you_mean
 
 Arrays = tuple[NDArray[Any], NDArray[Any]]
@@ -54,7 +54,7 @@ def diabetes() -> Arrays:
 DATASETS: dict[str, Callable[[], Arrays]] = {each.__name__: each for each in (linear, digits, breast_cancer, diabetes)}
 
 
-def open_builtin(source: str, choice: Choice) -> ArraySource:
+def open_builtin(source: str, choice: Choice) -> Source:
     """Return a built-in set; `/train` and `/test` are 80 % and 20 % of its rows, always in the same random order.
 
     Raises:
@@ -72,7 +72,7 @@ def open_builtin(source: str, choice: Choice) -> ArraySource:
         tests = len(y) // 5
         rows = order[:tests] if part == "test" else order[tests:]
         x, y = x[rows], y[rows]
-    return MemoryReader(source, choice).source((x, y))
+    return as_source(source, (x, y), choice)
 
 
 def _numbers(file: str, **options: Any) -> NDArray[np.float64]:

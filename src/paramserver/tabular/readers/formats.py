@@ -9,23 +9,24 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from paramserver.models.examples import call_source
 from paramserver.models.files.locations import downloaded, list_files
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import ANY_FILE, Access
 from paramserver.models.loading.error_text import detail, is_withheld
+from paramserver.models.loading.user_code import load_object
 from paramserver.tabular.columns.cells import Kind
 from paramserver.tabular.columns.column_roles import Choice, TrainingColumns
 from paramserver.tabular.readers.array_files import open_npy, open_npz
 from paramserver.tabular.readers.arrow_files import open_arrow
 from paramserver.tabular.readers.builtin import open_builtin
-from paramserver.tabular.readers.function import open_function
-from paramserver.tabular.readers.memory import MemoryReader
+from paramserver.tabular.readers.memory import as_source
 from paramserver.tabular.readers.npy_folder import DESCRIPTION, open_saved
 from paramserver.tabular.readers.text.csv_file import open_csv
 from paramserver.tabular.readers.text.streams import decompressor, open_decompressed, read_from
 from paramserver.tabular.readers.text.svmlight_file import open_svmlight
 from paramserver.tabular.readers.unsupported import unsupported
-from paramserver.tabular.source import ArraySource, Source
+from paramserver.tabular.source import Source
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.file_names import is_url
@@ -62,7 +63,7 @@ def open_source(source: str, label: str = "", access: Access = ANY_FILE, **choic
     """
     wanted = Choice(label=label, **choice)
     if source in access.objects:
-        return MemoryReader(source.removeprefix(session_objects.PREFIX), wanted).source(access.objects[source])
+        return as_source(source.removeprefix(session_objects.PREFIX), access.objects[source], wanted)
     if source.startswith("builtin:"):
         return open_builtin(source, wanted)
     path = downloaded(source, access) if is_url(source) else access.data_path(source)
@@ -80,13 +81,15 @@ def open_source(source: str, label: str = "", access: Access = ANY_FILE, **choic
         raise DataError(f"{path}: cannot be read: {error.strerror}") from None
     if is_url(source) or not is_custom(source):
         raise DataError(f"{path}: no such data file")
-    return open_function(source, access, wanted)
+    function = load_object(source, access, DataError)
+    if not callable(function):
+        raise DataError(f"{source!r} is of type {type(function).__name__}; a function is expected")
+    return as_source(repr(source), call_source(source, function), wanted)
 
 
 def read_arrays(name: str, access: Access) -> tuple[NDArray[Any], NDArray[Any]] | None:
     """Return the features and labels of a file in their own types and shapes; None if only a table can hold them."""
-    source = open_source(name, "", access)
-    return source.arrays if isinstance(source, ArraySource) else None
+    return open_source(name, "", access).arrays
 
 
 def _open_files(path: Path, parts: Sequence[Path], access: Access, choice: Choice) -> Source:

@@ -13,11 +13,11 @@ from numpy.typing import NDArray
 
 from paramserver.models.loading.error_text import detail
 from paramserver.tabular.columns.cells import from_numpy, kind_of, numbers
-from paramserver.tabular.columns.column_roles import UNNAMED_LABEL, Choice, Columns, cleaned
+from paramserver.tabular.columns.column_roles import UNNAMED_LABEL, Choice, Columns, TrainingColumns, cleaned
 from paramserver.tabular.columns.column_types import Column
 from paramserver.tabular.columns.reader import TableReader, describe_labels
 from paramserver.tabular.readers.npy_folder import save
-from paramserver.tabular.source import ArraySource, check_has_rows, place_in
+from paramserver.tabular.source import Source, check_has_rows, place_in
 from paramserver.tabular.sparse import as_csr
 from paramserver.wire.errors import DataError
 
@@ -25,7 +25,7 @@ from paramserver.wire.errors import DataError
 PLAIN_TYPES = frozenset(map(np.dtype, "?bhilBHILfd"))
 
 
-def open_table(origin: str, data: Any, **choice: Any) -> ArraySource:
+def open_table(origin: str, data: Any, **choice: Any) -> Source:
     """Return data in memory as a source.
 
     Args:
@@ -39,114 +39,92 @@ def open_table(origin: str, data: Any, **choice: Any) -> ArraySource:
     Raises:
         DataError: if the data are malformed.
     """
-    return MemoryReader(origin, Choice(**choice)).source(data)
+    return as_source(origin, data, Choice(**choice))
 
 
-def write_table(folder: Path, table: ArraySource) -> str:
+def write_table(folder: Path, table: Source) -> str:
     """Write a table to a folder of files that workers memory-map, and return the `data.source` of a job.
 
     The files hold the chosen columns only, so the job needs no key that names columns.
     """
-    save(folder, [table.read_rows(0, table.rows)], lambda _: table)
+    save(folder, [table.read_all()], lambda _: table)
     return str(folder)
 
 
-class MemoryReader:
-    """Reads one or several parts of the same data."""
+def as_source(origin: str, data: Any, choice: Choice) -> Source:
+    """Return data in memory as a source, see `open_table`."""
+    x, y, weights = (*data, None)[:3] if isinstance(data, tuple) and len(data) in (2, 3) else (data, None, None)
+    of_x = choice
+    if y is not None:
+        of_x = replace(choice, label="", has_label=False, known=choice.known and replace(choice.known, label=""))
+    names, columns = _columns(x)
+    source = _from_columns(origin, names, columns, of_x) if columns else _from_array(origin, x, of_x)
+    if y is not None and choice.has_label:
+        _add_labels(origin, source, y, choice.known)
+    if weights is not None:
+        source.set_weights(as_array(origin, weights))
+    return source
 
-    def __init__(self, origin: str, choice: Choice) -> None:
-        self._origin, self._choice = origin, choice
-        self._reader: TableReader | None = None
-        self._start = 0
-        is_text = choice.known is not None and choice.known.has_text_label
-        #: The labels, if they are given separately from the features.
-        self._labels = Column(origin, "y", "category" if is_text else None)
 
-    def source(self, data: Any, start: int = 0) -> ArraySource:
-        """Return the rows of a part as a source, see `open_table`. `start` is its first row, for error messages."""
-        self._start = start
-        x, y, weights = (*data, None)[:3] if isinstance(data, tuple) and len(data) in (2, 3) else (data, None, None)
-        choice = self._choice
-        if y is not None:
-            known = choice.known and replace(choice.known, label="")
-            choice = replace(choice, label="", has_label=False, known=known)
-        names, columns = _columns(x)
-        source = self._from_columns(names, columns, choice) if columns else self._from_array(x, choice)
-        if y is not None and self._choice.has_label:
-            self._add_labels(source, y)
-        if weights is not None:
-            source.set_weights(as_array(self._origin, weights))
-        return source
+def _from_columns(origin: str, header: Sequence[str], columns: Sequence[Any], choice: Choice) -> Source:
+    if len({len(column) for column in columns}) > 1:
+        raise DataError(f"{origin}: the columns have different numbers of rows")
+    names = cleaned(header) or [*map(str, range(len(columns)))]
+    reader = TableReader(Columns(origin, names, choice, has_header=bool(header)), place_in(origin))
+    cells = {name: arrow_array(f"{origin}, column {name!r}", columns[names.index(name)]) for name in reader.names}
+    return reader.source(reader.read(cells))
 
-    def _place(self, row: int) -> str:
-        return place_in(self._origin)(self._start + row)
 
-    def _from_columns(self, header: Sequence[str], columns: Sequence[Any], choice: Choice) -> ArraySource:
-        if len({len(column) for column in columns}) > 1:
-            raise DataError(f"{self._origin}: the columns have different numbers of rows")
-        names = cleaned(header) or [*map(str, range(len(columns)))]
-        if self._reader is None:
-            described = Columns(self._origin, names, choice, has_header=bool(header))
-            self._reader = TableReader(described, self._place)
-        used = {name: columns[names.index(name)] for name in self._reader.names}
-        return self._reader.source(
-            self._reader.read({name: arrow_array(f"{self._origin}, column {name!r}", used[name]) for name in used})
-        )
+def _from_array(origin: str, x: Any, choice: Choice) -> Source:
+    kind = type(x).__name__
+    is_sparse = hasattr(x, "tocsr")
+    if is_sparse:
+        x = as_csr(x)
+    elif isinstance(x, np.ma.MaskedArray):
+        x = np.ma.filled(x.astype(np.float64), np.nan)
+    else:
+        x = as_array(origin, x)
+    check_has_rows(origin, x)
+    if not x.shape or (choice.has_label and (is_sparse or x.ndim != 2)):
+        description = f"{kind} of shape {x.shape}" if x.shape else kind
+        raise DataError(f"{origin}: {description} found; a pair (features, labels) or a table with columns is expected")
+    needs_table = choice.hash or choice.categories or (choice.known is not None and choice.known.kinds)
+    if x.ndim == 2 and not is_sparse and (needs_table or x.dtype.kind == "O"):
+        return _from_columns(origin, (), [*x.T], choice)
+    y: NDArray[Any] = np.zeros(x.shape[0])
+    label, weights = "", None
+    has_more = choice.known is not None and x.ndim == 2 and x.shape[1] != choice.known.features
+    if (
+        x.ndim == 2
+        and not is_sparse
+        and (choice.has_label or choice.features or choice.ignore or choice.weight or has_more)
+    ):
+        roles = Columns(origin, [*map(str, range(x.shape[1]))], choice, has_header=False).roles()
+        features = tuple(map(int, roles.features))
+        if roles.label is not None:
+            y, label = x[:, int(roles.label)], f"{UNNAMED_LABEL}{roles.label}"
+        weights = None if roles.weight is None else x[:, int(roles.weight)]
+        # A slice is a view, so a memory-mapped file is not copied.
+        is_range = features == tuple(range(features[0], features[-1] + 1))
+        x = x[:, slice(features[0], features[-1] + 1) if is_range else [*features]]
+    return Source(origin, x, y, (), label, weights=weights, allow_missing=choice.allow_missing)
 
-    def _from_array(self, x: Any, choice: Choice) -> ArraySource:
-        origin, kind = self._origin, type(x).__name__
-        is_sparse = hasattr(x, "tocsr")
-        if is_sparse:
-            x = as_csr(x)
-        elif isinstance(x, np.ma.MaskedArray):
-            x = np.ma.filled(x.astype(np.float64), np.nan)
-        else:
-            x = as_array(origin, x)
-        check_has_rows(origin, x)
-        if not x.shape or (choice.has_label and (is_sparse or x.ndim != 2)):
-            description = f"{kind} of shape {x.shape}" if x.shape else kind
-            raise DataError(
-                f"{origin}: {description} found; a pair (features, labels) or a table with columns is expected"
-            )
-        needs_table = choice.hash or choice.categories or (choice.known is not None and choice.known.kinds)
-        if x.ndim == 2 and not is_sparse and (needs_table or x.dtype.kind == "O"):
-            return self._from_columns((), [*x.T], choice)
-        y: NDArray[Any] = np.zeros(x.shape[0])
-        label, weights = "", None
-        has_more = choice.known is not None and x.ndim == 2 and x.shape[1] != choice.known.features
-        if (
-            x.ndim == 2
-            and not is_sparse
-            and (choice.has_label or choice.features or choice.ignore or choice.weight or has_more)
-        ):
-            roles = Columns(origin, [*map(str, range(x.shape[1]))], choice, has_header=False).roles()
-            features = tuple(map(int, roles.features))
-            if roles.label is not None:
-                y, label = x[:, int(roles.label)], f"{UNNAMED_LABEL}{roles.label}"
-            weights = None if roles.weight is None else x[:, int(roles.weight)]
-            # A slice is a view, so a memory-mapped file is not copied.
-            is_range = features == tuple(range(features[0], features[-1] + 1))
-            x = x[:, slice(features[0], features[-1] + 1) if is_range else [*features]]
-        return ArraySource(
-            origin, x, y, (), label, weights=weights, allow_missing=choice.allow_missing, place=self._place
-        )
 
-    def _add_labels(self, source: ArraySource, y: Any) -> None:
-        """Add labels that are given separately from the features."""
-        names, columns = _columns(y)
-        name = names[0] if len(names) == 1 else str(getattr(y, "name", None) or "")
-        if columns:
-            several = [numbers(arrow_array(self._origin, column)) for column in columns if len(columns) > 1]
-            y = np.column_stack(several) if several else columns[0]
-        array = as_array(self._origin, y)
-        if array.ndim > 1:
-            source.set_labels(array, name)
-            return
-        is_plain = array.dtype.kind in "biuf" and not isinstance(y, np.ma.MaskedArray)
-        source.set_labels(
-            self._labels.read_labels(arrow_array(self._origin, array if is_plain else y), source.place), name
-        )
-        describe_labels(source, self._labels)
+def _add_labels(origin: str, source: Source, y: Any, known: TrainingColumns | None) -> None:
+    """Add labels that are given separately from the features."""
+    names, columns = _columns(y)
+    name = names[0] if len(names) == 1 else str(getattr(y, "name", None) or "")
+    if columns:
+        several = [numbers(arrow_array(origin, each)) for each in columns if len(columns) > 1]
+        y = np.column_stack(several) if several else columns[0]
+    array = as_array(origin, y)
+    if array.ndim > 1:
+        source.set_labels(array, name)
+        return
+    column = Column(origin, "y", "category" if known is not None and known.has_text_label else None)
+    is_plain = array.dtype.kind in "biuf" and not isinstance(y, np.ma.MaskedArray)
+    source.set_labels(column.read_labels(arrow_array(origin, array if is_plain else y), source.place), name)
+    describe_labels(source, column)
 
 
 def arrow_array(origin: str, values: Any) -> Any:

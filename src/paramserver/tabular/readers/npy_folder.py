@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from paramserver.models.files.cache import entry
 from paramserver.models.loading.error_text import detail
 from paramserver.tabular.columns.column_roles import Choice
-from paramserver.tabular.source import COLUMN_ATTRIBUTES, ArraySource, Rows, concatenate_rows
+from paramserver.tabular.source import COLUMN_ATTRIBUTES, Rows, Source
 from paramserver.tabular.sparse import mapped_csr
 from paramserver.wire.errors import DataError
 
@@ -26,7 +26,7 @@ DESCRIPTION = "paramserver-table.json"
 LARGE_BYTES = 1 << 24
 
 
-def save(folder: Path, blocks: Iterable[Rows], describe: Callable[[Rows], ArraySource]) -> None:
+def save(folder: Path, blocks: Iterable[Rows], describe: Callable[[Rows], Source]) -> None:
     """Write a table to a folder. A folder without `paramserver-table.json` is incomplete.
 
     Args:
@@ -68,7 +68,7 @@ def save(folder: Path, blocks: Iterable[Rows], describe: Callable[[Rows], ArrayS
     (folder / DESCRIPTION).write_text(json.dumps({"features": source.features, "about": about}), encoding="utf-8")
 
 
-def open_saved(name: str, folder: Path, choice: Choice) -> ArraySource:
+def open_saved(name: str, folder: Path, choice: Choice) -> Source:
     """Return a table that `save` has written, memory-mapped.
 
     `name` is the source for error messages. Only `allow_missing` of `choice` is used.
@@ -86,7 +86,7 @@ def open_saved(name: str, folder: Path, choice: Choice) -> ArraySource:
             sparse = arrays["values"], arrays["indices"], arrays["starts"], saved["features"]
             _check_sparse(*sparse)
             x = mapped_csr(*sparse)
-        source = ArraySource(name, x, arrays["y"], weights=arrays.get("weights"), allow_missing=choice.allow_missing)
+        source = Source(name, x, arrays["y"], weights=arrays.get("weights"), allow_missing=choice.allow_missing)
         for each in COLUMN_ATTRIBUTES:
             value = saved["about"][each]
             setattr(source, each, tuple(value) if isinstance(value, list) else value)
@@ -110,8 +110,8 @@ def cached_source(
     parts: Sequence[Path],
     choice: Choice,
     blocks: Callable[[], Iterable[Rows]],
-    describe: Callable[[Rows], ArraySource],
-) -> ArraySource:
+    describe: Callable[[Rows], Source],
+) -> Source:
     """Return the content of files as a source. Workers of a machine share the arrays of a large table.
 
     Args:
@@ -140,9 +140,21 @@ def cached_source(
             )
         except OverflowError:
             notes = (f"{path.name}: every worker holds the whole table in memory, because a label exceeds 2**53",)
-    source = describe(concatenate_rows([*blocks()]))
+    source = describe(_concatenated(blocks()))
     source.notes += notes
     return source
+
+
+def _concatenated(blocks: Iterable[Rows]) -> Rows:
+    """Return the rows of all blocks, which are all dense or all csr."""
+    x, y, weights = zip(*blocks, strict=True)
+    if isinstance(x[0], np.ndarray):
+        features = np.concatenate(x)
+    else:
+        from scipy.sparse import vstack
+
+        features = vstack(x, format="csr")
+    return Rows(features, np.concatenate(y), None if weights[0] is None else np.concatenate(weights))
 
 
 def _with_float_labels(rows: Rows) -> Rows:

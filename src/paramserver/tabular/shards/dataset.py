@@ -96,12 +96,12 @@ class TableDataset:
 
     @property
     def rows_at_hand(self) -> int:
-        """The number of rows that are available without reading."""
-        return len(self._source.rows_at_hand.y)
+        """The number of rows of the table."""
+        return self._source.rows
 
     def values_of_row(self, row: NDArray[np.int64]) -> list[NDArray[Any]]:
         """Return the features and the label of a row."""
-        x, y, _ = self._source.rows_at_hand
+        x, y, _ = self._source.unchecked
         x = take_rows(x, row)
         return [x, y[row]] if isinstance(x, np.ndarray) else [x.indices, x.data, y[row]]
 
@@ -122,7 +122,7 @@ def _check_shapes(model: Model, batch: Batch) -> None:
 
 def sketch_of_table(source: Source) -> str:
     """Return the version of the rows of a source, see `source_version`."""
-    x, y, weights = source.rows_at_hand
+    x, y, weights = source.unchecked
     rows = spread_rows(len(y), sample_size(x.shape[1] if isinstance(x, np.ndarray) else x.nnz // len(y)))
     x, y = take_rows(x, rows), y[rows]
     if isinstance(x, np.ndarray):

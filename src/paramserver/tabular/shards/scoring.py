@@ -28,7 +28,7 @@ from paramserver.tabular.shards.conversion import (
 )
 from paramserver.tabular.shards.label_statistics import class_factors, label_scaling
 from paramserver.tabular.shards.privacy import private_advice
-from paramserver.tabular.source import Rows, SelectedRows, Source, select_all
+from paramserver.tabular.source import Rows, SelectedRows, Source
 from paramserver.tabular.sparse import Features, with_features
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
@@ -83,7 +83,7 @@ def read_test(
     """
     stats, dtype = encoding.stats, np.dtype(job.train.dtype)
     with private_advice(job):
-        kept = _with_weight(select_all(source.read_rows(0, source.rows)), name)
+        kept = _with_weight(source.select(np.arange(source.rows)), name)
     if kept.weights is None and job.data.weight:
         missing = f"there is no column {job.data.weight!r} with weights, so all rows count alike"
         warn_once(log, f"{Path(name).name}: {missing}")

@@ -23,7 +23,7 @@ from paramserver.tabular.readers.formats import column_choice
 from paramserver.tabular.readers.memory import open_table, write_table
 from paramserver.tabular.recipes import Sections
 from paramserver.tabular.solvers import rows_in
-from paramserver.tabular.source import ArraySource
+from paramserver.tabular.source import Source
 from paramserver.training.directory.files import DATA_FOLDER
 from paramserver.training.results.result import Result
 from paramserver.training.results.trained_model import TrainedModel, write_saved
@@ -167,7 +167,7 @@ class Arguments:
         """Return the `digests` of the model and the methods."""
         return {".".join(place): object_digest(value) for place, value in self._objects.items() if _is_code(*place)}
 
-    def _tables(self) -> Iterator[tuple[str, ArraySource]]:
+    def _tables(self) -> Iterator[tuple[str, Source]]:
         """Yield the tables among the objects, with the chosen columns only, by their key in the section `data`."""
         # The names do not matter here: only the choice of columns is read from this job.
         data = self._with_names({}).data

@@ -26,7 +26,7 @@ import numpy as np
 
 from paramserver.models.examples import Examples, tree_leaves
 from paramserver.models.loading.import_path import is_installed
-from paramserver.tabular.source import COLUMN_ATTRIBUTES, ArraySource
+from paramserver.tabular.source import COLUMN_ATTRIBUTES, Source
 
 #: Number of examples that are compared for a data set that reads its own files.
 SAMPLE = 64
@@ -47,9 +47,9 @@ def object_digest(value: Any) -> str:
         return _Digests().of(type(value).__qualname__).hex()
 
 
-def table_digest(table: ArraySource) -> str:
+def table_digest(table: Source) -> str:
     """Return the digest of the rows of a table as training reads them, whichever library holds them."""
-    x, y, weights = table.read_rows(0, table.rows)
+    x, y, weights = table.read_all()
     features = x if isinstance(x, np.ndarray) else (x.shape, x.data, x.indices, x.indptr)
     return object_digest((features, y, weights, [getattr(table, name) for name in COLUMN_ATTRIBUTES]))
 

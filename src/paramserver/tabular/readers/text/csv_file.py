@@ -19,7 +19,7 @@ from paramserver.tabular.readers.parts import Part, open_parts
 from paramserver.tabular.readers.text.csv_dialect import NUMBER, is_year, sniff
 from paramserver.tabular.readers.text.streams import open_decompressed, read_from
 from paramserver.tabular.readers.unsupported import unsupported
-from paramserver.tabular.source import ArraySource, place_in
+from paramserver.tabular.source import Source, place_in
 from paramserver.wire.errors import DataError
 
 #: Number of bytes at the start of a file that determine its dialect.
@@ -134,7 +134,7 @@ def _not_utf8(place: str) -> DataError:
     return DataError(f"{place}: not UTF-8 text; save the file as UTF-8, in Excel as 'CSV UTF-8'")
 
 
-def open_csv(path: Path, parts: Sequence[Path], choice: Choice) -> ArraySource:
+def open_csv(path: Path, parts: Sequence[Path], choice: Choice) -> Source:
     """Return the rows of one or several csv files as a source, see `open_parts`. Errors name the file and the line."""
     keys = choice.label, choice.weight, *choice.hash, *choice.features, *choice.ignore
     named: Collection[str] | None = [key for key in keys if key and not key.removeprefix("-").isdigit()]

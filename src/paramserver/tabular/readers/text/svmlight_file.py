@@ -21,7 +21,7 @@ from paramserver.tabular.columns.column_roles import Choice
 from paramserver.tabular.readers.npy_folder import cached_source
 from paramserver.tabular.readers.text.streams import open_decompressed, read_lines
 from paramserver.tabular.readers.unsupported import unsupported
-from paramserver.tabular.source import ArraySource, Rows
+from paramserver.tabular.source import Rows, Source
 from paramserver.tabular.sparse import HASHED_FEATURES, mapped_csr
 from paramserver.wire.errors import DataError
 
@@ -33,7 +33,7 @@ BLOCK_BYTES = 1 << 22
 _SPACES_TO_LINES = bytes.maketrans(b" \t", b"\n\n")
 
 
-def open_svmlight(path: Path, choice: Choice) -> ArraySource:
+def open_svmlight(path: Path, choice: Choice) -> Source:
     """Return an svmlight file as a sparse source; `#` starts a comment.
 
     Indices must be ascending within a row. They count from 1, or from 0 if any row has an index 0. For test data,
@@ -79,12 +79,12 @@ class _File:
             x = mapped_csr(rows.x.data.astype(self._value), indices, rows.x.indptr, np.iinfo(self._index).max)
             yield Rows(x, rows.y)
 
-    def source(self, rows: Rows) -> ArraySource:
+    def source(self, rows: Rows) -> Source:
         """Return rows as a source."""
         if self._last < self._base:
             raise DataError(f"{self._path}: no row has a feature; rows such as '1 3:0.5 7:1' are expected")
         x = mapped_csr(rows.x.data, rows.x.indices, rows.x.indptr, self._last - self._base + 1)
-        source = ArraySource(str(self._path), x, rows.y, [str(self._base)])
+        source = Source(str(self._path), x, rows.y, [str(self._base)])
         source.label_type = "integer" if self._is_whole else "float"
         return source
 
