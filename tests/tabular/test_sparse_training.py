@@ -35,7 +35,7 @@ def test_new_rows_of_hashed_columns_are_predicted() -> None:
 
 def test_a_prediction_from_an_empty_cell_is_refused() -> None:
     result = ps.train(LINEAR, VISITS, label="buys", hash=["city"], workers=0)
-    with pytest.raises(ps.DataError, match=r"row 5 has an empty cell in column 'age'.* leave the row out"):
+    with pytest.raises(ps.DataError, match=r"row 5, counted from 0: feature 'age' is empty.* leave the row out"):
         result.predict(VISITS.assign(age=VISITS["age"].where(VISITS.index != 5)))
 
 

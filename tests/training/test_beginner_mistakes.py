@@ -69,7 +69,7 @@ def test_invalid_input_to_predict_is_named() -> None:
     with pytest.raises(ps.DataError, match=r"df\.iloc\[\[0\]\]"):
         result.predict({"income": 3.0, "city": "Graz"})
     gap = PEOPLE[:3].assign(income=[1.0, np.nan, 2.0])
-    with pytest.raises(ps.DataError, match=r"row 1 has an empty cell in column 'income'.*missing='mean'"):
+    with pytest.raises(ps.DataError, match=r"row 1, counted from 0: feature 'income' is empty.*missing='mean'"):
         result.predict(gap)
 
 

@@ -88,11 +88,14 @@ class Encoding:
         self._is_sparse = allows_many and bool(self._categories) and self.features > SPARSE_FROM * stats.features
         self._means: NDArray[np.float64] | None = None
         self._standardizer: Standardizer | None = None
+        #: `mean` and `deviation` of the columns for users and files, each only if the job uses it.
+        self.scaling_tensors: dict[str, NDArray[np.float64]] = {}
         if scaling is not None:
             self._means = scaling.mean if data.missing == "mean" else None
             # Sparse training data was scaled but not centred, so dense rows must not be centred either.
             centre = scaling.mean * (not stats.sparse)
             self._standardizer = Standardizer(centre, scaling.std) if data.standardize else None
+            self.scaling_tensors = {"mean": centre} | ({"deviation": scaling.std} if data.standardize else {})
         #: For each text column: the list of categories in the last call of `apply`, and the feature of each.
         self._known: dict[int, tuple[Sequence[str], NDArray[np.int64]]] = {}
 

@@ -16,7 +16,7 @@ from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import classifies
 from paramserver.server.controller.data_statistics import CollectedStats
-from paramserver.tabular.encoding import Encoding, Standardizer
+from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.linear_units import is_converted
 from paramserver.tabular.readers.formats import open_data
 from paramserver.tabular.shards.shard import Shard
@@ -59,11 +59,13 @@ class TrainingData:
     @classmethod
     def of(cls, status: pb.StatusResponse) -> Self:
         """Return the data description from a status that has the `stats` field."""
-        return cls.from_stats(Job.from_json(status.job_json), status.stats, scaling_of(status))
+        job = Job.from_json(status.job_json)
+        return cls.from_encoding(job, encoding_of(job, status))
 
     @classmethod
-    def from_stats(cls, job: Job, stats: pb.DatasetStats, standardizer: Standardizer | None) -> Self:
-        """Return the data description from the statistics of all shards."""
+    def from_encoding(cls, job: Job, encoding: Encoding) -> Self:
+        """Return the description of the data that has this encoding."""
+        stats = encoding.stats
         classes: tuple[int, ...] | tuple[str, ...] = tuple(stats.names) or tuple(labels_of(stats))
         is_class = predicts_classes(job, stats)
         notes = [*stats.notes, *filter(None, [single_label_warning(job, stats)])]
@@ -93,7 +95,7 @@ class TrainingData:
                     "TfidfVectorizer"
                 )
                 notes.append(f"column {name} has many different categories: {effect}")
-        scaling = scaling_tensors(job, stats, standardizer)
+        scaling = encoding.scaling_tensors
         return cls(
             rows=stats.rows,
             features=stats.features,
@@ -104,7 +106,7 @@ class TrainingData:
             notes=tuple(notes),
             mean=scaling.get("mean"),
             deviation=scaling.get("deviation"),
-            encoded=Encoding(job.data, stats).feature_names() if stats.categories and stats.features else (),
+            encoded=encoding.feature_names() if stats.categories and stats.features else (),
             keys=_keys(stats) if job.data.hash else {},
             stats=stats,
         )
@@ -143,15 +145,10 @@ class TrainingData:
 
 def encoding_of(job: Job, status: pb.StatusResponse) -> Encoding:
     """Return the encoding of the job's data from a status that has the `stats` field."""
-    return Encoding(job.data, status.stats, scaling_of(status))
-
-
-def scaling_of(status: pb.StatusResponse) -> Standardizer | None:
-    """Return mean and deviation of every column from a status; None if the job does not need them."""
-    if not status.moments:
-        return None
     flat = np.frombuffer(status.moments, "<f8").astype(np.float64)
-    return Standardizer.from_moments(Moments.from_flat(status.stats.rows, flat))
+    return Encoding.from_moments(
+        job.data, status.stats, Moments.from_flat(status.stats.rows, flat) if flat.size else None
+    )
 
 
 def single_label_warning(job: Job, stats: pb.DatasetStats) -> str:
@@ -194,18 +191,10 @@ def _keys(stats: pb.DatasetStats) -> dict[str, int]:
     return key_of
 
 
-def scaling_tensors(job: Job, stats: pb.DatasetStats, scaling: Standardizer | None) -> dict[str, NDArray[np.float64]]:
-    """Return `mean` and `deviation` of the columns, each only if the job uses it."""
-    if scaling is None:
-        return {}
-    # Sparse features are not centred, so that zeros stay zeros.
-    return {"mean": scaling.mean * (not stats.sparse)} | ({"deviation": scaling.std} if job.data.standardize else {})
-
-
 def scaling_for_export(status: pb.StatusResponse) -> dict[str, NDArray[np.float64]]:
     """Return the statistics that are needed, besides the parameters, to predict with the job of a status."""
     job, stats = Job.from_json(status.job_json), status.stats
-    tensors = scaling_tensors(job, stats, scaling_of(status))
+    tensors = encoding_of(job, status).scaling_tensors
     if is_converted(job):
         return {"mean": tensors["mean"]} if job.data.missing == "mean" else {}
     if stats.label_deviation and not predicts_classes(job, stats):

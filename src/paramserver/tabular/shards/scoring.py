@@ -28,7 +28,7 @@ from paramserver.tabular.shards.conversion import (
 )
 from paramserver.tabular.shards.label_statistics import class_factors, label_scaling
 from paramserver.tabular.shards.privacy import private_advice
-from paramserver.tabular.source import Rows, SelectedRows, Source
+from paramserver.tabular.source import SelectedRows, Source
 from paramserver.tabular.sparse import Features, with_features
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
@@ -88,25 +88,16 @@ def read_test(
         missing = f"there is no column {job.data.weight!r} with weights, so all rows count alike"
         warn_once(log, f"{Path(name).name}: {missing}")
     kept, count = usable_rows(kept, job.data.missing, name)
-    rows = Rows(kept.x.read(), kept.y, kept.weights)
+    x, labels, weights = kept.x.read(), kept.y, kept.weights
     if count:
         warn_once(log, f"{Path(name).name}: {left_out_note(job.data.missing, count)}")
-    log_unknown(encoding.unknown(rows.x, source.categories))
+    log_unknown(encoding.unknown(x, source.categories))
     known = () if stats.names else labels_of(stats)
-    y, numbers = batch_labels(rows.y, source, stats, known, dtype)
-    x, weights = features_of(rows.x, source, encoding, job, name), rows.weights
-    batch = Batch(
-        x,
-        y,
-        stats.classes,
-        numbers,
-        kind_of_labels(stats),
-        total=total_weight(stats),
-        label_scaling=label_scaling(stats),
-    )
+    y, numbers = batch_labels(labels, source, stats, known, dtype)
+    batch = replace(batch_without_labels(x, source, encoding, job, name), y=y, numbers=numbers)
     unseen = y[:0] if numbers is None or not stats.classes else np.flatnonzero(numbers < 0)
     if unseen.size and classifies(model, batch):
-        raise _unseen(name, rows.y, unseen, source, stats)
+        raise _unseen(name, labels, unseen, source, stats)
     if weighs_classes:
         weights = weighted_by_class(weights, class_factors(job.data, stats)[0], y, numbers)
     if weights is None:
@@ -115,18 +106,20 @@ def read_test(
     return replace(batch, row_weights=RowWeights(normalised))
 
 
-def features_of(x: Features, source: Source, encoding: Encoding, job: Job, name: str) -> Features:
-    """Return the features of rows of test or new data, as the model of the job sees them; `name` is for errors.
+def batch_without_labels(x: Features, source: Source, encoding: Encoding, job: Job, name: str) -> Batch:
+    """Return rows of a source as a batch whose labels are 0, encoded like the training data; `name` is for errors.
 
     Raises:
         DataError: if they have another number of columns than the training data.
     """
-    count = encoding.stats.features
+    stats, count, dtype = encoding.stats, encoding.stats.features, np.dtype(job.train.dtype)
     if not isinstance(x, np.ndarray):
         x = with_features(x, count)
     elif x.shape[1] != count:
         raise DataError(f"{name}: {x.shape[1]} features, but training has {count}")
-    return in_source_shape(in_dtype(encoding.apply(x, source.categories), np.dtype(job.train.dtype)), source)
+    x = in_source_shape(in_dtype(encoding.apply(x, source.categories), dtype), source)
+    y, kind = np.zeros(x.shape[0], dtype), kind_of_labels(stats)
+    return Batch(x, y, stats.classes, kind=kind, total=total_weight(stats), label_scaling=label_scaling(stats))
 
 
 def _unseen(name: str, y: NDArray[Any], unseen: NDArray[Any], source: Source, stats: pb.DatasetStats) -> DataError:

@@ -11,7 +11,6 @@ from numpy.typing import NDArray
 
 from paramserver.client.connection.client import Point
 from paramserver.client.connection.status import Status
-from paramserver.models.batches import Batch
 from paramserver.models.built_in import BUILT_IN
 from paramserver.models.embeddings import with_rows
 from paramserver.models.loading.access import Access
@@ -19,13 +18,12 @@ from paramserver.models.loading.session_objects import PREFIX
 from paramserver.models.model import Model, call
 from paramserver.tabular.readers.formats import open_data
 from paramserver.tabular.shards.conversion import have_missing_values
-from paramserver.tabular.shards.scoring import features_of
+from paramserver.tabular.shards.scoring import batch_without_labels
 from paramserver.tabular.sparse import take_rows
 from paramserver.tabular.training_data import encoding_of
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, how_to_set
 from paramserver.wire.job.schema import Job
-from paramserver.wire.statistics.labels import kind_of_labels
 
 #: Number of final losses that must all exceed the first to count as a rise. One alone may be due to an unusual batch.
 LAST = 10
@@ -120,6 +118,5 @@ def _sample(
     rows = np.unique(np.linspace(0, source.rows - 1, SAMPLE, dtype=np.int64))
     if job.data.missing == "drop":
         rows = rows[~have_missing_values(x)[rows]]
-    x = features_of(take_rows(x, rows), source, encoding_of(job, status), job, name)
-    batch = Batch(x, np.zeros(len(rows), job.train.dtype), stats.classes, kind=kind_of_labels(stats))
+    batch = batch_without_labels(take_rows(x, rows), source, encoding_of(job, status), job, name)
     return np.asarray(call(model, "predict", with_rows(model, theta, batch, job.train.seed), batch)), y

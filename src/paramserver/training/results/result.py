@@ -213,7 +213,7 @@ def read_result(run: Path, job: Job, model: Model) -> Result:
         return replace(
             _recorded(run, job),
             theta=theta,
-            data=replace(TrainingData.from_stats(job, encoding.stats, encoding.scaling), notes=notes),
+            data=replace(TrainingData.from_encoding(job, encoding), notes=notes),
             model=TrainedModel(model, job, encoding, theta),
         )
     except (OSError, ValueError, KeyError, TypeError) as error:

@@ -37,18 +37,17 @@ from paramserver.tabular.linear_units import LINEAR_MODELS, to_training_units
 from paramserver.tabular.readers.formats import known_columns, open_source
 from paramserver.tabular.readers.memory import open_table
 from paramserver.tabular.saved_model import DATA, JOB, SCALING, THETA, SavedModel, publishable, write_theta
-from paramserver.tabular.shards.label_statistics import label_scaling
-from paramserver.tabular.shards.scoring import features_of, read_test
-from paramserver.tabular.source import Source
-from paramserver.tabular.sparse import Features, hashed
-from paramserver.tabular.training_data import encoding_of, predicts_classes, scaling_tensors
+from paramserver.tabular.shards.scoring import batch_without_labels, read_test
+from paramserver.tabular.source import EmptyCell, Source
+from paramserver.tabular.sparse import hashed
+from paramserver.tabular.training_data import encoding_of, predicts_classes
 from paramserver.training.directory.files import job_text
 from paramserver.training.directory.run_origin import ORIGIN, RunOrigin, own_record, write_origin
 from paramserver.training.directory.saved_run import latest_model
 from paramserver.wire.errors import DataError, ModelError, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import KEY_VARIABLE
-from paramserver.wire.statistics.labels import kind_of_labels, labels_of
+from paramserver.wire.statistics.labels import labels_of
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server
 from paramserver.worker.data.examples import are_read_by_model, batch_of
@@ -320,17 +319,13 @@ class TrainedModel:
         source = self._open(x, has_label=False)
         unknown = Counter[tuple[str, str]]()
         for start in range(0, source.rows, BLOCK_ROWS):
-            rows, _ = source.read(start, min(start + BLOCK_ROWS, source.rows))
-            if data.missing != "mean" and (gap := _first_missing(rows)):
+            try:
+                rows, _ = source.read(start, min(start + BLOCK_ROWS, source.rows))
+            except EmptyCell as error:
                 ways = "or leave the row out" if data.hash else "leave the row out, or train again with missing='mean'"
-                raise DataError(
-                    f"row {start + gap[0]} has an empty cell in {self._column_name(gap[1])}, and the model has learnt "
-                    f"nothing about such cells: fill it, {ways}"
-                )
+                raise EmptyCell(error.cell, f"The model has learnt nothing about such cells: fill it, {ways}") from None
             unknown += self._encoding.unknown(rows, source.categories)
-            features = features_of(rows, source, self._encoding, self.job, "the new data")
-            y = np.zeros(features.shape[0], self.job.train.dtype)
-            batch = Batch(features, y, stats.classes, kind=kind_of_labels(stats), label_scaling=label_scaling(stats))
+            batch = batch_without_labels(rows, source, self._encoding, self.job, "the new data")
             found = self._call_on(batch, method)
             if found.shape[:1] != (batch.n,):
                 raise ModelError(f"{method} returned shape {found.shape} for {batch.n} rows")
@@ -345,10 +340,6 @@ class TrainedModel:
         params = with_rows(self.model, self._training_theta, batch, self.job.train.seed)
         return np.asarray(call(self.model, method, params, batch))
 
-    def _column_name(self, column: int) -> str:
-        columns = self._encoding.stats.columns
-        return f"column {columns[column]!r}" if column < len(columns) else f"column {column}"
-
     def _open(self, data: Any, has_label: bool) -> Source:
         is_row = isinstance(data, dict) and not any(map(np.ndim, data.values()))
         if is_row or (not has_label and getattr(data, "ndim", 2) == 1):
@@ -357,7 +348,7 @@ class TrainedModel:
             )
         known: dict[str, Any] = known_columns(self.job, self._encoding.stats) | {"has_label": has_label}
         if not has_label:
-            known["allow_missing"] = True
+            known["allow_missing"] = self.job.data.missing == "mean"
         if isinstance(data, str | Path):
             return open_source(str(data), "", Access.unrestricted(), **known)
         return open_table("the data", data, **known)
@@ -377,20 +368,9 @@ def write_saved(folder: Path, saved: SavedModel) -> None:
     # A saved model is passed on to others.
     write_text(folder / JOB, _QUERY.sub(r"\1", _PASSWORD.sub("", job_text(saved.job))))
     write_text(folder / DATA, json.dumps({"stats": MessageToDict(saved.encoding.stats)}, indent=2) + "\n")
-    if arrays := scaling_tensors(saved.job, saved.encoding.stats, saved.encoding.scaling):
+    if arrays := saved.encoding.scaling_tensors:
         write_theta(folder / SCALING, arrays)
     write_theta(folder / THETA, saved.theta)
-
-
-def _first_missing(x: Features) -> tuple[int, int] | None:
-    """Return row and column of the first NaN in dense or csr x."""
-    if isinstance(x, np.ndarray):
-        found = np.argwhere(np.isnan(x))
-        return (int(found[0, 0]), int(found[0, 1])) if len(found) else None
-    entries = np.flatnonzero(np.isnan(x.data))
-    if not len(entries):
-        return None
-    return int(np.searchsorted(x.indptr, entries[0], side="right")) - 1, int(x.indices[entries[0]])
 
 
 def load(
