@@ -29,6 +29,7 @@ CONTENTS = {
     "pickle": pickle.dumps([1, 2], 4),
     "idx": b"\0\0\x08\x01\0\0\0\x02\x07\x03",
     "ARFF": b"@relation iris\n@attribute a numeric\n@attribute y {0,1}\n@data\n1,0\n2,1\n",
+    "ARFF with a comment": b"% Iris, by Fisher, 1936\n@RELATION iris\n@attribute a numeric\n@data\n1,0\n2,1\n",
     "LIBFFM": b"1 0:1:1 1:3:0.5\n0 0:2:1 1:4:0.5\n",
     "Vowpal Wabbit": b"-1 |f width:0.6 depth:-2\n1 |f width:0.1 depth:3\n",
     "Vowpal Wabbit with a tag": b"1 2.0 'first| price:.23\n0 1.0 'second| price:.18\n",

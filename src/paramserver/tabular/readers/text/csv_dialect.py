@@ -28,6 +28,8 @@ NOT_CSV = (
     # A label and a bar, and then NAME:VALUE pairs.
     r"[-+.\deE]+( [^,;|]*)?\|\w* [^|]*:[-+.\deE]+\s*$",
 )
+#: The beginning of a file of Weka, whose comments may pass for a header.
+ARFF = re.compile(r"(?:%.*\n|\r?\n)*@relation\s", re.IGNORECASE)
 #: Number of rows that determine the dialect.
 SAMPLE_ROWS = 100
 YEARS = range(1900, 2101)
@@ -74,7 +76,7 @@ def sniff(text: str, named: Collection[str] | None = ()) -> Dialect | None:
         tuple(first) if has_header else (),
         len(first),
         above + header_lines * has_header,
-        any(re.match(pattern, lines[above]) for pattern in NOT_CSV),
+        any(re.match(pattern, lines[above]) for pattern in NOT_CSV) or bool(ARFF.match(text)),
     )
 
 

@@ -146,7 +146,8 @@ def open_csv(path: Path, parts: Sequence[Path], choice: Choice) -> Source:
         raise unsupported(
             first.path,
             "it has only one column, but features and a label are needed. Cells must be separated by one comma, "
-            "semicolon, tab, bar or space, and not aligned by several spaces. Remove any lines above the header",
+            "semicolon, tab, bar or space. Spaces must not align the columns, or begin or end a line. If this is a csv "
+            "file, remove any lines above its header",
         )
     files = [first, *(CsvFile(path, part, first.names if first.has_header else None) for part in parts[1:])]
 
