@@ -10,11 +10,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from paramserver.client.connection.client import Client
 from paramserver.client.defaults import RATES
-from paramserver.models.loading.access import Access
-from paramserver.models.loading.file_versions import check_code
-from paramserver.models.loading.model_names import load_model
 from paramserver.tabular.saved_model import read_saved
 from paramserver.torch.model.arguments import (
     check_examples,
@@ -31,7 +27,6 @@ from paramserver.training.settings.framework_names import with_canonical_names
 from paramserver.training.settings.private_calls import PrivateCall, check_separate, remember
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.privacy import REPEATED_ROWS
-from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.address import Server
 
 
@@ -132,31 +127,11 @@ def load(
         RequestError: if there is no trained model, or it is not a PyTorch module.
         NotReady: if the server has no parameters yet.
     """
-    if server is not None:
-        return _on_server(server, str(run or ""), Access.if_named(base))
-    trained = run.model if isinstance(run, Result) else load_trained(run or "")
+    trained = run.model if isinstance(run, Result) else load_trained(run or "", server=server, base=base)
     if trained is None or not isinstance(trained.model, TorchModule):
         description = "no trained model" if trained is None else f"a {type(trained.model).__name__}"
         raise RequestError(f"the run has {description}, and not a module of PyTorch")
     module = trained.model.trained(trained.theta)
     if trained.job.privacy is not None:
-        remember(trainable(module), None if isinstance(run, Result) else run)
+        remember(trainable(module), None if server is not None or isinstance(run, Result) else run)
     return module
-
-
-def _on_server(server: Server, name: str, access: Access) -> torch.nn.Module:
-    """Return the module of a job of a server."""
-    with Client(server) as client:
-        status = client.status(name)
-        if status.job_json and Job.from_json(status.job_json).is_loop:
-            raise RequestError(
-                f"the server at {client.address} has no module, because it runs a training loop: run the same script, "
-                "which gets the current state when it joins"
-            )
-        status, theta, _ = client.result(name)
-    job = Job.from_json(status.job_json)
-    check_code(job, job.task.use, access)
-    model = load_model(job.task.use, job.task.options, access)
-    if not isinstance(model, TorchModule):
-        raise RequestError(f"the server trains a {type(model).__name__}, and not a module of PyTorch")
-    return model.trained(theta, min(status.clock))

@@ -351,9 +351,9 @@ class TorchModule(FrameworkModel):
             whole[name] = np.asarray(value, as_numpy(tensor[:0] if tensor.ndim else tensor).dtype)
         return whole
 
-    def trained(self, theta: Mapping[str, NDArray[Any]], steps: int = 0) -> torch.nn.Module:
+    def trained(self, theta: Mapping[str, NDArray[Any]]) -> torch.nn.Module:
         """Return a copy of the module with trained parameters."""
-        whole = self.whole_theta(dict(theta), steps)
+        whole = self.whole_theta(dict(theta), 0)
         module = copy.deepcopy(without_compiler(self._module))
         set_state(module, whole)
         return module.eval()

@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from paramserver.client.connection.client import Client
 from paramserver.client.evaluate import score
 from paramserver.client.privacy import Privacy, privacy_of
+from paramserver.client.progress.view import View
 from paramserver.models.batches import Batch
 from paramserver.models.built_in import BUILT_IN
 from paramserver.models.embeddings import with_rows
@@ -444,6 +445,11 @@ def load(
 
 def _from_server(server: Server, name: str, model: Any, access: Access) -> TrainedModel:
     with Client(server) as client:
+        if View(client.status(name)).is_loop:
+            raise RequestError(
+                f"the server at {client.address} has no model, because it runs a training loop: run the same script, "
+                "which gets the current state when it joins"
+            )
         status, theta, _ = client.result(name)
     job, steps = Job.from_json(status.job_json), min(status.clock)
     if status.state != "done":
