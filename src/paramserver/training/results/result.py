@@ -17,14 +17,13 @@ from paramserver.client.privacy import Privacy, privacy_of
 from paramserver.client.progress.words import scores_text, short_seconds
 from paramserver.models.model import Model
 from paramserver.server.controller.timeline import Death, Span
-from paramserver.system.new_files import write_text
 from paramserver.tabular.linear_units import is_converted
 from paramserver.tabular.saved_model import DATA, JOB, SCALING, read_saved
 from paramserver.tabular.training_data import TrainingData
 from paramserver.training.directory.files import RESULT, TRACE
 from paramserver.training.directory.history import as_validation, read_history
 from paramserver.training.results.loss_plot import losses_png
-from paramserver.training.results.timeline import busy_shares, chrome_trace, read_trace
+from paramserver.training.results.timeline import busy_shares, read_trace
 from paramserver.training.results.trained_model import TrainedModel
 from paramserver.wire.errors import JobError, NotReady, RequestError
 from paramserver.wire.job.schema import Job
@@ -146,16 +145,6 @@ class Result:
         """Write the trained model to a directory, from which `load` reads it. An earlier model there is replaced."""
         self._trained().save(folder)
 
-    def export_chrome_trace(self, file: str | Path) -> None:
-        """Write which worker computed which step, and when, as JSON for trace viewers such as https://ui.perfetto.dev.
-
-        Raises:
-            NotReady: if the run was in this process, and so has no timeline.
-        """
-        if not self.timeline:
-            raise NotReady("the run has no timeline, because it was in this process: train with worker processes")
-        write_text(Path(file), chrome_trace(self.timeline, self.deaths))
-
     def _trained(self) -> TrainedModel:
         if self.model is None:
             raise NotReady(
@@ -248,10 +237,10 @@ def _recorded(run: Path, job: Job) -> Result:
     summary = json.loads((run / RESULT).read_text(encoding="utf-8"))
     history, validations = read_history(run)
     timeline, deaths = read_trace((run / TRACE).read_text(encoding="utf-8")) if (run / TRACE).exists() else ([], [])
-    plain = "status", "reason", "metrics", "steps", "seconds", "theta_sha256", "gradient_counts", "bytes_exchanged"
+    plain = "status", "cause", "reason", "metrics", "steps", "seconds", "theta_sha256"
+    of_workers = "gradient_counts", "bytes_exchanged", "platforms", "unrepeatable"
     return Result(
-        **{name: summary[name] for name in plain},
-        **{name: summary[name] for name in ("cause", "platforms", "unrepeatable") if name in summary},
+        **{name: summary[name] for name in (*plain, *of_workers)},
         job=job,
         run=run,
         history=history,
