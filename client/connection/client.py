@@ -552,8 +552,8 @@ class Client(AbstractContextManager["Client"]):
         reply = self._call("Snapshot", pb.SnapshotRequest(job_id=self._job_id))
         return Checkpoint(reply.version, reply.theta_sha256, reply.file)
 
-    def timeline(self) -> list[Span]:
-        """Return which worker computed which step, and when: the latest 20,000 steps, ordered by end time.
+    def timeline(self) -> tuple[list[Span], list[Death]]:
+        """Return which worker computed when (the latest 20,000 steps, by end time), and which workers were dead.
 
         Raises:
             NotReady: if no job was submitted.
@@ -561,19 +561,10 @@ class Client(AbstractContextManager["Client"]):
         request = pb.TimelineRequest(job_id=self._job_id)
         reply = self._retry(self.absent_s).call(lambda _: self._control.Timeline(request))
         names = reply.workers
-        return [
+        spans = [
             Span(names[each.worker], each.shard, each.step, each.start, each.end, each.lost) for each in reply.spans
         ]
-
-    def deaths(self) -> list[Death]:
-        """Return which workers were dead during training, and when, in order.
-
-        Raises:
-            NotReady: if no job was submitted.
-        """
-        request = pb.TimelineRequest(job_id=self._job_id, max_spans=1)
-        reply = self._retry(self.absent_s).call(lambda _: self._control.Timeline(request))
-        return [Death(each.worker, each.start, each.end) for each in reply.deaths]
+        return spans, [Death(each.worker, each.start, each.end) for each in reply.deaths]
 
     def overview(self, max_spans: int, max_points: int) -> tuple[Status, pb.TimelineResponse]:
         """Return the status without the dataset statistics, and the newest spans and the loss curve of its job.

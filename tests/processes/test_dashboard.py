@@ -48,7 +48,7 @@ def test_an_overview_has_only_what_was_asked_for(cluster: Cluster) -> None:
         control.train(JOB)
         updates = [*client.watch()]
         status, timeline = client.overview(5, 30)
-        newest = client.timeline()[-5:]
+        newest = client.timeline()[0][-5:]
     assert updates[-1].status.HasField("stats")
     assert not status.HasField("stats")
     assert [(each.step, each.end) for each in timeline.spans] == [(each.step, each.end) for each in newest]

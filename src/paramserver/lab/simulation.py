@@ -23,7 +23,7 @@ from paramserver.models.embeddings import with_rows
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import Model, evaluate
-from paramserver.server.controller.timeline import Span
+from paramserver.server.controller.timeline import Death, Span
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.deadlines import CHECK_EVERY_S
 from paramserver.server.storage.snapshot import Snapshot
@@ -216,9 +216,10 @@ class SimulatedClient(InProcessClient):
         training = Training(Snapshot.first("job", job), access, clock=lambda: self._time.now)
         self._begin(training, self._train(training, workers), self._time.new_loop())
 
-    def timeline(self) -> list[Span]:
-        """Return which worker computed which step, and when, see `Client.timeline`."""
-        return self._training.run.timeline.since(self._training.run.engine.train_started)
+    def timeline(self) -> tuple[list[Span], list[Death]]:
+        """Return which worker computed when, and which were dead, see `Client.timeline`."""
+        timeline, began = self._training.run.timeline, self._training.run.engine.train_started
+        return timeline.since(began), timeline.deaths(began)
 
     def _on_message(self, training: Training) -> None:
         super()._on_message(training)

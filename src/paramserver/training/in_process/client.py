@@ -298,13 +298,9 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         tables = {} if store.tables is None else store.tables.contents()
         return theta_by_name(store.layout, store.theta, tables), store.version
 
-    def timeline(self) -> list[Span]:
-        """Return nothing: the only worker never waits."""
-        return []
-
-    def deaths(self) -> list[Death]:
-        """Return which workers were dead, and when, see `Client.deaths`. Only simulated workers can die."""
-        return self._training.run.timeline.deaths(self._training.run.engine.train_started)
+    def timeline(self) -> tuple[list[Span], list[Death]]:
+        """Return nothing: the only worker never waits or dies."""
+        return [], []
 
     def _train_until_news(self) -> None:
         _run(self._loop, self._news(), self._training.guard)

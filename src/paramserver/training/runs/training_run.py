@@ -230,8 +230,8 @@ class TrainingRun:
             self._pull(client)
         # The parameters are here, so the result does not depend on the server any more.
         with suppress(ParamserverError):
-            self._update(timeline=client.timeline())
-            self._update(deaths=client.deaths())
+            timeline, deaths = client.timeline()
+            self._update(timeline=timeline, deaths=deaths)
         self._update(status=status.state, cause=status.cause, reason=status.reason)
         self._update(steps=View(status).step, seconds=status.seconds)
         result = self._evaluated(status) if self._result.theta else self._result
