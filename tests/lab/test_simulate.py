@@ -42,19 +42,11 @@ def test_workers_wait_for_the_slowest_only_in_sync_mode() -> None:
     assert steps["async"] in (49, 50)
 
 
-def test_the_processes_of_a_worker_compute_at_the_same_time_and_push_one_sum() -> None:
-    def train(workers: Any, **settings: Any) -> tuple[ps.Result, ps.Moment]:
-        seen: list[ps.Moment] = []
-        return simulate(workers, steps=5, until=seen.append, **settings), seen[-1]
-
-    pairs = [ps.SimulatedWorker(3, processes=2)] * 2
-    (apart, single), (together, summed) = train([3] * 4), train(pairs)
-    assert together.theta_sha256 == apart.theta_sha256
-    assert (summed.seconds, summed.gradients) == (single.seconds, single.gradients) == (5 * 3, 5 * 4)
+def test_a_moment_counts_the_gradients_and_their_bytes() -> None:
+    seen: list[ps.Moment] = []
+    simulate([3] * 4, steps=5, until=seen.append)
     size = 6 * 4
-    assert (single.pushed_bytes, summed.pushed_bytes) == (5 * 4 * size, 5 * 2 * size)
-    assert train(pairs, aggregate="median")[1].pushed_bytes == 5 * 4 * size
-    assert ps.simulate("linear_regression", (X, Y), workers=[*pairs, 1], steps=1).job.data.shards == 5
+    assert (seen[-1].seconds, seen[-1].gradients, seen[-1].pushed_bytes) == (5 * 3, 5 * 4, 5 * 4 * size)
 
 
 @pytest.mark.exhaustive
@@ -157,7 +149,6 @@ def test_an_error_in_the_callback_reaches_the_caller() -> None:
     [
         ({"seconds": -1}, "seconds is -1; a number from 0 on, several, or a function is expected"),
         ({"seconds": []}, "seconds is "),
-        ({"processes": 0}, "processes is 0; a count from 1 on is expected"),
         ({"bandwidth": 0}, "bandwidth is 0"),
         ({"away": [(5, 3)]}, "pairs of rising times are expected"),
     ],

@@ -71,8 +71,6 @@ class SimulatedWorker:
         away: times at which the worker dies and returns, such as `[(10, 60)]`; the last one may be `math.inf`.
         alter: changes each gradient before it is sent, to try attacks: a function of the flat gradient, the shard and
             the step.
-        processes: how many shards it computes at the same time, as with `paramserver work --processes`. They share
-            the worker's link: one pull of the parameters and, in plain `sync`, one sum of their gradients.
     """
 
     seconds: Duration = 1.0
@@ -80,11 +78,8 @@ class SimulatedWorker:
     bandwidth: float = math.inf
     away: Sequence[tuple[float, float]] = ()
     alter: Callable[[Array, int, int], Array] | None = None
-    processes: int = 1
 
     def __post_init__(self) -> None:
-        if not isinstance(self.processes, int | np.integer) or self.processes < 1:
-            raise RequestError(f"processes is {self.processes!r}; a count from 1 on is expected")
         numbers = [self.seconds] if isinstance(self.seconds, int | float) else self.seconds
         if not callable(numbers) and not (len(numbers) and all(each >= 0 for each in numbers)):
             raise RequestError(f"seconds is {self.seconds!r}; a number from 0 on, several, or a function is expected")
@@ -166,7 +161,7 @@ def simulate(
         model, data, labels, validation, test, options, base, progress, settings: as for `train`. In `async` and `ssp`,
             `steps` and `epochs` count for each shard, so compare modes over the same time, with `max_seconds`.
         workers: the simulated workers, or just the seconds that each needs for a step. An integer n means n workers
-            that each need one second. Each process of a worker has one shard of the data, unless you set `shards`.
+            that each need one second. Each worker has one shard of the data, unless you set `shards`.
         until: called after every update of the parameters with the `Moment`. If it returns True, training ends.
 
     Raises:
@@ -185,7 +180,7 @@ def simulate(
         raise RequestError("workers is empty: say how long each worker needs for a step, such as workers=[1, 1, 5]")
     if not isinstance(model, Job):
         # Further workers would have nothing to do.
-        settings.setdefault("shards", sum(worker.processes for worker in simulated))
+        settings.setdefault("shards", len(simulated))
     if not isinstance(model, Job) or "balance" not in model.server.model_fields_set:
         settings = {"balance": "processes", **settings}
     sources = {"source": data, "test": test, "validation": validation}
@@ -289,7 +284,7 @@ class SimulatedClient(InProcessClient):
         compute = self._compute_by(worker, random)
         for dies, returns in (*worker.away, (math.inf, math.inf)):
             stream = _Link(training, self._time, worker)
-            working = training.start_worker(name, compute, stream, worker.processes)
+            working = training.start_worker(name, compute, stream)
             try:
                 death = asyncio.ensure_future(self._time.until(dies))
                 await asyncio.wait([working, death], return_when=asyncio.FIRST_COMPLETED)

@@ -104,16 +104,11 @@ class Training:
         for worker in failed:
             worker.result()
 
-    def start_worker(
-        self, name: str, compute: Compute | None, stream: LocalStream | None = None, processes: int = 1
-    ) -> asyncio.Task[None]:
-        """Start a worker on its own stream. Cancelling the task ends the worker without telling the server.
-
-        The worker awaits up to `processes` calls of `compute` at the same time.
-        """
+    def start_worker(self, name: str, compute: Compute | None, stream: LocalStream | None = None) -> asyncio.Task[None]:
+        """Start a worker on its own stream. Cancelling the task ends the worker without telling the server."""
         own: Any = stream or LocalStream(self)
         session = WorkerSession(Identity(name), self._access, compute, runner=Runner(self._executor))
-        session.runner.clock, session.runner.processes = self.run.clock, processes
+        session.runner.clock = self.run.clock
         session.logs_failures = False
         return asyncio.create_task(session.follow(own))
 
