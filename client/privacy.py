@@ -92,11 +92,11 @@ def noise_for(epsilon: float, *, rows: int, batch_size: int, epochs: float, delt
 
 
 @lru_cache
-def epsilon_of(rate: float, noise: float, steps: int, delta: float, tight: bool = True) -> float:
+def epsilon_of(rate: float, noise: float, steps: int, delta: float) -> float:
     """Return an upper bound on ε for `steps` Gaussian mechanisms on Poisson samples.
 
-    The first bound is that of Rényi differential privacy (Mironov, Talwar and Zhang 2019). With `tight`, the privacy
-    loss distribution (Doroshenko et al., "Connect the Dots", 2022) is used if it gives a lower one.
+    The first bound is that of Rényi differential privacy (Mironov, Talwar and Zhang 2019). The privacy loss
+    distribution (Doroshenko et al., "Connect the Dots", 2022) is used if it gives a lower one.
     """
     check_accountant()
     import dp_accounting as dp
@@ -110,7 +110,7 @@ def epsilon_of(rate: float, noise: float, steps: int, delta: float, tight: bool 
         renyi = float(dp.rdp.RdpAccountant().compose(event).get_epsilon(delta))
     finally:
         library.setLevel(level)
-    if not tight or renyi > 100:
+    if renyi > 100:
         return renyi
     # Any grid gives an upper bound. A fine one takes minutes if ε is large.
     accountant = dp.pld.PLDAccountant(value_discretization_interval=max(1e-5, 2e-4 * renyi))

@@ -38,19 +38,15 @@ def _same_secret(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
-    ("arguments", "tight", "expected"),
+    ("arguments", "expected"),
     [
-        pytest.param((0.01, 4, 10_000, 4.2435e-6), True, 1.0, id="setting of Abadi et al., Fourier accountant"),
-        pytest.param((0.0025, 1.3, 6000, 1e-5), False, 0.72422, id="TensorFlow Privacy 1"),
-        pytest.param((0.001, 1.0, 30_000, 1e-7), False, 1.41550, id="TensorFlow Privacy 2"),
-        pytest.param((0.04, 1.5, 2250, 1e-5), False, 7.32911, id="Opacus, RDP"),
-        pytest.param((0.04, 1.5, 2249, 1e-5), True, 6.77740, id="Opacus, PRV"),
-        pytest.param((0.01, 0.7, 120, 1e-5), False, 3.23919, id="TensorFlow Privacy 3"),
-        pytest.param((0.2, 0.5, 3, 0.15594), True, 1.0, id="dp-accounting"),
+        pytest.param((0.01, 4, 10_000, 4.2435e-6), 1.0, id="setting of Abadi et al., Fourier accountant"),
+        pytest.param((0.04, 1.5, 2249, 1e-5), 6.77740, id="Opacus, PRV"),
+        pytest.param((0.2, 0.5, 3, 0.15594), 1.0, id="dp-accounting"),
     ],
 )
-def test_epsilon_agrees_with_published_values(arguments: Any, tight: bool, expected: float) -> None:
-    assert epsilon_of(*arguments, tight) == pytest.approx(expected, rel=0.01)
+def test_epsilon_agrees_with_published_values(arguments: Any, expected: float) -> None:
+    assert epsilon_of(*arguments) == pytest.approx(expected, rel=0.01)
 
 
 def test_without_sampling_epsilon_matches_the_closed_form() -> None:
