@@ -222,33 +222,20 @@ def _of_loader(loader: DataLoader[Any], has_targets: bool) -> TorchExamples:
     examples = examples_of(loader.dataset, has_targets)
     if loader.collate_fn is not default_collate:
         examples = TorchExamples(loader.dataset, None, loader.collate_fn)
-    if (rows := _rows_of_loader(loader)) is None:
-        what = "a batch_sampler" if loader.batch_size is None else f"a {type(loader.sampler).__name__}"
+    sampler: Any = loader.sampler
+    kind = None if loader.batch_size is None else type(sampler)
+    if kind is SubsetRandomSampler:
+        return examples.only(np.asarray(sampler.indices, np.int64))
+    is_shuffled = kind is RandomSampler and not sampler.replacement and len(sampler) == len(sampler.data_source)
+    if not is_shuffled and kind not in (SequentialSampler, DistributedSampler):
+        what = "a batch_sampler" if kind is None else f"a {kind.__name__}"
         raise DataError(
             f"the DataLoader has {what}, but with the optimizer on the server, an epoch has every example once: leave "
             "it out and set epochs or steps, or write your own loop with paramserver.torch.join, which follows any "
             "sampler"
         )
-    return (
-        examples
-        if len(rows) == len(examples) and type(loader.sampler) is not SubsetRandomSampler
-        else examples.only(rows)
-    )
-
-
-def _rows_of_loader(loader: DataLoader[Any]) -> NDArray[np.int64] | None:
-    """Return the rows of the dataset that every epoch of a loader has; None if they depend on its sampler."""
-    sampler: Any = loader.sampler
-    if loader.batch_size is None:
-        return None
-    if type(sampler) is SubsetRandomSampler:
-        return np.asarray(sampler.indices, np.int64)
-    is_shuffled = (
-        type(sampler) is RandomSampler and not sampler.replacement and len(sampler) == len(sampler.data_source)
-    )
-    if is_shuffled or type(sampler) is SequentialSampler:
-        return np.arange(len(sampler))
-    return np.arange(len(sampler.dataset)) if type(sampler) is DistributedSampler else None
+    rows = len(sampler.dataset if kind is DistributedSampler else sampler)
+    return examples if rows == len(examples) else examples.only(np.arange(rows))
 
 
 def _of_arrays(data: Any, has_targets: bool, names: Sequence[str]) -> TorchExamples:

@@ -55,12 +55,6 @@ class Objective:
         metrics: Mapping[str, Callable[[Any, Any], Any]] | None = None,
     ) -> None:
         self.loss, self.amp, self.metrics = loss, amp, metrics or {}
-        #: Whether evaluation needs autograd, for example because the module computes a differential equation.
-        self._needs_gradients = False
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        # What this process has learnt about the loss is left out.
-        return Objective, (self.loss, self.amp, self.metrics)
 
     @property
     def is_built_in(self) -> bool:
@@ -123,13 +117,14 @@ class Objective:
         Outputs are scored if there is one for each target, or one for each class.
         """
         try:
-            with torch.set_grad_enabled(self._needs_gradients):
+            with torch.no_grad():
                 return self._evaluate(forward, blocks)
         except RuntimeError as error:
-            if self._needs_gradients or "does not require grad" not in str(error):
+            if "does not require grad" not in str(error):
                 raise
-            self._needs_gradients = True
-            return self.evaluate(forward, blocks)
+        # The module differentiates in its forward pass, for example to compute a differential equation.
+        with torch.enable_grad():
+            return self._evaluate(forward, blocks)
 
     def _evaluate(self, forward: Forward, blocks: Sequence[Block]) -> tuple[float, dict[str, float]]:
         losses, sizes = list[float](), list[float]()
