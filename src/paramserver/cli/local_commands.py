@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from paramserver.cli.output import print_json, print_result, print_submitted
-from paramserver.cli.server_commands import AsJson
+from paramserver.cli.server_commands import AsJson, JobFile
 from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.system.signals import exit_now
 from paramserver.training.results.result import Result
@@ -171,7 +171,7 @@ def train(
 
 
 def run(
-    job_file: Annotated[Path, typer.Argument(metavar="JOB.toml", help="The job file.")],
+    job_file: JobFile,
     directory: Annotated[
         Path,
         typer.Argument(

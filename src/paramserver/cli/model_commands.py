@@ -16,6 +16,11 @@ from paramserver.system.streams import print_data_as_utf8
 from paramserver.wire.errors import RequestError
 from paramserver.wire.transport.address import DEFAULT_SERVER
 
+_MODEL = typer.Argument(
+    metavar="RUN_DIR|JOB",
+    help="The run directory, or the directory of a saved model. With --server: the name or id of a job.",
+    show_default=False,
+)
 Base = Annotated[
     Path | None,
     typer.Option(
@@ -27,13 +32,7 @@ Base = Annotated[
 
 
 def predict(
-    run: Annotated[
-        str,
-        typer.Argument(
-            metavar="RUN_DIR|JOB",
-            help="The run directory, or the directory of a saved model. With --server: the name or id of a job.",
-        ),
-    ],
+    run: Annotated[str, _MODEL],
     data: Annotated[str, typer.Argument(metavar="DATA", help="The new rows, such as new.csv.")],
     out: Annotated[
         Path | None,
@@ -73,14 +72,7 @@ def predict(
 
 
 def evaluate(
-    run: Annotated[
-        str | None,
-        typer.Argument(
-            metavar="RUN_DIR|JOB",
-            help="The run directory, or the directory of a saved model. With --server: the name or id of a job.",
-            show_default=False,
-        ),
-    ] = None,
+    run: Annotated[str | None, _MODEL] = None,
     data: Annotated[
         str | None, typer.Argument(metavar="DATA", help="Rows with labels, such as test.csv.", show_default=False)
     ] = None,

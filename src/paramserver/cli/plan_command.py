@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import sys
-from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from paramserver.cli.output import print_json
-from paramserver.cli.server_commands import AsJson
+from paramserver.cli.server_commands import AsJson, JobFile
 from paramserver.wire.job.schema import Job
 
 
 def plan(
-    job_file: Annotated[Path, typer.Argument(metavar="JOB.toml", help="The job file.")],
+    job_file: JobFile,
     workers: Annotated[
         int | None, typer.Option(help="Largest number of workers to try.", show_default="one for each core")
     ] = None,

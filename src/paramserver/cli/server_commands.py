@@ -24,6 +24,7 @@ Server = Annotated[str, typer.Option(metavar="ADDR", help="Address of the server
 Timeout = Annotated[float, typer.Option(metavar="S", help="Seconds to wait if the server does not answer.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")]
 
+JobFile = Annotated[Path, typer.Argument(metavar="JOB.toml", help="The job file.")]
 JobName = Annotated[str, typer.Argument(metavar="JOB", help="The name or id of a job.", show_default="the current job")]
 OwnJob = Annotated[
     str,
