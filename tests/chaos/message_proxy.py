@@ -1,6 +1,6 @@
 """A proxy between workers and a server that loses or repeats messages.
 
-`python -m chaos.message_proxy --server ADDR --seed N --address-file PATH`. After SIGUSR1 it drops the
+`python -m tests.chaos.message_proxy --server ADDR --seed N --address-file PATH`. After SIGUSR1 it drops the
 next push or answer and breaks the stream, as a broken connection does. After SIGUSR2 it sends the next one twice. The
 seed chooses between push and answer.
 """

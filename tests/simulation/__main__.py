@@ -1,4 +1,4 @@
-"""`python -m simulation`: run seeds, or one seed with its trace."""
+"""`python -m tests.simulation`: run seeds, or one seed with its trace."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.simulation.world import World
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the requested seeds. Return 1 if a guarantee was violated."""
-    parser = argparse.ArgumentParser(prog="python -m simulation", description="Simulate training under faults.")
+    parser = argparse.ArgumentParser(prog="python -m tests.simulation", description="Simulate training under faults.")
     parser.add_argument("--seed", type=int, nargs="+", help="run these and show their traces")
     parser.add_argument("--seeds", type=int, default=10_000, help="run so many")
     parser.add_argument("--first", type=int, default=0, help="begin with this one")

@@ -1,4 +1,4 @@
-"""Seeded simulations of training with every kind of fault. See `python -m simulation --help`."""
+"""Seeded simulations of training with every kind of fault. See `python -m tests.simulation --help`."""
 
 from __future__ import annotations
 
