@@ -8,7 +8,7 @@ PIP := $(BIN)/python -m pip install --quiet
 WITH ?=
 READY := $(VENV)/.ready $(WITH:%=$(VENV)/.with-%)
 
-# Long tests stand next to each other, so whichever half is done first takes tests over from the other.
+# Slow tests are clustered, so the process that finishes first takes over tests from the other.
 PYTEST := $(BIN)/python -m pytest -n 2 --dist worksteal
 
 # Empty counts as not set. Without bytecode, each of the hundreds of processes that tests start would compile the
@@ -62,7 +62,7 @@ JOB ?= examples/chaos.toml
 chaos: $(READY) ### train JOB twice, once with 50 kill -9, and compare the parameters (some minutes)
 	$(BIN)/python -m tests.chaos $(JOB) --kills 50
 
-test-all: $(VENV)/.with-frameworks ## all tests that need no Docker, Kubernetes or Wine, and 1,000 seeds (half an hour)
+test-all: $(VENV)/.with-frameworks ## all tests that need no Docker, Kubernetes or Wine, and 1,000 simulated runs (half an hour)
 	$(PYTEST) -m 'not (compose or kubernetes or windows)'
 	$(BIN)/python -m tests.simulation --seeds 1000
 
@@ -76,7 +76,7 @@ wheel: $(READY) ## build the source archive and its wheel in dist/, and train wi
 	$(BIN)/python -m build --quiet
 	$(BIN)/python -m tests.package dist/*.whl
 
-# uv can choose the oldest versions, and pip cannot. Newer libraries warn of what the old ones do.
+# uv can choose the oldest versions, and pip cannot. Old libraries cause deprecation warnings in newer ones.
 oldest: ## the main tests with the oldest libraries that pyproject.toml allows
 	$(PYTHON) -m venv --clear .venv-oldest
 	.venv-oldest/bin/python -m pip install --quiet uv
@@ -90,7 +90,7 @@ compose: $(READY) ## interrupt and continue jobs in Docker Compose; needs a Dock
 	$(BIN)/python -m pytest -m compose tests/containers
 
 # The tests work in namespaces of their own, in the cluster that kubectl uses.
-kubernetes: $(READY) ## examples/kubernetes with evictions and mistakes; needs a cluster that can pull IMAGE (ten minutes)
+kubernetes: $(READY) ## test examples/kubernetes, also with evictions; needs a cluster that can pull IMAGE (ten minutes)
 	$(if $(IMAGE),,$(error name an image of this repository that the cluster can pull: make kubernetes IMAGE=NAME:TAG))
 	IMAGE=$(IMAGE) $(BIN)/python -m pytest -m kubernetes tests/containers
 
@@ -101,7 +101,7 @@ windows: .venv-windows/.ready ## smoke tests on Python for Windows; needs Wine, 
 	PYTHON=$(BIN)/python tests/platforms/set_up_wine.sh .venv-windows
 	touch $@
 
-bench: $(VENV)/.with-peers ## repeat a measurement and write it into its page: the rounds, or NAME=network, memory, clicks
+bench: $(VENV)/.with-peers ## time the rounds and update the docs; NAME=network, memory, clicks or durability measures that instead
 	$(BIN)/python -m benchmarks$(NAME:%=.%) --write
 
 # The oldest supported protobuf generates the stubs, so that old and new runtimes both accept them.
@@ -113,5 +113,5 @@ proto: ## generate the stubs from the .proto; needs Python 3.11 to 3.13
 	.venv-proto/bin/python -m grpc_tools.protoc -Iprotos --python_out=src --pyi_out=src --grpc_python_out=src \
 	    protos/paramserver/v1/paramserver.proto
 
-clean: ## remove what the other targets made
+clean: ## remove what the other targets made, including .venv and all results in runs/
 	rm -rf $(VENV) .venv-oldest .venv-proto .venv-windows dist build runs .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -1,1 +1,1 @@
-"""The small client: connects to a server, submits jobs, watches them and fetches their parameters."""
+"""The client: fills in a job's defaults, submits it to a server, watches it and fetches its parameters."""

@@ -1,1 +1,1 @@
-"""The server: an engine that decides, a store that computes, and the services that workers and clients call."""
+"""The server: an engine that decides, a partition that holds θ, and the services that workers and clients call."""

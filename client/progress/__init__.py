@@ -1,1 +1,1 @@
-"""Shows the progress of a job. `view` says what a status means, and all displays show that."""
+"""Shows the progress of a job. `view` interprets the status of a server, and every display uses it."""

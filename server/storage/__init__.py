@@ -1,1 +1,1 @@
-"""Files of the state directory: snapshots and the write-ahead log."""
+"""Files of the state directory: snapshots, the write-ahead log, and the lists of jobs and keys."""

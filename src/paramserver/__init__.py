@@ -1,4 +1,4 @@
-"""Train numpy models on several processes or machines.
+"""Train PyTorch, JAX, numpy and tabular models on several processes or machines.
 
     import paramserver as ps
 

@@ -1,1 +1,1 @@
-"""What a model is, how it is called and scored, and how the code and the files that a job names are found."""
+"""The interface of a model, and how it is called and scored. `loading` and `files` find the code and data of a job."""

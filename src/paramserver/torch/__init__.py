@@ -2,7 +2,7 @@
 
 - `join` keeps your own training loop. Every process has its own optimizer. The code is in `loop`.
 - `paramserver.train(module, data, loss=…)` needs no loop. The server has the optimizer. The call is in `on_server`, and
-  `model` has what the workers compute.
+  the workers' code is in `model`.
 
 Both ways use `arithmetic` and `cross_entropy`.
 """

@@ -1,5 +1,5 @@
 """One training from the call to its result: `train` (in `train_call`), `resume`, and `paramserver run` (`launcher`).
 
-`settings` turns the arguments into a job, `runs` trains it while `progress` shows it and `directory` records it, and
-`results` is what the caller gets.
+`settings` turns the arguments into a job, and `runs` trains it, with `in_process` if there are no worker processes.
+`progress` shows the run, `directory` records it, and `results` has the objects that the caller gets.
 """

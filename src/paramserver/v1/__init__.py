@@ -1,0 +1,1 @@
+"""The stubs that `make proto` generates from protos/paramserver/v1/paramserver.proto."""

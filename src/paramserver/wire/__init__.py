@@ -1,1 +1,1 @@
-"""The contract that server, worker and client share: messages, framing, layout, the job, errors and logs."""
+"""The contract that server, worker and client share: the job, tensors, statistics, transport, security and errors."""

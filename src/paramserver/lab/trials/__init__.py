@@ -1,1 +1,1 @@
-"""Trials, by which `compare` and `plan` judge ways to train: their record, how they run, and how they are printed."""
+"""Runs, records and prints trials: the training runs that `compare` and `plan` use to judge ways to train."""
