@@ -17,7 +17,7 @@ def start_command(view: View) -> str:
 
 
 def missing_workers(view: View) -> str:
-    """Return how to start a worker, if a shard on a running server has had none for ten seconds; otherwise nothing."""
+    """Return advice to start a worker if a shard on a running server has had none for ten seconds; else nothing."""
     waits = [wait for wait in view.status.waiting_for if not wait.worker and wait.since_s >= WITHOUT_WORKER_S]
     if not waits or not view.server:
         return ""

@@ -25,7 +25,7 @@ from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import LOOP_TASK, Job, TrainSection
 from paramserver.wire.security.printable import printable
 
-#: Speeds and shares of time are averages since the oldest of this many marks, which are at least a second apart.
+#: Number of marks over which speeds and shares of time are averaged. Marks are at least a second apart.
 MARKS = 6
 
 #: Shorter durations are normal, and change too fast to read.
@@ -83,7 +83,7 @@ class Row(NamedTuple):
 
 @dataclass(frozen=True)
 class View:
-    """The newest status of a server, and what follows from it and from the ones before it.
+    """The newest status of a server, with figures derived from it and from earlier statuses.
 
     `View(status)` has the workers' averages since training began, and no speed. `after` adds later statuses.
     """
@@ -260,7 +260,7 @@ class View:
 
 
 def phase(state: str) -> str:
-    """Return the state of a job for people, to whom its start and its training are both `running`."""
+    """Return the state of a job as users see it: starting and training both count as `running`."""
     return "running" if state in ("statistics", "initialise", "train") else state
 
 

@@ -64,7 +64,10 @@ class FrameworkModel(ABC):
         return batch.kind == "classes"
 
     def last_denominator(self) -> tuple[float | None, str]:
-        """Return the denominator of the last loss from `loss_and_grad`; or None, and any sign that it needs one."""
+        """Return the denominator of the last loss from `loss_and_grad`, and a reason to think that one is missing.
+
+        The denominator is None if the loss has none. The reason is empty if there is no such doubt.
+        """
         return None, ""
 
     def loss_without_gradient(self, _params: Any, _batch: Batch, /) -> tuple[float, float] | None:

@@ -88,7 +88,7 @@ class Encoding:
         self._is_sparse = allows_many and bool(self._categories) and self.features > SPARSE_FROM * stats.features
         self._means: NDArray[np.float64] | None = None
         self._standardizer: Standardizer | None = None
-        #: `mean` and `deviation` of the columns for users and files, each only if the job uses it.
+        #: The `mean` and `deviation` of the columns, as shown and saved. Each is present only if the job uses it.
         self.scaling_tensors: dict[str, NDArray[np.float64]] = {}
         if scaling is not None:
             self._means = scaling.mean if data.missing == "mean" else None

@@ -1,6 +1,6 @@
 """Notices a cross entropy that is not a mean over the rows, so that the user can be asked for its denominator.
 
-Comparing the losses of half batches finds this only by chance if a class or an ignored label is rare.
+The other check, which compares the losses of half batches, can miss a rare class or a rare ignored label.
 """
 
 from __future__ import annotations

@@ -36,14 +36,14 @@ def async_changes(job: Job) -> Changes:
 
 
 def twice_the_batch(job: Job) -> Changes:
-    """Return changes that double the batch size; {} if each step uses all rows, or many batches."""
+    """Return changes that double the batch size; {} if a step uses all rows or takes local steps."""
     if not job.data.batch_size or job.optimizer.uses_line_search or job.train.uses_local_steps:
         return {}
     # The steps of the other optimizers do not grow with the gradient.
     return {"data.batch_size": 2 * job.data.batch_size, **_with_rate(job, 2 if job.optimizer.name == "sgd" else 2**0.5)}
 
 
-#: The changes to how a job learns, by their name in a plan.
+#: The recipes, by their names in a plan. Each changes how a job learns.
 RECIPES = {"twice the batch": twice_the_batch, "async": async_changes}
 
 

@@ -54,7 +54,7 @@ def _simplest(set_ups: Sequence[SetUp]) -> SetUp:
 
 
 def note(other: SetUp, best: SetUp) -> str:
-    """Return whether a set-up was chosen, or why not, unless its time shows that."""
+    """Return a note that says that a set-up was chosen, or why it was not; empty if its time is reason enough."""
     if other is best:
         return "chosen"
     if math.isinf(other.steps):

@@ -1,7 +1,7 @@
 """Runs trials in virtual time on all cores.
 
-The pools of the standard library do not fit: their processes run the user's script again unless it has a main guard,
-and cannot receive classes that were defined in a notebook.
+The pools of the standard library are unsuitable: their processes run the user's script again unless it has a main
+guard, and cannot receive classes that were defined in a notebook.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from paramserver.tabular.models.option_checks import check_choice
 from paramserver.wire.errors import ModelError, how_to_set
 
 LOSSES = ("squared", "poisson")
-#: Where a user turns who needs a loss that is not built in.
+#: Advice for a user who needs a loss that is not built in.
 _OTHER_LOSSES = "For another loss, write your own model, as examples/huber.py does: see docs/own-model.md"
 
 #: Above this score, the exponential continues as a straight line, so that an overshooting trial step stays finite.

@@ -43,14 +43,14 @@ class Part(ABC):
 
     @abstractmethod
     def tables(self, names: Sequence[str]) -> Iterator[Any]:
-        """Yield all rows as Arrow tables with these columns of the file itself.
+        """Yield all rows as Arrow tables with these columns, which must be stored in the file.
 
         Raises:
             DataError: if the file is malformed.
         """
 
     def blocks(self, names: Sequence[str]) -> Iterator[dict[str, Any]]:
-        """Yield these columns in blocks of rows, as Arrow arrays. They may include those of the folder names."""
+        """Yield these columns in blocks of rows, as Arrow arrays. Columns may also come from folder names."""
         for table in self.tables([name for name in names if name not in self._folders]):
             cells = {name: table[name] for name in table.column_names}
             for name, text in self._folders.items():

@@ -1,4 +1,4 @@
-"""Gives the data of a job that starts from an earlier model the classes, categories and scaling of the earlier data."""
+"""Applies the classes, categories and scaling of the earlier data to the new data of a warm start."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from paramserver.wire.statistics.moments import Moments
 
 
 def adopt_labels(now: pb.ShardStats, earlier: pb.DatasetStats, model: Model) -> list[str]:
-    """Give the statistics of a shard the earlier classes and scaling of the labels, and name the classes that are new.
+    """Copy the earlier classes and label scaling into a shard's statistics, and name the classes that are new.
 
     Raises:
         DataError: if the labels are of another kind than the earlier ones.
@@ -38,13 +38,13 @@ def adopt_labels(now: pb.ShardStats, earlier: pb.DatasetStats, model: Model) -> 
 
 
 def adopt_categories(now: pb.ShardStats, earlier: pb.DatasetStats) -> list[str]:
-    """Give the statistics of a shard the earlier categories, and name those that have no feature."""
+    """Copy the earlier categories into a shard's statistics, and name new categories that have no feature."""
     own, new = {each.column: each for each in now.categories}, []
     adopted = [*earlier.categories]
     for place, known in enumerate(earlier.categories):
         each = own.get(known.column, known)
         if not earlier.features:
-            # The column is hashed, so any category has a key, and the list is only for people.
+            # The column is hashed, so any category has a key, and the list is only for display.
             many, whole = each.many or known.many, each.whole and known.whole
             values = () if many else sorted({*each.values, *known.values})
             adopted[place] = pb.Categories(column=known.column, values=values, many=many, whole=whole)

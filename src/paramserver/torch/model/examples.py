@@ -90,7 +90,7 @@ class TorchExamples(Examples):
         return [self._source[number] for number in numbers]
 
     def take_each_seeded(self, rows: NDArray[np.int64]) -> Any:
-        """Return a batch in which each example has the same random transforms as in any other such batch."""
+        """Return a batch in which an example's random transforms do not depend on the other examples."""
         if self._collate is None:
             return self.take(rows)
         items = []

@@ -122,7 +122,7 @@ class Objective:
         except RuntimeError as error:
             if "does not require grad" not in str(error):
                 raise
-        # The module differentiates in its forward pass, for example to compute a differential equation.
+        # The module differentiates in its forward pass, for example to solve a differential equation.
         with torch.enable_grad():
             return self._evaluate(forward, blocks)
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 
-#: Assumed seconds to start a worker process, and for the exchange in each step.
+#: Assumed times in seconds: to start a worker process, and to exchange tensors in each step.
 START_S, EXCHANGE_S = 1.5, 0.003
 #: The speed of a core while other cores compute too, relative to its speed alone.
 SPEED_UP = 0.85

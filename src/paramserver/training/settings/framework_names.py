@@ -8,7 +8,7 @@ from typing import Any
 from paramserver.wire.errors import JobError, RequestError
 from paramserver.wire.job.schema_errors import OPTIONS_OF_EXAMPLES, use_example
 
-#: Advice for common arguments that `train` does not have, where the nearest spelling would not help.
+#: Advice for common arguments that `train` does not have, where suggesting a similar name would not help.
 FAMILIAR_NAMES = {
     "lr": "use learning_rate",
     "eps": "use epsilon",

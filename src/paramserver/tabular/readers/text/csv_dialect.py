@@ -28,7 +28,7 @@ NOT_CSV = (
     # A label and a bar, and then NAME:VALUE pairs.
     r"[-+.\deE]+( [^,;|]*)?\|\w* [^|]*:[-+.\deE]+\s*$",
 )
-#: The beginning of a file of Weka, whose comments may pass for a header.
+#: The beginning of Weka's ARFF format, whose comments may pass for a header.
 ARFF = re.compile(r"(?:%.*\n|\r?\n)*@relation\s", re.IGNORECASE)
 #: Number of rows that determine the dialect.
 SAMPLE_ROWS = 100
@@ -92,7 +92,7 @@ def _split(lines: Sequence[str], delimiter: str) -> list[tuple[int, list[str]]]:
 def _split_at_spaces(lines: Sequence[str], named: Collection[str] | None) -> list[tuple[int, list[str]]]:
     """Return the first rows, as `_split` does, if single spaces separate their cells.
 
-    Return no rows if the spaces align the columns, or may be part of one column of text, since no column has numbers.
+    Return no rows if the spaces align the columns, or if no column has numbers: the lines may then be plain text.
     """
     split = _split(lines, " ")
     rows = [cells for _, cells in split]

@@ -1,4 +1,4 @@
-"""The working directory from when `paramserver.torch` was imported. A script that starts again returns to it."""
+"""The working directory at the time when `paramserver.torch` was imported. A restarted script returns to it."""
 
 import os
 
