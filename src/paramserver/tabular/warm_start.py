@@ -52,7 +52,7 @@ class WarmStart(NamedTuple):
         return None if self.encoding is None else self.encoding.stats
 
     def add_to(self, now: pb.ShardStats, moments: Moments | None, model: Model) -> Moments | None:
-        """Copy the encoding of the earlier data into a shard's statistics, and return the earlier moments.
+        """Copy the encoding of the earlier data into a shard's statistics, and return the shard's adjusted moments.
 
         Raises:
             DataError: if the data has other columns or another kind of label.

@@ -54,7 +54,7 @@ def _simplest(set_ups: Sequence[SetUp]) -> SetUp:
 
 
 def note(other: SetUp, best: SetUp) -> str:
-    """Return a note that says that a set-up was chosen, or why it was not; empty if its time is reason enough."""
+    """Return "chosen", or why a set-up was not chosen; empty if it is simply slower."""
     if other is best:
         return "chosen"
     if math.isinf(other.steps):
