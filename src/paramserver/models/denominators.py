@@ -12,7 +12,7 @@ from paramserver.wire.errors import ModelError
 
 #: How to state a denominator, for the end of a message.
 STATE_DENOMINATOR = (
-    'let the loss return {"loss": mean, "denominator": count}, where count is what it is a mean over: mask.sum(), '
+    'let the loss return {"loss": mean, "denominator": count}, where count is what the mean divides by: mask.sum(), '
     "(labels != -100).sum() or weight[labels].sum()"
 )
 

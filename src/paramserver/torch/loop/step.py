@@ -75,8 +75,8 @@ class Step:
             scaled.backward()
         elif backward_is_uneven(scaled, self._rows):
             raise RequestError(
-                f"{UNEVEN}, so the parts of a batch cannot be weighted by their rows. Pass what the loss is a mean "
-                "over, as in step.backward(loss, weight=(labels != -100).sum()) or weight=class_weights[labels].sum(). "
+                f"{UNEVEN}, so the parts of a batch cannot be weighted by their rows. Pass what the mean divides "
+                "by, as in step.backward(loss, weight=(labels != -100).sum()) or weight=class_weights[labels].sum(). "
                 "If it is a mean over the rows after all, pass weight=step.rows"
             )
         self._result = before + loss.item(), weight
