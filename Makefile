@@ -113,5 +113,5 @@ proto: ## generate the stubs from the .proto; needs Python 3.11 to 3.13
 	.venv-proto/bin/python -m grpc_tools.protoc -Iprotos --python_out=src --pyi_out=src --grpc_python_out=src \
 	    protos/paramserver/v1/paramserver.proto
 
-clean: ## remove what the other targets made, including .venv and all results in runs/
-	rm -rf $(VENV) .venv-oldest .venv-proto .venv-windows dist build runs .mypy_cache .ruff_cache .pytest_cache .hypothesis
+clean: ## remove what the other targets made, except the results in runs/
+	rm -rf $(VENV) .venv-oldest .venv-proto .venv-windows dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis
