@@ -25,14 +25,14 @@ def usable_cores() -> int:
 
 def bound_cores() -> set[int]:
     """Return the cores that this process may run on. Only Linux tells; elsewhere these are all cores."""
-    if sys.platform == "linux":
+    if hasattr(os, "sched_getaffinity"):
         return os.sched_getaffinity(0)
     return set(range(os.cpu_count() or 1))
 
 
 def bind_to_cores(cores: Iterable[int]) -> None:
     """Run this thread, and the processes that it starts, on these cores, if the system allows that."""
-    if sys.platform == "linux":
+    if hasattr(os, "sched_setaffinity"):
         with suppress(OSError):
             os.sched_setaffinity(0, cores)
 

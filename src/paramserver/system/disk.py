@@ -98,7 +98,7 @@ def sync_read_only(descriptor: int) -> None:
 
 def sync_data(descriptor: int) -> None:
     """Make the content of a file durable, but not necessarily its times."""
-    if sys.platform == "linux":
+    if hasattr(os, "fdatasync"):
         os.fdatasync(descriptor)
     else:
         os.fsync(descriptor)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import mmap
 import os
 import sys
+from contextlib import suppress
 
 
 def physical_bytes() -> int:
@@ -29,8 +30,10 @@ def grown(memory: mmap.mmap, length: int) -> mmap.mmap:
     Linux remaps the pages. The other systems copy them.
     """
     if sys.platform == "linux":
-        memory.resize(length)
-        return memory
+        # Python raises this if it was built without `mremap`.
+        with suppress(SystemError):
+            memory.resize(length)
+            return memory
     longer = anonymous(length)
     longer.write(memory)
     return longer

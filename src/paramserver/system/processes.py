@@ -89,7 +89,7 @@ def start_again(is_supervised: bool) -> None:
 @cache
 def started_at() -> float:
     """Return when this process started, in seconds since 1970."""
-    if sys.platform == "linux":
+    if hasattr(time, "CLOCK_BOOTTIME") and sys.platform == "linux":
         # psutil can be wrong by a second here. Field 22 of proc(5); the name of the program may contain spaces.
         ticks = int(Path("/proc/self/stat").read_text(encoding="utf-8").rpartition(")")[2].split()[19])
         return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")

@@ -88,7 +88,7 @@ def disable_pacing(connection: socket.socket) -> None:
     over time. Within a machine no packets are lost. Reno, which every Linux has, sends as fast as the peer receives.
     """
     if sys.platform == "linux" and connection.getsockname()[0] == connection.getpeername()[0]:
-        with suppress(OSError):
+        with suppress(AttributeError, OSError):
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
 
 

@@ -51,7 +51,7 @@ def map_sealed(pid: int, descriptor: int, length: int, writes: bool) -> mmap.mma
     Raises:
         ProtocolError: if it does not exist, is too short, or could shrink.
     """
-    if sys.platform != "linux":
+    if not AVAILABLE:
         raise ProtocolError(f"shared memory {descriptor} of process {pid}: only Linux can open it")
     mode = os.O_RDWR if writes else os.O_RDONLY
     try:

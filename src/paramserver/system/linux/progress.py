@@ -131,6 +131,6 @@ async def silence_limit(silence_s: float, meter: Meter) -> AsyncIterator[None]:
 def _read_info(descriptor: int) -> tuple[int, ...]:
     """Return the fields of `_TCP_INFO`; zeros if they are unknown."""
     info, size = ctypes.create_string_buffer(_TCP_INFO.size), ctypes.c_uint(_TCP_INFO.size)
-    if sys.platform == "linux":
+    if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
         _libc.getsockopt(descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size))
     return _TCP_INFO.unpack(info.raw)
