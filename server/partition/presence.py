@@ -22,7 +22,8 @@ class Presence:
 
     def __init__(self, join: pb.Join, address: str, key: str, totals: Totals) -> None:
         host = join.host[:_LONGEST]
-        self._who = f"worker {join.worker} at {address} (host {host}, process {join.pid}, key {key or 'none'})"
+        self._name = join.worker
+        self._where = f"{address} (host {host}, process {join.pid}, key {key or 'none'})"
         self._fields: dict[str, str | float] = {
             "worker": join.worker,
             "host": host,
@@ -39,7 +40,8 @@ class Presence:
         """Log that the worker has joined, or has returned from silence."""
         again = " again" if self.is_silent else ""
         self._is_present, self.is_silent = True, False
-        log.info("%s joined%s", self._who, again, extra=event("worker_joined", **self._fields))
+        extra = event("worker_joined", **self._fields)
+        log.info("worker %s joined%s from %s", self._name, again, self._where, extra=extra)
 
     def left(self, reason: str) -> None:
         """Log that the worker or the server has ended the stream on purpose."""
@@ -59,5 +61,5 @@ class Presence:
     def _log_end(self, level: int, verb: str, reason: str) -> None:
         if self._is_present:
             extra = event(f"worker_{verb}", **self._fields, reason=reason[:_LONGEST])
-            log.log(level, "%s %s: %s", self._who, verb, reason[:_LONGEST], extra=extra)
+            log.log(level, "worker %s at %s %s: %s", self._name, self._where, verb, reason[:_LONGEST], extra=extra)
         self._is_present = self.is_silent = False

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -93,4 +92,4 @@ def test_ranks_find_rank_0_over_ipv6_although_its_name_and_first_interface_are_u
     network6.hosts.write_text("127.0.0.1 localhost\n172.17.0.1 machine0 machine1\n")
     ranks = start(tmp_path, machines, "run", dict.fromkeys((KEY_VARIABLE, FILE_VARIABLE), ""))
     assert outcome(tmp_path, ranks, "run") == (undisturbed, 2)
-    assert re.search("worker worker-1 at .* joined", (tmp_path / "run/logs/server.log").read_text())
+    assert "worker worker-1 joined" in (tmp_path / "run/logs/server.log").read_text()
