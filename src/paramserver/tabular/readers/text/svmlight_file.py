@@ -7,7 +7,10 @@ takes five times as long, which is longer than training on the file.
 from __future__ import annotations
 
 import re
+from collections import deque
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +19,7 @@ import pyarrow as pa
 from pyarrow import csv as arrow_csv
 
 from paramserver.models.loading.error_text import quote
+from paramserver.system.cores import usable_cores
 from paramserver.tabular.columns.cells import plain, to_numpy
 from paramserver.tabular.columns.column_roles import Choice
 from paramserver.tabular.readers.npy_folder import cached_source
@@ -29,6 +33,8 @@ from paramserver.wire.errors import DataError
 UNUSED = re.compile(rb"#[^\n]*|(?<=[ \t])qid:\d+")
 #: Number of bytes that are parsed at once. Between two blocks, the worker can send heartbeats.
 BLOCK_BYTES = 1 << 22
+#: A third of the parsing holds the interpreter's lock, so more threads cannot help.
+_MOST_THREADS = 4
 #: Puts every pair on a line of its own.
 _SPACES_TO_LINES = bytes.maketrans(b" \t", b"\n\n")
 
@@ -108,15 +114,20 @@ class _File:
 
 
 def _parsed_blocks(path: Path) -> Iterator[Rows]:
-    line = 1
-    with open_decompressed(path) as file:
-        for block in read_lines(file, path, BLOCK_BYTES):
-            text = UNUSED.sub(b"", block) if b"#" in block or b"q" in block else block
-            rows = parse(text)
-            if rows is None:
+    """Parse several blocks at once. The other workers of this machine only wait for the cache meanwhile."""
+    line, threads = 1, min(usable_cores(), _MOST_THREADS)
+    with open_decompressed(path) as file, ThreadPoolExecutor(threads) as pool:
+        blocks = read_lines(file, path, BLOCK_BYTES)
+        texts = (UNUSED.sub(b"", block) if b"#" in block or b"q" in block else block for block in blocks)
+        jobs = ((text, pool.submit(parse, text)) for text in texts)
+        ahead = deque(islice(jobs, threads))
+        while ahead:
+            ahead.extend(islice(jobs, 1))
+            text, job = ahead.popleft()
+            if (rows := job.result()) is None:
                 raise _first_malformed_row(path, text, line)
             yield rows
-            line += block.count(b"\n")
+            line += text.count(b"\n")
 
 
 def _first_malformed_row(path: Path, text: bytes, first_line: int) -> DataError:
@@ -136,6 +147,7 @@ def parse(text: bytes) -> Rows | None:
     try:
         table = arrow_csv.read_csv(
             pa.py_buffer(pairs),
+            read_options=arrow_csv.ReadOptions(use_threads=False),
             parse_options=arrow_csv.ParseOptions(delimiter=":", quote_char=False),
             convert_options=arrow_csv.ConvertOptions(
                 column_types={"index": pa.int64(), "value": pa.float64()}, null_values=[]
