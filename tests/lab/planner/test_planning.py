@@ -73,8 +73,8 @@ def test_workers_are_doubled_until_they_no_longer_help_and_other_settings_are_tr
     # Four shards of 16 rows have the batch of two shards of 32 rows.
     assert plan.best.changes == {"data.shards": 4, "data.batch_size": 32, "optimizer.learning_rate": 0.02}
     text = str(plan)
-    assert "Use 4 workers, twice the batch:\n\n    paramserver train JOB.toml --workers 4\n" in text
-    assert "    [optimizer]\n    learning_rate = 0.02" in text
+    assert "Use 4 workers, twice the batch. Change these lines" in text
+    assert text.endswith("    learning_rate = 0.02\n\nThen run:\n\n    paramserver train JOB.toml --workers 4")
     assert "Warning: one process had to wait for a core 60 % of the time" in text
     assert json.loads(json.dumps(plan.summary(), allow_nan=False))["set_ups"][-1]["note"] == "diverges"
 
