@@ -106,7 +106,7 @@ def ours(setup: Setup, options: Sequence[str] = ()) -> Measured:
         with Deployment(machines[: setup.servers], folder, ROOT / "benchmarks") as deployment:
             for index, machine in enumerate(machines):
                 first, end = (setup.all_shards * each // setup.machines for each in (index, index + 1))
-                pinned = ["--shards", f"pinned:{','.join(map(str, range(first, end)))}"]
+                pinned = ["--shards", ",".join(map(str, range(first, end)))]
                 is_free = setup.unpinned or setup.slow_mbit
                 deployment.work(machine.name, machine, setup.workers, [*([] if is_free else pinned), *options])
             if setup.slow_mbit:

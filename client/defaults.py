@@ -10,6 +10,7 @@ the modules for PyTorch and JAX. Servers and workers know only the defaults of t
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Any
@@ -45,6 +46,8 @@ OPTAX_DEFAULTS: dict[str, dict[str, float]] = {
 BATCH_SIZE: int = DataSection.default_of("batch_size")
 #: A PyTorch module is hardly faster on a batch with fewer rows.
 _MIN_MODULE_ROWS = 32
+#: A shard of a site gets at least this many rows of a step on average, so that a small site still has one for each.
+_MIN_SITE_ROWS = 8
 
 
 def complete(job: Job, access: Access) -> Job:
@@ -82,6 +85,8 @@ def fill_in(
     use = model if isinstance(model, str) and model in BUILT_IN else "own"
     data, optimizer = sections["data"], sections.setdefault("optimizer", {})
     data.setdefault("batch_of", "step")
+    # A file on this machine has at most the rows of one site.
+    rows = 0 if data.get("sites") else rows
     use = solvers.choose_problem(sections, use, access.base, is_sparse, earlier)
     if optimizer.get("name") == "lbfgs":
         # Every round uses all rows, and training ends at the minimum of the loss.
@@ -98,11 +103,16 @@ def fill_in(
 
 
 def _choose_shards(data: dict[str, Any], rows: int, min_rows: int) -> None:
-    """Choose the usual number of shards, or fewer if the data or a step has fewer rows.
+    """Choose the usual number of shards (for each site, if any), or fewer if the data or a step has fewer rows.
 
     If a step is small, there are one or two shards, so that a worker computes the gradient of at least `min_rows` rows
     at once. Batch normalisation learns nothing from just a few rows.
     """
+    if sites := positive_or_zero(data.get("sites")):
+        in_step = positive_or_zero(data.get("batch_size", BATCH_SIZE)) if data["batch_of"] == "step" else 0
+        most = max(1, in_step // sites // max(min_rows, _MIN_SITE_ROWS)) if in_step else math.inf
+        data.setdefault("shards", sites * min(DataSection.default_of("shards"), most))
+        return
     in_step = positive_or_zero(data.get("batch_size")) if data["batch_of"] == "step" else 0
     of_small_step = 2 if in_step >= min_rows / 2 else 1
     limits = DataSection.default_of("shards"), rows, in_step, in_step and max(of_small_step, in_step // min_rows)

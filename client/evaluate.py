@@ -42,12 +42,9 @@ def in_data_units(status: pb.StatusResponse, theta: dict[str, NDArray[Any]]) -> 
     return to_data_units(job, encoding_of(job, status), theta) if is_converted(job) else theta
 
 
-def returns_best(job: Job) -> bool:
-    """Return whether the result of a job has the parameters with the best validation score, rather than the last.
-
-    L-BFGS ends at the minimum, so its last parameters are used, unless the user set `early_stopping` or `watch`.
-    """
-    return not job.optimizer.uses_line_search or job.stop.early_stopping > 0 or job.stop.watch != "loss"
+def scores_of_sites(status: pb.StatusResponse) -> dict[str, float]:
+    """Return the test scores that the sites of a job have computed, named as in `evaluate`; empty if there are none."""
+    return {f"test_{each.name}": each.value for each in status.test}
 
 
 def evaluate(
@@ -73,5 +70,5 @@ def score(model: Model, theta: Mapping[str, NDArray[Any]], batch: Batch, seed: i
     params = with_rows(model, theta, batch, seed)
     if reads_examples(model):
         loss, scores = evaluate_model(model, params, batch)
-        return {"loss": loss} | scores
-    return metrics(model, params, batch) or {"loss": loss_of(model, params, batch)}
+        return {"loss": loss, **scores}
+    return dict(metrics(model, params, batch)) or {"loss": loss_of(model, params, batch)}

@@ -8,6 +8,7 @@ import logging
 import math
 import os
 import signal
+import socket
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -53,8 +54,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     )
     parser.add_argument(
         "--name",
-        default=new_name(),
-        help="name of this worker, unique among all workers (default: HOST-PID and a random number)",
+        help="name of this worker, unique among all workers (default: HOST-PID and a random number). With --site, it "
+        "also names the site (default: HOST:DIR)",
     )
     parser.add_argument(
         "--processes",
@@ -67,17 +68,25 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--shards",
         type=_shards,
-        default=((), ()),
+        default=(),
         metavar="WHICH",
-        help="shards that this worker may compute: auto (any), a list such as 0,1, or pinned:3 (shard 3, which no "
-        "other worker may compute)",
+        help="shards that this worker may compute: auto (any), or a list such as 0,1",
     )
-    parser.add_argument(
+    folder = parser.add_mutually_exclusive_group()
+    folder.add_argument(
         "--base",
         type=Path,
         default=Path(),
         metavar="DIR",
-        help="directory with the data and models that jobs use (default: the working directory)",
+        help="directory with the models and the data that jobs use; all workers need the same files (default: the "
+        "working directory)",
+    )
+    folder.add_argument(
+        "--site",
+        type=Path,
+        metavar="DIR",
+        help="like --base, but the data in DIR belongs to this worker, and its rows stay on this machine. The job says "
+        "in data.sites how many sites to wait for",
     )
     parser.add_argument(
         "--allow", action="append", default=[], metavar="MODULE", help="also let jobs use this installed module"
@@ -117,8 +126,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         arguments.connect_timeout = ONCE_S if arguments.once else math.inf
     if not arguments.connect_timeout >= 0:
         parser.error(f"--connect-timeout {arguments.connect_timeout:g}: it must be 0 or more")
+    if arguments.site and arguments.shards:
+        parser.error("--shards cannot be combined with --site: the server chooses the shards of a site")
     log_to_stderr(arguments.log_format)
-    accepts, pinned = arguments.shards
     ends: list[pb.JobEnded] = []
 
     def leave(ended: pb.JobEnded) -> None:
@@ -127,13 +137,15 @@ def main(argv: Sequence[str] | None = None) -> int:
         if arguments.once and working is not None:
             working.cancel()
 
-    base, server = Path(arguments.base).absolute(), arguments.server
+    base, server = Path(arguments.site or arguments.base).absolute(), arguments.server
     trust = Trust.ALL if arguments.unrestricted else Trust.BASE
     access = Access(base, trust, tuple(arguments.allow), tuple(map(_absolute, arguments.allow_path)))
     if access.is_restricted:
         access.warn_of_wide_base()
         if not base.is_dir():
-            parser.error(f"--base {arguments.base}: no such directory")
+            option = f"--site {arguments.site}" if arguments.site else f"--base {arguments.base}"
+            hint = "; give the directory that has this file, and name the file in the job" if base.is_file() else ""
+            parser.error(f"{option}: no such directory{hint}")
         server = f"@{_absolute(server[1:])}" if server.startswith("@") else server
         if os.environ.get(FILE_VARIABLE):
             os.environ[FILE_VARIABLE] = os.path.abspath(os.environ[FILE_VARIABLE])
@@ -142,7 +154,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     if arguments.insecure:
         use_no_key()
         log.warning("--insecure: any server that answers at %s can decide what this worker runs", arguments.server)
-    identity = Identity(arguments.name, accepts, pinned)
+    site = (arguments.name or f"{socket.gethostname()}:{base.resolve().name}") if arguments.site else ""
+    identity = Identity(new_name() if arguments.name is None else arguments.name, arguments.shards, site)
     keep_freed_memory()
     if arguments.processes > 1 and not CAN_PASS_SOCKETS:
         log.warning("--processes has no effect on this system; to use more cores, start several workers")
@@ -177,17 +190,20 @@ def _processes(text: str) -> int:
     return int(text)
 
 
-def _shards(text: str) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Read `auto`, `0,1` or `pinned:3` as (accepted, pinned) shards."""
+def _shards(text: str) -> tuple[int, ...]:
+    """Read `auto` or `0,1` as the accepted shards."""
     if text == "auto":
-        return (), ()
+        return ()
     try:
-        numbers = tuple(int(part) for part in text.removeprefix("pinned:").split(","))
+        numbers = tuple(int(part) for part in text.split(","))
     except ValueError:
         numbers = (-1,)
     if not 0 <= min(numbers) <= max(numbers) < 65_536:
-        raise argparse.ArgumentTypeError(f"{text!r} is not auto, 0,1 or pinned:3; shards are numbers from 0 to 65535")
-    return (numbers, numbers) if text.startswith("pinned:") else (numbers, ())
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not auto or a list such as 0,1; shards are numbers from 0 to 65535. If this worker has its "
+            "own data, use --site DIR instead"
+        )
+    return numbers
 
 
 if __name__ == "__main__":

@@ -24,12 +24,13 @@ from paramserver.system.linux.malloc import release_gaps
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError, NotFinite
 from paramserver.wire.job.methods import Methods, resolve
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Keys, Table, check_job
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.arithmetic import describe_platform
 from paramserver.worker.data.job_data import JobData
+from paramserver.worker.data.row_digests import Digests
 from paramserver.worker.first_parameters import first_parameters
 from paramserver.worker.steps.denominators import check_additive, last_denominator
 from paramserver.worker.steps.local_steps import local_steps
@@ -157,6 +158,14 @@ class GradientComputation:
         """Take the statistics of all shards, with which rows are encoded."""
         self.data.prepare(stats, moments)
 
+    def site_digests(self) -> Digests:
+        """Read the data, and return the digests by which the server recognises this worker's site."""
+        return self.data.site_digests
+
+    def read_held_out(self, key: HeldOut) -> None:
+        """Read the validation or the test data now, to find errors in them before hours of training."""
+        self.data.held_out(key)
+
     def shard_stats(self, shard: int) -> tuple[pb.ShardStats, Moments | None]:
         """Read a shard and return its statistics and moments. Also load the model, to find its errors early."""
         _ = self.tables
@@ -165,8 +174,7 @@ class GradientComputation:
     def initial(self, shard: int) -> dict[str, Array]:
         """Return the parameters that the job begins with, see `first_parameters`."""
         if self.job.data.validation:
-            # Finds errors in the validation data before hours of training.
-            _ = self.data.validation
+            self.read_held_out("validation")
         return first_parameters(self.model, self.tables, self.data, self.batch(shard, 0))
 
     def batch(self, shard: int, step: int) -> Batch:
@@ -224,24 +232,32 @@ class GradientComputation:
     def _has_out_parameter(self) -> bool:
         return has_out_parameter(self.model)
 
-    def validation_keys(self) -> dict[str, Keys]:
-        """Return the keys of the rows that the validation data needs, by table."""
+    def held_out_keys(self, key: HeldOut) -> dict[str, Keys]:
+        """Return the keys of the rows that the validation or the test data needs, by table."""
         if reads_examples(self.model):
             return self.model.all_keys()
-        return keys_of(self.model, self.tables, self.data.validation)
+        return keys_of(self.model, self.tables, self.data.held_out(key))
 
-    def scores(self, theta: dict[str, Array]) -> tuple[float, dict[str, float]]:
-        """Return the mean loss over the validation data, NaN if it is not finite, and the model's metrics.
+    def scores(self, theta: dict[str, Array], key: HeldOut = "validation") -> bytes:
+        """Score θ on the validation or the test data. Return serialised `Scores`; at a site, they hold only sums.
 
         Raises:
             ModelError: if the model fails.
         """
         if self.online_learning() is not None:
             theta = theta | {name: theta[name][..., : t.dim - t.memory] for name, t in self.tables.items()}
+        batch = self.data.held_out(key)
         try:
-            return evaluate(self.model, theta, self.data.validation)
+            loss, scores = evaluate(self.model, theta, batch)
         except ModelError as error:
-            raise type(error)(f"validation data: {error}") from error
+            raise type(error)(f"{key} data: {error}") from error
+        message = pb.Scores()
+        if self.job.data.sites:
+            getattr(message, key).CopyFrom(scores.sums(loss, batch))
+        else:
+            message.loss = loss
+            message.metrics.extend(pb.Metric(name=name, value=value) for name, value in scores.items())
+        return message.SerializeToString()
 
     def forget(self, shard: int) -> None:
         """Free the memory of a shard that another worker has now; it is read again if needed."""

@@ -7,8 +7,6 @@ import socket
 from dataclasses import dataclass, field
 
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import DataError
-from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.features import FEATURES, PROTOCOL
 from paramserver.worker.arithmetic import describe_platform
 
@@ -28,26 +26,14 @@ class Identity:
     name: str
     #: Shards that the worker can compute; empty: all.
     accepts: tuple[int, ...] = ()
-    #: Shards that no other worker can read.
-    pinned: tuple[int, ...] = ()
+    #: The name of its site, if the worker has its own data.
+    site: str = ""
     #: Whether the server acknowledges each gradient.
     acknowledge: bool = False
     #: See `wire.transport.features`.
     features: tuple[str, ...] = FEATURES
     #: A random number. Process ids do not identify a process: containers often have the same ones.
     instance: int = field(default_factory=lambda: int.from_bytes(os.urandom(8), "little"))
-
-    def check(self, job: Job) -> None:
-        """Check that this worker can compute a job.
-
-        Raises:
-            DataError: if each shard is the data of one worker, and this one does not have its own shard.
-        """
-        if job.data.sites and len(self.pinned) != 1:
-            raise DataError(
-                "data.sites = true, so each shard is all the data of one worker: start every worker with its own "
-                f"shard, --shards pinned:0 to pinned:{job.data.shards - 1}"
-            )
 
     def join(self, job_id: str = "", processes: int = 1, bytes_per_s: float = 0.0) -> pb.Join:
         """Return the first message of a stream; `job_id` is the worker's last job, unless it saw that job end."""
@@ -57,7 +43,7 @@ class Identity:
             host=socket.gethostname(),
             pid=os.getpid(),
             accepts=self.accepts,
-            pinned=self.pinned,
+            site=self.site,
             instance=self.instance,
             acknowledge=self.acknowledge,
             features=self.features,

@@ -15,7 +15,7 @@ from paramserver.models.loading.error_text import describe_error, withheld
 from paramserver.system.linux.malloc import release_free_memory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError, ParamserverError, PeerGone, ProtocolError, Unreachable, failure_kind
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import HELD_OUT, HeldOut, Job
 from paramserver.wire.job.states import to_enum, to_word
 from paramserver.wire.statistics.message_size import MAX_REASON, check_statistics
 from paramserver.wire.statistics.moments import Moments
@@ -240,14 +240,16 @@ class WorkerSession:
                     raise ProtocolError(f"the server assigned work of an unknown kind {other}")
 
     async def _send_scores(self, turn: Turn, exchange: Exchange, assignment: pb.Assignment) -> None:
-        computation, theta = self._current, exchange.theta
-        if exchange.tables:
-            theta, _ = await exchange.with_rows(assignment, await self.runner.in_thread(computation.validation_keys))
-        [(loss, metrics)] = await turn.timed([self.runner.in_thread(computation.scores, theta)])
+        computation = self._current
+        scores = pb.Scores(shard=assignment.shard, term=assignment.term, step=assignment.step)
+        for key in _scored_data(computation.job):
+            theta = exchange.theta
+            if exchange.tables:
+                keys = await self.runner.in_thread(computation.held_out_keys, key)
+                theta, _ = await exchange.with_rows(assignment, keys)
+            scores.MergeFromString(*await turn.timed([self.runner.in_thread(computation.scores, theta, key)]))
         await send_warnings(self.servers)
-        scores = pb.Scores(shard=assignment.shard, term=assignment.term, step=assignment.step, loss=loss)
         scores.version = self.work.version
-        scores.metrics.extend(pb.Metric(name=name, value=value) for name, value in metrics.items())
         await self.servers.send(pb.TrainRequest(scores=scores))
 
     async def _send_shard_stats(self, assignment: pb.Assignment, stats: pb.ShardStats, moments: Moments | None) -> None:
@@ -273,9 +275,9 @@ class WorkerSession:
         self._computation = self._exchange = self._fault = None
         self.servers.start_job(started.job_id)
         self.runner.heartbeats.set_interval(started.heartbeat_s)
+        pull = pb.PullWork(job_id=self._job_id)
         with self._keeping_fault():
             job = Job.from_json(started.job_json)
-            self._identity.check(job)
             # If the same job continues on a new stream, keep its shards in memory. A restarted server may reuse an id,
             # so the job itself is compared too.
             if kept is None or (started.job_id, job) != (last_id, kept.job):
@@ -283,14 +285,21 @@ class WorkerSession:
             kept.sampling_key = started.sampling_key
             self._computation = kept
             log.info("job %s: %s on %s", started.job_id, job.task.use, job.data.source)
-        await self.servers.send(pb.TrainRequest(pull=pb.PullWork(job_id=self._job_id)))
+            if self._identity.site:
+                pull.site.exact, pull.site.unordered = await self.runner.in_thread(kept.site_digests)
+        await self.servers.send(pb.TrainRequest(pull=pull))
+        if self._identity.site and self._fault is not None:
+            # Without its digests, the worker would never get the work that reports the fault.
+            await self._fail(self._fault)
 
     async def _take_stats(self, stats: pb.DatasetStats, payload: memoryview) -> None:
         moments = Moments.from_flat(stats.rows, np.frombuffer(payload, dtype="<f8")) if payload.nbytes else None
         # Start collecting only now, because the server stores warnings with the dataset statistics.
         user_warnings.collect(is_shown=self.logs_failures)
-        if self._computation is not None:
-            await self.runner.in_thread(self._computation.prepare, stats, moments)
+        if (computation := self._computation) is not None:
+            await self.runner.in_thread(computation.prepare, stats, moments)
+            for key in _scored_data(computation.job) if self._identity.site else ():
+                await self.runner.in_thread(computation.read_held_out, key)
 
     async def _take_layout(self, layout: pb.Layout) -> None:
         if self._transport == "shm" and not layout.HasField("theta"):
@@ -364,3 +373,8 @@ class WorkerSession:
         if ended.job_id != self._reported_end:
             self._reported_end = ended.job_id
             self._on_end(ended)
+
+
+def _scored_data(job: Job) -> list[HeldOut]:
+    """Return the data on which workers score θ. Test data that is not at sites is scored by the client."""
+    return [key for key in HELD_OUT if getattr(job.data, key) and (job.data.sites or key == "validation")]

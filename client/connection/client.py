@@ -20,7 +20,7 @@ from paramserver.client.connection.pulled_embeddings import PulledTables
 from paramserver.client.connection.retry import ABSENT_S, RetryPolicy, meter_from, open_channel, replies
 from paramserver.client.connection.status import JobSummary, Status
 from paramserver.client.defaults import complete
-from paramserver.client.evaluate import evaluate, in_data_units, open_test, returns_best
+from paramserver.client.evaluate import evaluate, in_data_units, open_test, scores_of_sites
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.server.controller.timeline import Death, Span
@@ -394,7 +394,7 @@ class Client(AbstractContextManager["Client"]):
                 f"the current job of the server belongs to {status.submitted_by}. If you mean this job, name it: "
                 f"{status.name}. `paramserver jobs` lists all jobs"
             )
-        best = bool(status.job_json) and returns_best(Job.from_json(status.job_json))
+        best = bool(status.job_json) and Job.from_json(status.job_json).returns_best
         theta, version, status = self._pull(status.job_id, best)
         return status, in_data_units(status, theta), version
 
@@ -508,6 +508,10 @@ class Client(AbstractContextManager["Client"]):
         job = sent or Job.from_json(status.job_json)
         if not job.data.test:
             raise RequestError("the job has no test data: set data.test")
+        if job.data.sites:
+            if not status.test:
+                raise NotReady("the test data stays at the sites, which score the result when the job is done")
+            return scores_of_sites(status)
         theta, _, status = self._pull(status.job_id, best=True)
         access = Access.if_named(base) if sent is None else Access.unrestricted(Path(base or ".").resolve())
         return evaluate(job, theta, open_test(job, status, access), access)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from paramserver.client.progress.view import View
 from paramserver.wire.transport.address import address_for_clients
 
@@ -13,7 +15,15 @@ _MOST_NAMED = 4
 def start_command(view: View) -> str:
     """Return the command that starts a worker for the job."""
     server = address_for_clients(view.server)
-    return f"paramserver launch --server {server} SCRIPT" if view.is_loop else f"paramserver work --server {server}"
+    if view.is_loop:
+        return f"paramserver launch --server {server} SCRIPT"
+    return f"paramserver work --server {server}" + " --site DIR" * bool(view.sites)
+
+
+def missing_sites(view: View) -> list[str]:
+    """Return a sentence on each site that has had no worker for ten seconds, or on those that have not joined."""
+    waits = view.status.waiting_for if view.sites else ()
+    return [wait.reason for wait in waits if not wait.worker and wait.since_s >= WITHOUT_WORKER_S]
 
 
 def missing_workers(view: View) -> str:
@@ -21,6 +31,9 @@ def missing_workers(view: View) -> str:
     waits = [wait for wait in view.status.waiting_for if not wait.worker and wait.since_s >= WITHOUT_WORKER_S]
     if not waits or not view.server:
         return ""
+    if view.sites:
+        # The wait itself names the site.
+        return f"to start the worker of a site, run this on its machine: {start_command(view)}"
     start = f"start one with: {start_command(view)}"
     if not view.rows and view.status.left:
         # The model may have killed them, and would kill the next one too.
@@ -34,10 +47,21 @@ def missing_workers(view: View) -> str:
 
 def idle_workers(view: View) -> str:
     """Return advice on using all workers if the job has fewer shards than ready workers, or else an empty string."""
-    processes = sum(max(1, worker.processes) for worker in view.status.workers if worker.state == "ready")
+    by_site = Counter[str]()
+    for worker in view.status.workers:
+        if worker.state == "ready" and (worker.site or not view.sites):
+            by_site[worker.site] += max(1, worker.processes)
+    [(site, processes)] = by_site.most_common(1) or [("", 0)]
     if view.is_loop:
         return idle_processes(processes, view.shards)
-    return idle_advice(processes, view.shards, bool(view.setting("data", "sites")))
+    if not view.sites:
+        return idle_advice(processes, view.shards)
+    if (idle := processes - view.shards // view.sites) <= 0:
+        return ""
+    return (
+        f"idle: {idle} of {processes} processes at site {site}, because each needs its own shard; "
+        f"set shards={processes * view.sites} to use all of them"
+    )
 
 
 def idle_processes(processes: int, shards: int) -> str:
@@ -50,10 +74,9 @@ def idle_processes(processes: int, shards: int) -> str:
     )
 
 
-def idle_advice(workers: int, shards: int, has_sites: bool) -> str:
+def idle_advice(workers: int, shards: int) -> str:
     """Return advice on using all workers if there are fewer shards, or else an empty string."""
-    # If the data stays at its sites, the sites determine the number of shards.
-    if has_sites or not 0 < shards < workers:
+    if not 0 < shards < workers:
         return ""
     return (
         f"idle: {workers - shards} of {workers} workers, because each needs its own shard; "

@@ -135,6 +135,11 @@ class View:
         return len(self.status.clock)
 
     @property
+    def sites(self) -> int:
+        """The number of sites; 0 if all workers have the same data."""
+        return int(self.setting("data", "sites", 0))
+
+    @property
     def step(self) -> int:
         """The number of steps that all shards have finished."""
         return min(self.status.clock, default=0)

@@ -52,7 +52,7 @@ def continued_snapshot(snapshot: Snapshot, job: Job) -> Snapshot:
     state = state.model_copy(update={"total_steps": total, "cause": cause, "reason": reason})
     if not reason:
         return _training_again(snapshot, state, parameters)
-    is_scored = not job.data.validation or state.validation.version == state.version
+    is_scored = not job.is_scored_by_workers or state.validation.version == state.version
     is_done = state.phase == "done" or is_scored
     return replace(snapshot, engine=state.model_copy(update={"phase": "done" if is_done else "train"}))
 
@@ -77,7 +77,7 @@ def _problem(job: Job) -> dict[str, object]:
     settings = {f"{name}.{key}": value for name, section in sections.items() for key, value in (section or {}).items()}
     files = ["task.start", "data.source", "data.test", "data.validation", *custom_methods(job)]
     files += ["task.use"] if is_custom(job.task.use) else []
-    return settings | {key: bool(settings[key]) for key in files}
+    return settings | {key: bool(settings[key]) for key in files if isinstance(settings[key], str)}
 
 
 def continue_in(path: Path, job: Job) -> None:

@@ -48,6 +48,7 @@ from paramserver.wire.job.methods import Loader, Methods, resolve
 from paramserver.wire.job.privacy import derived_key, expected_batch_size
 from paramserver.wire.job.schema import Job, TrainSection
 from paramserver.wire.job.states import to_word
+from paramserver.wire.security.printable import printable
 from paramserver.wire.statistics.message_size import MAX_REASON
 from paramserver.wire.transport.features import TABLES, required_features
 from paramserver.wire.transport.framing import encode
@@ -59,6 +60,9 @@ T = TypeVar("T")
 
 #: Work that may need answers of remote partitions. It yields each answer that it waits for, and returns a `T`.
 Action = Generator[Answer, None, T]
+
+#: Maximum numbers of characters in the name of a site, and in a digest of its data.
+_LONGEST_NAME, _LONGEST_DIGEST = 256, 64
 
 #: Capture numbers. They are unique across jobs, so that a late reader never gets the θ of another job.
 _captures = itertools.count(1)
@@ -193,7 +197,6 @@ class Controller:
         session.start_job()
         session.wal = self.wal
         join = session.join
-        accepts = frozenset(join.accepts) | frozenset(join.pinned) if join.accepts or join.pinned else None
         failure = self._why_unfit(join)
         if failure:
             self._refuse_worker(session, failure)
@@ -205,7 +208,8 @@ class Controller:
             if self.job.privacy is not None:
                 started.sampling_key = derived_key(self.secret, "sampling")
             session.send(encode(pb.TrainResponse(job=started)))
-        self.feed(ev.Joined(session.name, accepts, frozenset(join.pinned), failure, join.processes, join.bytes_per_s))
+        accepts, site = frozenset(join.accepts) or None, printable(join.site[:_LONGEST_NAME])
+        self.feed(ev.Joined(session.name, accepts, site, failure, join.processes, join.bytes_per_s))
 
     def _why_unfit(self, join: pb.Join) -> str:
         """Return why a worker cannot take part in the job; empty if it can."""
@@ -213,8 +217,15 @@ class Controller:
         missing = [feature for feature in required_features(self.job, has_tables) if feature not in join.features]
         if missing:
             return f"the job needs {', '.join(missing)}, which this worker does not support"
-        shards = self.job.data.shards
-        accepted = sorted({*join.accepts, *join.pinned})
+        shards, sites = self.job.data.shards, self.job.data.sites
+        if sites and not join.site:
+            return f"the job has sites = {sites}, but this worker has no data of its own: start it with --site DIR"
+        if join.site and not sites:
+            return (
+                "this worker has its own data (--site), but the job is for workers that all have the same: set "
+                "data.sites to the number of sites, such as sites=2"
+            )
+        accepted = sorted({*join.accepts})
         if accepted and accepted[0] >= shards:
             listed = ", ".join(map(str, accepted))
             return f"the worker takes only shard {listed}, but the last shard of the job is {shards - 1}"
@@ -242,6 +253,8 @@ class Controller:
                 session.held = message.pull.held if message.pull.HasField("held") else None
                 session.computing_s = message.pull.computing_s
                 session.rows.clear()
+                if exact := message.pull.site.exact[:_LONGEST_DIGEST]:
+                    self.feed(ev.Identified(session.name, exact, message.pull.site.unordered[:_LONGEST_DIGEST]))
                 self.feed(ev.Pulled(session.name))
             case "heartbeat":
                 self.add_warnings(message.heartbeat.notes)
@@ -254,7 +267,9 @@ class Controller:
                 scores = message.scores
                 metrics = tuple((metric.name, metric.value) for metric in scores.metrics)
                 name = session.name, scores.shard, scores.term, scores.step
-                self.feed(ev.Scored(*name, scores.version, scores.loss, metrics))
+                validation = scores.validation if scores.HasField("validation") else None
+                test = scores.test if scores.HasField("test") else None
+                self.feed(ev.Scored(*name, scores.version, scores.loss, metrics, validation, test))
             case "shard_stats":
                 self._take_shard_stats(session, message.shard_stats, payload)
             case "failure":
@@ -625,6 +640,11 @@ class Controller:
                 self._revoke(effect)
             case ev.Dealt(reason):
                 log.info("shards move to faster workers: %s", reason)
+            case ev.Bar(worker, reason):
+                if (session := self.sessions.get(worker)) is not None:
+                    self._refuse_worker(session, reason)
+            case ev.Warn(text):
+                self.add_warnings([text])
             case ev.SwitchPolicy(train):
                 for partition in self._partitions:
                     partition.switch_policy(train)
@@ -686,9 +706,9 @@ class Controller:
         return Noise(self.secret, privacy.noise * privacy.clip, batch_size)
 
     def _combine_stats(self) -> Action[ev.Broken | None]:
-        data = self.job.data
+        data, sites = self.job.data, [site.name for site in self.engine.sites.chosen]
         try:
-            self.stats, self.moments = self._collected.combine(data.needs_moments, data.max_categories)
+            self.stats, self.moments = self._collected.combine(data.needs_moments, data.max_categories, sites)
         except DataError as error:
             return ev.Broken(str(error), failure_kind(error))
         # Send the statistics before any work, so that all workers encode their shards at the same time.

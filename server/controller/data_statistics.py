@@ -6,6 +6,8 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import groupby
+from operator import attrgetter
 from typing import NamedTuple
 
 import numpy as np
@@ -25,7 +27,7 @@ from paramserver.wire.statistics.labels import (
 from paramserver.wire.statistics.message_size import check_statistics
 from paramserver.wire.statistics.moments import Moments, combine
 from paramserver.wire.statistics.notes import MAX_NOTES, MAX_WARNING, MAX_WARNINGS, warning_pattern
-from paramserver.wire.statistics.source_version import OTHER_ROWS, is_sketch, versions_differ
+from paramserver.wire.statistics.source_version import OTHER_ROWS, OWN_DATA, is_sketch, versions_differ
 
 #: Maximum number of rows in a shard, so that sums over all shards fit in 64 bits.
 MAX_ROWS = 2**40
@@ -37,8 +39,11 @@ class _Held(NamedTuple):
     stats: pb.ShardStats
     moments: Moments | None
     worker: str
+    site: str = ""
 
     def __str__(self) -> str:
+        if self.site:
+            return f"site {self.site}"
         return f"shard {self.stats.shard}" + (f" (worker {self.worker})" if self.worker else "")
 
 
@@ -68,9 +73,11 @@ class CollectedStats:
         return ev.StatsReceived(worker, stats.shard, stats.term, stats.rows)
 
     def combine(
-        self, needs_moments: bool, max_categories: int = FEW_CATEGORIES
+        self, needs_moments: bool, max_categories: int = FEW_CATEGORIES, sites: Sequence[str] = ()
     ) -> tuple[pb.DatasetStats, Moments | None]:
         """Return the statistics and moments of the whole dataset, and discard the per-shard ones.
+
+        `sites` are the names of the sites in the order of their shards, if the job has any.
 
         Raises:
             DataError: if the shards are not parts of the same data, if moments are missing, or if the result is too
@@ -79,10 +86,14 @@ class CollectedStats:
         # In shard order, since the bits of the moments depend on it.
         held = [self._all[shard] for shard in sorted(self._all)]
         self._all.clear()
+        if sites:
+            held = [each._replace(site=sites[i * len(sites) // len(held)]) for i, each in enumerate(held)]
         held = [held[0], *(_reordered(each, held[0].stats.columns) for each in held[1:])]
         for other in held[1:]:
             _check_alike(held[0], other)
         stats = _dataset_stats([each.stats for each in held], max_categories)
+        for site, shards in groupby(held if sites else (), attrgetter("site")):
+            stats.sites.add(name=site, rows=sum(each.stats.rows for each in shards))
         moments = _moments(held, stats) if needs_moments else None
         # The combined statistics may be too large to send, even if each shard's were not.
         check_statistics(stats, 0 if moments is None else moments.to_flat().nbytes)
@@ -173,8 +184,7 @@ def _check_alike(one: _Held, other: _Held) -> None:
     if a.source_rows and b.source_rows and a.source_rows != b.source_rows:
         raise DataError(
             f"the workers' data differ: {one} has {a.rows} of {a.source_rows} rows and {other} has {b.rows} of "
-            f"{b.source_rows}, so some rows would be left out. Give all workers the same data, or set "
-            f"{how_to_set('data.sites', True)} if each of them has data of its own"
+            f"{b.source_rows}, so some rows would be left out. Give all workers the same data. {OWN_DATA}"
         )
     if versions_differ(a.source_version, b.source_version):
         if is_sketch(a.source_version):
@@ -183,7 +193,7 @@ def _check_alike(one: _Held, other: _Held) -> None:
             )
         raise DataError(
             f"the workers' data differ: {one} has another version of the files than {other}. Give all workers the same "
-            f"data, or set {how_to_set('data.sites', True)} if each of them has its own data"
+            f"data. {OWN_DATA}"
         )
 
 

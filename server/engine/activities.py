@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.policies import slowest_shards, why_it_waits
-from paramserver.server.engine.waiting import late_shards, name_of_work
+from paramserver.server.engine.waiting import name_of_work
 
 #: Maximum number of workers listed in `Activity.waits_for`.
 _MOST_NAMED = 4
@@ -33,7 +33,7 @@ def activities(engine: Engine) -> dict[str, Activity]:
     if engine.ended:
         return {}
     phase, workers, shards, clocks = engine.phase, engine.workers, engine.shards, engine.clocks
-    late, _ = late_shards(phase, shards, clocks, engine.is_finishing)
+    late = engine.late_shards()
     # Everyone waits for the same shards, so they are looked up once.
     holders = {holder for shard in late if (holder := shards[shard].holder) is not None}
     slowest = tuple(nsmallest(_MOST_NAMED, sorted(holders), key=lambda name: workers[name].assigned_at))

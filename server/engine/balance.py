@@ -197,12 +197,7 @@ class Balance:
 
     def _flexible(self) -> dict[str, WorkerState]:
         """Return the usable workers that can exchange any of their shards."""
-        shards = self._leases.shards
-        return {
-            name: worker
-            for name, worker in self._leases.workers.items()
-            if worker.usable and worker.accepts is None and all(shards[s].pinned_to is None for s in worker.shards)
-        }
+        return {name: w for name, w in self._leases.workers.items() if w.usable and w.accepts is None}
 
 
 def _speeds(workers: dict[str, WorkerState]) -> dict[str, Speed]:

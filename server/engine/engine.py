@@ -9,7 +9,8 @@ far shards drift apart (staleness), and is all that recovery needs.
 This module imports no grpc, no threading, no time and no random. The rules themselves are in neighbouring modules:
 `admission` (what is accepted), `policies` (when a round closes, which shard may proceed), `deadlines` (when a worker is
 dead or stuck), `validation` (when θ is scored, and which θ is the best), `stopping` (when training ends), `no_progress`
-(when a job fails because no worker completes its steps), `balance` (which worker should have which shards).
+(when a job fails because no worker completes its steps), `balance` (which worker should have which shards), `sites`
+(which worker has which data).
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ from paramserver.server.engine.balance import Balance
 from paramserver.server.engine.deadlines import CHECK_EVERY_S, Deadlines
 from paramserver.server.engine.events import Assignment, Code, Effect, GradientHeader, Kind
 from paramserver.server.engine.leases import Leases, ShardState, WorkerState
-from paramserver.server.engine.no_progress import MAX_DEATHS, explain_deaths, why_give_up
+from paramserver.server.engine.no_progress import MAX_DEATHS, can_skip, explain_deaths, why_give_up
+from paramserver.server.engine.sites import Sites, how_to_continue
 from paramserver.server.engine.state import EngineState, ShardRecord
 from paramserver.server.engine.stopping import (
     StopRule,
@@ -36,8 +38,8 @@ from paramserver.server.engine.stopping import (
     total_steps,
 )
 from paramserver.server.engine.times import DECAY, Seconds, split_turn
-from paramserver.server.engine.validation import VALIDATING_SHARD, Validation
-from paramserver.server.engine.waiting import explain_wait, late_shards, longest_waits, name_of_work
+from paramserver.server.engine.validation import SiteScores, Validation
+from paramserver.server.engine.waiting import Outlook, explain_wait, late_shards, longest_waits, name_of_work
 from paramserver.v1.paramserver_pb2 import Wait
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import Job, TrainSection
@@ -49,6 +51,9 @@ _ENDED = frozenset({"done", "failed", "stopped"})
 
 #: Events that can unblock only the worker that sent them, unless the policy then lets more shards proceed.
 _OF_ONE_WORKER = (ev.Pushed, ev.Pulled, ev.Heartbeat, ev.Transferred)
+
+#: Events after which all sites may be present.
+_OF_SITES = (ev.Identified, ev.Failed, ev.Left, ev.Tick)
 
 
 class Engine:
@@ -83,7 +88,7 @@ class Engine:
 
     def __init__(self, job: Job, methods: Methods, term: int = 0) -> None:
         self._job = job
-        self.policy = policies.make_policy(job.train, methods, job.data.shards)
+        self.policy = policies.make_policy(job.train, methods, job.data.shards, job.data.sites)
         self._stop_rule = StopRule(job.stop)
         #: Replaced in every phase, because step times differ between phases.
         self._deadlines = Deadlines(job.server)
@@ -104,6 +109,8 @@ class Engine:
         #: The shards by number and the workers by name, which `leases` changes in place.
         self.shards: list[ShardState] = self.leases.shards
         self.workers: dict[str, WorkerState] = self.leases.workers
+        self.sites = Sites(job, self.leases)
+        self._site_scores = SiteScores()
         self._balance = Balance(job, self.leases)
         self._tree = sum_tree(job.data.shards)
         self.total_steps = 0
@@ -152,6 +159,7 @@ class Engine:
             flat_losses=self._stop_rule.flat_losses,
             small_gradients=self._stop_rule.small_gradients,
             validation=self.validation.state,
+            sites=self.sites.chosen,
         )
 
     @classmethod
@@ -169,6 +177,7 @@ class Engine:
         engine._stop_rule = StopRule(job.stop, state.flat_losses, state.small_gradients)
         engine.steps_per_epoch = steps_per_epoch(job, [shard.rows for shard in state.shards])
         engine.validation = Validation(job, engine.steps_per_epoch, state.validation)
+        engine.sites = Sites(job, engine.leases, state.sites)
         engine.train_started = now - state.elapsed_s
         engine.ended_at = now if engine.ended else math.nan
         return engine
@@ -188,6 +197,21 @@ class Engine:
         """Whether training is over, and the job ends once the last θ is validated."""
         return self.phase == "train" and bool(self.reason)
 
+    @property
+    def test_scores(self) -> dict[str, float]:
+        """The scores that sites have found on their test data for the result; empty if they have not scored it."""
+        state = self.validation.state
+        if self._job.returns_best and state.best_version:
+            return state.best_test
+        return state.test if state.version == self.version else {}
+
+    @property
+    def _sites_score(self) -> bool:
+        """Whether training pauses, or is over, until the sites have scored θ."""
+        if not self._job.data.sites or self.phase != "train" or not self.validation.is_unscored(self.version):
+            return False
+        return self.is_finishing or self.validation.is_due(self._slowest)
+
     def handle(self, event: ev.Event, now: float) -> list[Effect]:
         """Handle one event at time `now` (seconds, monotonic) and return the effects in order."""
         effects: list[Effect] = []
@@ -203,10 +227,15 @@ class Engine:
                     self._pull(worker, event.timing, now)
             case ev.Joined():
                 self.leases.join(event, self._deadlines.longest_heartbeat_s, effects, now)
+                self.sites.join(event)
+            case ev.Identified():
+                self.leases.mark_seen(event.worker, now)
+                self.sites.identify(event, effects)
             case ev.Left(worker, reason, died):
                 if died:
                     self._note_death(worker, reason, effects, now)
                 self.leases.leave(worker, reason, effects, now, died)
+                self.sites.leave(worker)
             case ev.Heartbeat(worker):
                 self.leases.mark_seen(worker, now)
             case ev.Transferred(worker, until):
@@ -248,6 +277,9 @@ class Engine:
                 self._end("failed", reason, effects, now, kind)
             case ev.Tick():
                 self._tick(effects, now)
+        gathers = self.phase == "statistics" and self.sites.are_incomplete and isinstance(event, _OF_SITES)
+        if gathers and (broken := self.sites.gather()) is not None:
+            self._end("failed", broken.reason, effects, now, broken.kind)
         if self.phase not in _ENDED:
             before, self._slowest = self._slowest, min(self.clocks)
             pulling: Iterable[str] = self.workers
@@ -259,7 +291,7 @@ class Engine:
             if may_trade and self.phase != "initialise" and not isinstance(event, ev.Joined):
                 self._balance.trade(effects, now)
             is_same = self._slowest == before and self.leases.term == term and not was_unbalanced
-            if is_same and not self.policy.compares_all and isinstance(event, _OF_ONE_WORKER):
+            if is_same and not self.policy.compares_all and isinstance(event, _OF_ONE_WORKER) and not self._sites_score:
                 # This event cannot have unblocked any other worker.
                 pulling = (worker,)
             for name in pulling:
@@ -310,12 +342,26 @@ class Engine:
         """Describe at most `MAX_WAITS` shards that hold the job up: since when, and what happens next."""
         if self.ended:
             return []
-        late, what = late_shards(self.phase, self.shards, self.clocks, self.is_finishing)
-        if self.phase == "train" and self.policy.enough and not self.is_finishing:
+        what = name_of_work(self.phase, min(self.clocks), self.is_finishing, self._sites_score)
+        if self.phase == "train" and self.policy.enough and not (self.is_finishing or self._sites_score):
             what += f" ({len(self._round)} gradients have arrived, {self.policy.enough} close the round)"
-        absent_s = self._job.server.absent_s
-        chosen = longest_waits(self.leases, late)
-        return [explain_wait(self.leases, self._deadlines, shard, what, absent_s, now) for shard in chosen]
+        leases, sites, outlook = self.leases, self.sites, self._outlook(now)
+        chosen = longest_waits(leases, sites, self.late_shards())
+        return [explain_wait(leases, sites, self._deadlines, shard, what, outlook, now) for shard in chosen]
+
+    def late_shards(self) -> list[int]:
+        """Return the shards that hold the job up."""
+        if self.is_finishing or self._sites_score:
+            return [shard for shard in self.validation.shards if not self._site_scores.has(shard, self.version)]
+        return late_shards(self.phase, self.shards, self.clocks)
+
+    def _outlook(self, now: float, is_running: bool = True) -> Outlook:
+        # Without sites, the last validation has only one shard, which cannot be left out.
+        has_backups = self.phase == "train" and (not self.is_finishing or self._job.data.sites)
+        skips = can_skip(self.leases, self._deadlines, self.policy.enough if has_backups else 0, now)
+        gone = {self.sites.name_of(s) for s, shard in enumerate(self.shards) if shard.holder is None}
+        way = how_to_continue(self._job, len(gone), is_running and self.phase == "train") if self.sites.chosen else ""
+        return Outlook(self._job.server.absent_s, skips, way)
 
     def _handle_after_end(self, event: ev.Event) -> list[Effect]:
         if isinstance(event, ev.Pushed):
@@ -432,7 +478,7 @@ class Engine:
         costs each shard at most one step.
         """
         self._job = self._job.model_copy(update={"train": train})
-        self.policy = policies.make_policy(train, methods, len(self.shards))
+        self.policy = policies.make_policy(train, methods, len(self.shards), self._job.data.sites)
         self.staleness -= Counter(self.version - c.version for c in self._round.values())
         for c in self._round.values():
             self.clocks[c.shard] -= 1
@@ -471,11 +517,43 @@ class Engine:
             self._finish(ending, effects, now)
 
     def _score(self, scored: ev.Scored, effects: list[Effect], now: float) -> None:
-        """Record the scores of θ, unless they are late or duplicates."""
-        is_late = self.check(*scored[:4]) is not None
-        if is_late or not self.validation.expects(scored, self.version, self.is_finishing):
+        """Take the scores of θ, unless they are late or duplicates."""
+        if self.check(*scored[:4]) is not None:
             return
-        self.shards[scored.shard].deaths = 0
+        if self._job.data.sites:
+            if self._sites_score and scored.version == self.version and scored.shard in self.validation.shards:
+                self.shards[scored.shard].deaths = 0
+                self._site_scores.add(scored)
+                self._combine_scores(effects, now)
+        elif self.validation.expects(scored, self.version, self.is_finishing):
+            self.shards[scored.shard].deaths = 0
+            self._record_scores(scored, effects, now)
+
+    def _combine_scores(self, effects: list[Effect], now: float) -> None:
+        """Record the scores of the sites once all have sent them, except those that backup workers let stay away."""
+        absent = self.late_shards()
+        if len(absent) > (self._job.train.backup_workers if self.policy.enough else 0):
+            return
+        holders = [self.workers[name] for shard in absent if (name := self.shards[shard].holder) is not None]
+        if not all(self._deadlines.is_overdue(holder, now) for holder in holders):
+            return
+        scored, test, left_out = self._site_scores.combine(self._slowest)
+        for name in map(self.sites.name_of, absent):
+            effects.append(ev.Warn(f"site {name} was away when the model was scored, so some scores lack its rows"))
+        if left_out:
+            why = "the model computes them itself, so it is not known how to combine those of several sites"
+            effects.append(ev.Warn(f"the scores {', '.join(left_out)} are left out: {why}"))
+        self._record_scores(scored, effects, now, test, tuple(absent))
+
+    def _record_scores(
+        self,
+        scored: ev.Scored,
+        effects: list[Effect],
+        now: float,
+        test: dict[str, float] | None = None,
+        absent: tuple[int, ...] = (),
+    ) -> None:
+        """Record the scores of θ, and end the job if they were the last. See `ValidationState` for sites."""
         if self.is_finishing and self._job.optimizer.uses_line_search and scored.version != self.version:
             # The search ended after these scores were asked for. A job that continues at this step never has them.
             return
@@ -485,9 +563,10 @@ class Engine:
         # A longer search would score its next trial at this step, not the settled θ.
         is_regular = self.validation.is_due(scored.step) and not self._job.optimizer.uses_line_search
         is_extra = self.is_finishing and scored.version == self.version and not is_regular
-        if self.validation.record(scored, is_extra):
+        if self.validation.record(scored, is_extra, test, absent):
             effects.append(ev.Keep(scored.version, is_extra))
-        effects.append(ev.Validated(scored, self.validation.epochs(scored.step), now - self.train_started))
+        if self._job.data.validation:
+            effects.append(ev.Validated(scored, self.validation.epochs(scored.step), now - self.train_started))
         if self.is_finishing and self.validation.is_unscored(self.version):
             # These were the scores of an earlier θ.
             return
@@ -520,13 +599,20 @@ class Engine:
         state.failure = reason
         self.leases.revoke_all(worker, f"worker {worker} failed: {reason}", effects, now)
         state.alive = True
+        if self._job.data.sites and not state.accepts:
+            # It belongs to no site yet. A site whose disk is not mounted after a reboot must not end the job.
+            self.sites.note_failure(worker, kind)
+            return
         unreadable = self.leases.unreadable()
-        if not any(w.usable for w in self.workers.values()):
-            cause = ""
-        elif len(self.shards) - len(unreadable) < (self.policy.enough or len(self.shards)):
+        is_stalled = len(self.shards) - len(unreadable) < (self.policy.enough or len(self.shards))
+        if not is_stalled and any(w.usable for w in self.workers.values()):
+            return
+        if self.sites.chosen and state.accepts:
+            cause = f"site {self.sites.name_of(min(state.accepts))}, "
+        elif any(w.usable for w in self.workers.values()):
             cause = f"every worker that can read shard {unreadable[0]} has failed; "
         else:
-            return
+            cause = ""
         reason = f"worker {worker}: {reason}" if self.names_workers else reason
         # If all workers find values that are not finite, the shard is not the cause.
         is_diverged = kind == "not_finite"
@@ -552,6 +638,8 @@ class Engine:
         if self.policy.sums and self.phase == "train" and not self.is_finishing:
             self._balance.overtake(self.version, effects, now)
             self._balance.plan(effects, now)
+        if self._sites_score:
+            self._combine_scores(effects, now)
         for shard in self.shards:
             # The first tick starts the timeout for shards without a worker.
             shard.since = shard.since or now
@@ -559,12 +647,12 @@ class Engine:
             self._end("failed", reason, effects, now)
 
     def _why_give_up(self, now: float) -> str:
-        needed, enough = list(range(len(self.shards))), 0
-        if self.is_finishing:
-            needed = [VALIDATING_SHARD]
+        needed = list(range(len(self.shards)))
+        if self.is_finishing or self._sites_score:
+            needed = self.late_shards()
         elif self.phase == "train":
-            needed, enough = [s for s in needed if self.clocks[s] < self.total_steps], self.policy.enough
-        return why_give_up(self.leases, self._deadlines, needed, enough, self._job.server.absent_s, now)
+            needed = [s for s in needed if self.clocks[s] < self.total_steps]
+        return why_give_up(self.leases, self.sites, self._deadlines, needed, self._outlook(now, False), now)
 
     def _note_death(self, worker: str, reason: str, effects: list[Effect], now: float) -> None:
         """Count a death against the shards that the worker was computing; end the job if a step has killed too many."""
@@ -573,7 +661,7 @@ class Engine:
             return
         for shard in sorted(s for s in state.shards if self.shards[s].busy):
             self.shards[shard].deaths += 1
-            validates = state.validates and shard == VALIDATING_SHARD
+            validates = state.validates and shard in self.validation.shards
             what = name_of_work(self.phase, self.clocks[shard], self.is_finishing, validates)
             state.lost_at = state.lost_at or what
             if self.shards[shard].deaths >= MAX_DEATHS and not self.ended:
@@ -598,6 +686,9 @@ class Engine:
         self.phase, self.reason, self.failure, self.ended_at = phase, reason, kind, now
         if phase == "failed":
             self.cause = ""
+        for s in self.validation.shards if self.sites.chosen else ():
+            if (shard := self.shards[s]).missed and shard.holder is None:
+                effects.append(ev.Warn(f"site {self.sites.name_of(s)} was away for the last {shard.missed} steps"))
         effects.append(ev.End(phase, reason))
 
     def _answer_pull(self, name: str, effects: list[Effect], now: float) -> None:
@@ -605,11 +696,10 @@ class Engine:
         worker = self.workers.get(name)
         if worker is None or not (worker.parked and worker.usable):
             return
-        assignments = self._next_work(worker)
-        worker.validates = self._must_validate(worker, assignments)
-        if worker.validates:
-            term, step = self.shards[VALIDATING_SHARD].term, self.clocks[VALIDATING_SHARD]
-            assignments.insert(0, Assignment(Kind.VALIDATION, VALIDATING_SHARD, term, step))
+        assignments = [] if self._sites_score else self._next_work(worker)
+        worker.validates = (shard := self._validating_shard(worker, assignments)) is not None
+        if shard is not None:
+            assignments.insert(0, Assignment(Kind.VALIDATION, shard, self.shards[shard].term, self.clocks[shard]))
         if not assignments:
             return
         worker.waited_s = now - max(worker.parked_at, self.train_started) if self.phase == "train" else 0.0
@@ -644,13 +734,23 @@ class Engine:
             ready = [(clock, s) for clock, s in ready if shards[s].is_loaded or s in unloaded]
         return [Assignment(Kind.GRADIENT, s, shards[s].term, clock) for clock, s in ready]
 
-    def _must_validate(self, worker: WorkerState, assignments: list[Assignment]) -> bool:
-        """Return whether a worker scores θ before these assignments."""
+    def _validating_shard(self, worker: WorkerState, assignments: list[Assignment]) -> int | None:
+        """Return the shard for which a worker scores θ before these assignments; None if it does not score θ."""
+        if self._job.data.sites:
+            owed = (s for s in worker.shards if s in self.validation.shards) if self._sites_score else ()
+            shard = next((s for s in owed if not self._site_scores.has(s, self.version)), None)
+            return None if shard is None or self._may_change() else shard
         if self.is_finishing:
-            return VALIDATING_SHARD in worker.shards
+            return 0 if 0 in worker.shards else None
         # Validate only once the shard may proceed. In rounds, θ is then the version that this step uses.
-        has_shard = any((a.kind, a.shard) == (Kind.GRADIENT, VALIDATING_SHARD) for a in assignments)
-        return has_shard and self.validation.is_due(self.clocks[VALIDATING_SHARD])
+        has_shard = any((a.kind, a.shard) == (Kind.GRADIENT, 0) for a in assignments)
+        return 0 if has_shard and self.validation.is_due(self.clocks[0]) else None
+
+    def _may_change(self) -> bool:
+        """Return whether θ may still change while training pauses, because gradients are on their way."""
+        if self.policy.rounds or self.is_finishing:
+            return False
+        return any(shard.busy and shard.holder and not self.workers[shard.holder].validates for shard in self.shards)
 
     def _may_start(self, shard: int) -> bool:
         is_left = not self.is_finishing and self.clocks[shard] < self.total_steps

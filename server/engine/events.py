@@ -6,6 +6,7 @@ import enum
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from paramserver.v1.paramserver_pb2 import ScoreSums
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import TrainSection
 from paramserver.wire.job.states import Cause, Ending
@@ -89,17 +90,25 @@ class Timing(NamedTuple):
 
 
 class Joined(NamedTuple):
-    """A worker has joined. It can read the shards in `accepts` (None: all); no other worker may read `pinned`."""
+    """A worker has joined. It can read the shards in `accepts` (None: all), or else has the data of a `site`."""
 
     worker: str
     accepts: frozenset[int] | None = None
-    pinned: frozenset[int] = frozenset()
+    site: str = ""
     #: Why it is barred from this job; empty if it is not.
     failure: str = ""
     #: How many assignments it computes at the same time.
     processes: int = 1
     #: The speed of its link; 0 if it is unknown.
     bytes_per_s: float = 0.0
+
+
+class Identified(NamedTuple):
+    """The worker of a site has read its data. For the digests, see `SiteDigests` in the protocol."""
+
+    worker: str
+    exact: str
+    unordered: str
 
 
 class Left(NamedTuple):
@@ -149,7 +158,7 @@ class Initialised(NamedTuple):
 
 
 class Scored(NamedTuple):
-    """A worker has scored θ on the validation data."""
+    """A worker has scored θ on the validation data, or on the test data of its site."""
 
     worker: str
     shard: int
@@ -160,6 +169,9 @@ class Scored(NamedTuple):
     loss: float
     #: Other scores by name.
     metrics: tuple[tuple[str, float], ...] = ()
+    #: A site sends these instead of `loss` and `metrics`.
+    validation: ScoreSums | None = None
+    test: ScoreSums | None = None
 
 
 class Pushed(NamedTuple):
@@ -244,6 +256,7 @@ class Tick(NamedTuple):
 
 Event = (
     Joined
+    | Identified
     | Left
     | Heartbeat
     | Transferred
@@ -331,6 +344,19 @@ class Dealt(NamedTuple):
     reason: str
 
 
+class Bar(NamedTuple):
+    """Tell a worker that it takes no part in the job."""
+
+    worker: str
+    reason: str
+
+
+class Warn(NamedTuple):
+    """Add a note for the user to the job, which its result keeps."""
+
+    text: str
+
+
 class Progress(NamedTuple):
     """Every shard has completed `step` steps; `loss` is the sample-weighted mean of their last losses.
 
@@ -385,6 +411,8 @@ Effect = (
     | Refuse
     | Revoke
     | Dealt
+    | Bar
+    | Warn
     | Progress
     | Keep
     | Validated

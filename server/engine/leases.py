@@ -46,8 +46,6 @@ class ShardState:
     assigned_step: int = -1
     #: 0 until its statistics have arrived.
     rows: int = 0
-    #: The only worker that can read the shard, if one has claimed it.
-    pinned_to: str | None = None
     #: Loss and samples of the last gradient; NaN and 0 before the first, and after a round without the shard.
     loss: float = math.nan
     samples: int = 0
@@ -165,11 +163,13 @@ class Leases:
         self._arrived: set[str] = set()
 
     def join(self, event: ev.Joined, heartbeat_s: float, effects: list[Effect], now: float) -> None:
-        """Add a worker. A returning worker keeps its counters. Shards pinned to it are taken from their holders."""
+        """Add a worker. A returning worker keeps its counters."""
         name = event.worker
         self.revoke_all(name, "joined again", effects, now)
         self._joined += 1
-        state = WorkerState(event.accepts, self._joined, now, heartbeat_s, assigned_at=now, failure=event.failure)
+        # `Sites` gives the worker of a site its shards, once it is known which data it has.
+        accepts = frozenset() if event.site else event.accepts
+        state = WorkerState(accepts, self._joined, now, heartbeat_s, assigned_at=now, failure=event.failure)
         # Further processes would have nothing to compute.
         state.weight = state.processes = max(1, min(event.processes, len(self.shards)))
         # The comparison also rules out NaN.
@@ -179,14 +179,6 @@ class Leases:
             state.pushes, state.rejected = before.pushes, before.rejected
         self.workers[name] = state
         self.offer(name)
-        for shard in sorted(event.pinned):
-            if shard < len(self.shards):
-                self.shards[shard].pinned_to = name
-                if (holder := self.shards[shard].holder) is not None:
-                    # The holder may be adding this shard to its others, and a sum counts only as a whole.
-                    busy = [s for s in self.workers[holder].shards if self.shards[s].busy]
-                    for each in sorted(busy) if shard in busy else [shard]:
-                        self.revoke(each, f"shard {shard} is pinned to worker {name}", effects, now)
 
     def mark_seen(self, name: str, now: float) -> None:
         """Note that a worker has sent a message."""
@@ -227,9 +219,9 @@ class Leases:
         """Return the shards whose possible readers, present or departed, have all failed."""
         known = {**self.left, **self.workers}
         shards = []
-        for shard, state in enumerate(self.shards):
+        for shard in range(len(self.shards)):
             readers = [worker for name, worker in known.items() if self.may_read(name, shard)]
-            if readers and state.pinned_to in (None, *known) and all(worker.failure for worker in readers):
+            if readers and all(worker.failure for worker in readers):
                 shards.append(shard)
         return shards
 
@@ -298,7 +290,7 @@ class Leases:
     def may_read(self, name: str, shard: int) -> bool:
         """Return whether a present or departed worker can read a shard."""
         worker = self.workers.get(name) or self.left[name]
-        return self.shards[shard].pinned_to in (None, name) and (worker.accepts is None or shard in worker.accepts)
+        return worker.accepts is None or shard in worker.accepts
 
     def _next_move(self, busy: bool) -> tuple[int, str] | None:
         """Return a shard to move and the worker to take it, or None. `busy` selects busy shards instead of idle ones.
@@ -311,19 +303,18 @@ class Leases:
         # Loads are usually about equal, and sorting takes ten times as long as this check.
         if min((len(worker.shards) + 1) / worker.weight for worker in usable.values()) >= max(loads.values()):
             return None
+        # The least loaded reader of each shard. Trying all pairs would take too long with a thousand sites.
         takers = sorted((self._load(name), name) for name in usable)
+        of_any = [taker for taker in takers if usable[taker[1]].accepts is None][:1]
+        of_shard = {shard: [taker] for taker in reversed(takers) for shard in usable[taker[1]].accepts or ()}
         for holder in sorted(usable, key=lambda name: (loads[name], usable[name].order), reverse=True):
             if takers[0][0][0] >= loads[holder]:
                 break
             for shard in sorted(usable[holder].shards, reverse=True):
                 state = self.shards[shard]
-                if (state.busy or state.is_reserved) != busy or state.pinned_to is not None:
-                    continue
-                for (load, _), taker in takers:
-                    if load >= loads[holder]:
-                        break
-                    if self.may_read(taker, shard):
-                        return shard, taker
+                (load, _), taker = min(of_any + of_shard.get(shard, []))
+                if (state.busy or state.is_reserved) == busy and load < loads[holder]:
+                    return shard, taker
         return None
 
     def _load(self, worker: str) -> tuple[float, int]:

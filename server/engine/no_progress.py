@@ -16,7 +16,8 @@ from collections.abc import Iterable
 
 from paramserver.server.engine.deadlines import Deadlines
 from paramserver.server.engine.leases import Leases
-from paramserver.server.engine.waiting import missing_worker
+from paramserver.server.engine.sites import Sites
+from paramserver.server.engine.waiting import Outlook, missing_worker, way_on
 
 #: The job fails after this many consecutive deaths at one step of a shard. If workers die at random in half of their
 #: steps, one step in a thousand reaches this limit.
@@ -31,27 +32,27 @@ def explain_deaths(what: str, shard: int, worker: str, reason: str) -> str:
     )
 
 
-def why_give_up(
-    leases: Leases, deadlines: Deadlines, needed: Iterable[int], enough: int, absent_s: float, now: float
-) -> str:
-    """Return why a job fails because a shard has waited for `absent_s`; empty if the job may continue.
+def can_skip(leases: Leases, deadlines: Deadlines, enough: int, now: float) -> bool:
+    """Return whether at least `enough` shards have a worker that is on time; False if `enough` is 0."""
+    holders = [leases.workers[shard.holder] for shard in leases.shards if enough and shard.holder is not None]
+    return 0 < enough <= sum(not deadlines.is_overdue(holder, now) for holder in holders)
 
-    Args:
-        needed: the shards without which the job cannot end.
-        enough: the number of shards that close a round; 0 if all are needed.
-        absent_s: 0 for no limit.
-    """
-    if not absent_s:
+
+def why_give_up(
+    leases: Leases, sites: Sites, deadlines: Deadlines, needed: Iterable[int], outlook: Outlook, now: float
+) -> str:
+    """Return why a job fails because one of the `needed` shards has waited too long; empty if it may continue."""
+    if not (absent_s := outlook.absent_s) or outlook.can_skip:
         return ""
     waited = [_waited_s(leases, deadlines, shard, now) for shard in range(len(leases.shards))]
-    if 0 < enough <= sum(waited_s <= 0 for waited_s in waited):
-        return ""
     shard = next((shard for shard in needed if waited[shard] >= absent_s), None)
     if shard is None:
         return ""
     holder = leases.shards[shard].holder
     if holder is None:
-        return f"shard {shard} waited {waited[shard]:.1f} s for {missing_worker(leases, shard)}"
+        who = "the job" if sites.chosen or sites.are_incomplete else f"shard {shard}"
+        missing = missing_worker(leases, sites, shard)
+        return f"{who} waited {waited[shard]:.1f} s for {missing}{way_on(outlook.without_site)}"
     worker = leases.workers[holder]
     what = "validated" if worker.validates else f"computed shard {shard}"
     return (

@@ -22,6 +22,8 @@ class Policy(NamedTuple):
     rounds: bool
     #: Number of gradients that close a round; later ones are superseded. 0 means one from every shard.
     enough: int = 0
+    #: Only groups of this many consecutive shards count for `enough`: those of one site.
+    group: int = 1
     #: A gradient is refused if it is more than this many versions old; 0 means no limit.
     max_delay: int = 0
     #: Describes the rule that makes a shard wait; empty if shards wait only for their round, or never.
@@ -32,7 +34,7 @@ class Policy(NamedTuple):
     sums: bool = False
 
 
-def make_policy(train: TrainSection, methods: Methods, shards: int) -> Policy:
+def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int = 0) -> Policy:
     """Return the policy that a job asks for.
 
     sync: rounds of all shards (Valiant, "A Bridging Model for Parallel Computation", 1990). Warning: a round takes as
@@ -62,9 +64,10 @@ def make_policy(train: TrainSection, methods: Methods, shards: int) -> Policy:
         )
     match train.mode:
         case "sync":
-            enough = shards - train.backup_workers if train.backup_workers else 0
+            group = shards // (sites or shards)
+            enough = shards - group * train.backup_workers if train.backup_workers else 0
             needs_single = enough or train.is_robust or train.refuse_norm or methods.compressor is not None
-            return Policy("sync", _within(0), rounds=True, enough=enough, sums=not needs_single)
+            return Policy("sync", _within(0), rounds=True, enough=enough, group=group, sums=not needs_single)
         case "ssp":
             bound = f"staleness bound {train.staleness}"
             return Policy("ssp", _within(train.staleness), rounds=False, max_delay=train.max_delay, bound=bound)
@@ -74,7 +77,11 @@ def make_policy(train: TrainSection, methods: Methods, shards: int) -> Policy:
 
 def closes_round(policy: Policy, clocks: Sequence[int], step: int, gradients: int) -> bool:
     """Return whether the round of `step` closes: no shard is missing, or enough gradients have arrived."""
-    return step not in clocks or 0 < policy.enough <= gradients
+    if not 0 < policy.enough <= gradients:
+        return step not in clocks
+    # Otherwise the round would always close without the last shard of each site, whose rows would never count.
+    late_groups = {shard // policy.group for shard, clock in enumerate(clocks) if clock == step}
+    return policy.group == 1 or len(clocks) - policy.group * len(late_groups) >= policy.enough
 
 
 def slowest_shards(clocks: Sequence[int]) -> list[int]:

@@ -11,6 +11,7 @@ from typing import Literal, Self
 from pydantic import BaseModel, ConfigDict
 
 from paramserver.server.engine.leases import ShardState
+from paramserver.server.engine.sites import Site
 from paramserver.server.engine.validation import ValidationState
 from paramserver.wire.job.states import Cause
 
@@ -22,7 +23,6 @@ class ShardRecord(BaseModel):
 
     clock: int
     rows: int
-    pinned_to: str | None
     loss: float
     samples: int
     missed: int
@@ -64,3 +64,4 @@ class EngineState(BaseModel):
     flat_losses: int = 0
     small_gradients: int = 0
     validation: ValidationState = ValidationState()
+    sites: tuple[Site, ...] = ()

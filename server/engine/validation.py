@@ -3,22 +3,26 @@
 The worker that holds shard 0 scores θ before it computes its step. In rounds, θ does not change meanwhile, so the
 scores are reproducible bit for bit. The last θ is scored before the job ends.
 
+With sites, training pauses in every mode, so that all of them score the same θ. The holder of each site's first shard
+sends sums over the site's validation and test data, and `SiteScores` combines them.
+
 This module imports no grpc, no threading, no time and no random.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
+from typing import Self
 
 from pydantic import BaseModel, ConfigDict
 
 from paramserver.server.engine.events import Scored
+from paramserver.v1.paramserver_pb2 import ScoreSums
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import Ending
 from paramserver.wire.job.watched import Watched
-
-#: The worker that holds this shard scores θ.
-VALIDATING_SHARD = 0
+from paramserver.wire.statistics.score_sums import combined_scores
 
 
 class ValidationState(BaseModel):
@@ -26,7 +30,7 @@ class ValidationState(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="strings")
 
-    #: Next step of shard 0, and version of θ, at the last validation.
+    #: Next step of shard 0 or of the slowest site, and version of θ, at the last validation.
     step: int = 0
     version: int = 0
     #: Version and epoch of the validation with the best score; version 0 if there is none.
@@ -38,14 +42,25 @@ class ValidationState(BaseModel):
     worse: int = 0
     #: The state before the last θ was scored, if a longer job would not have scored it. Such a job continues from here.
     before_extra: ValidationState | None = None
+    #: With sites: the test scores of the last θ that was scored, and of the best one.
+    test: dict[str, float] = {}
+    best_test: dict[str, float] = {}
+    #: With sites: the first shards of those that the last validation lacks.
+    absent: tuple[int, ...] = ()
+
+    def without_best(self) -> Self:
+        """Return the state without the best validation, so that the next one becomes the best."""
+        return type(self)(step=self.step, version=self.version, test=self.test, absent=self.absent)
 
 
 class Validation:
     """The validations of one job, which may have none; `steps_per_epoch` may be a fraction."""
 
     def __init__(self, job: Job, steps_per_epoch: float, state: ValidationState | None = None) -> None:
-        self._is_wanted = bool(job.data.validation)
-        self._interval = job.data.validate_every * steps_per_epoch
+        self._is_wanted = job.is_scored_by_workers
+        self._interval = job.data.validate_every * steps_per_epoch if job.data.validation else math.inf
+        #: The holders of these shards score θ: shard 0, or the first shard of each site.
+        self.shards = range(0, job.data.shards, job.data.shards_per_site)
         self._patience = job.stop.early_stopping
         self._steps_per_epoch = steps_per_epoch
         self._watched = Watched.parse(job.stop.watch)
@@ -58,7 +73,7 @@ class Validation:
     def expects(self, scored: Scored, version: int, is_finishing: bool) -> bool:
         """Return whether these scores count; duplicates do not. `version` is the current version of θ."""
         is_expected = is_finishing or self.is_due(scored.step)
-        return scored.shard == VALIDATING_SHARD and is_expected and self.state.version < scored.version <= version
+        return scored.shard in self.shards and is_expected and self.state.version < scored.version <= version
 
     def is_unscored(self, version: int) -> bool:
         """Return whether the final θ, at `version`, still has to be scored."""
@@ -75,28 +90,24 @@ class Validation:
         names = ", ".join(["loss", *dict(scored.metrics)])
         return f"stop.watch = {self._watched.name!r}, but the validation has no such score. Allowed: {names}"
 
-    def record(self, scored: Scored, is_extra: bool = False) -> bool:
-        """Record scores; return whether they are the best so far. For `is_extra`, see `before_extra`."""
-        step, version, before = scored.step, scored.version, self.state
-        before_extra = before if is_extra else None
+    def record(
+        self, scored: Scored, is_extra: bool, test: dict[str, float] | None = None, absent: tuple[int, ...] = ()
+    ) -> bool:
+        """Record scores; return whether they are the best so far. For the arguments, see `ValidationState`."""
+        step, version, before, test = scored.step, scored.version, self.state, test or {}
+        changes = {"step": step, "version": version, "test": test, "absent": absent, "worse": before.worse + 1}
         value = self._watched.value(scored.loss, dict(scored.metrics))
-        if value is not None and value < before.best_loss:
-            self.state = ValidationState(
-                step=step,
-                version=version,
-                best_version=version,
-                best_epoch=self.epochs(step),
-                best_loss=value,
-                before_extra=before_extra,
-            )
-            return True
-        changes = {"step": step, "version": version, "worse": before.worse + 1, "before_extra": before_extra}
-        self.state = before.model_copy(update=changes)
-        return False
+        # Scores over different sites cannot be compared.
+        best_loss = before.best_loss if absent == before.absent else math.inf
+        if is_best := value is not None and value < best_loss:
+            changes |= {"best_version": version, "best_epoch": self.epochs(step), "best_loss": value}
+            changes |= {"best_test": test, "worse": 0}
+        self.state = before.model_copy(update=changes | {"before_extra": before if is_extra else None})
+        return is_best
 
     def forget_best(self) -> None:
         """Forget the best validation, because its θ is lost. The next one becomes the best."""
-        self.state = ValidationState(step=self.state.step, version=self.state.version)
+        self.state = self.state.without_best()
 
     def why_stop(self) -> Ending | None:
         """Return why training is over after a validation; None if it continues."""
@@ -113,3 +124,38 @@ class Validation:
     def _intervals(self, step: int) -> int:
         # Allow for rounding: in floating point, an interval of 0.07 · 100 steps is slightly longer than 7.
         return math.floor(step / self._interval + 1e-9)
+
+
+class SiteScores:
+    """The sums that sites have sent for one version of θ, by their first shard."""
+
+    def __init__(self) -> None:
+        self._version = -1
+        self._sent: dict[int, Scored] = {}
+
+    def add(self, scored: Scored) -> None:
+        """Hold the sums of a site, and drop those of other versions."""
+        if scored.version != self._version:
+            self._version, self._sent = scored.version, {}
+        self._sent[scored.shard] = scored
+
+    def has(self, shard: int, version: int) -> bool:
+        """Return whether the site of this shard has scored a version."""
+        return version == self._version and shard in self._sent
+
+    def combine(self, step: int) -> tuple[Scored, dict[str, float], list[str]]:
+        """Return the validation scores and the test scores over these sites, and the scores that are left out."""
+        sent = [self._sent[shard] for shard in sorted(self._sent)]
+        validation, test = [each.validation for each in sent], [each.test for each in sent]
+        scores = _scores(validation)
+        loss = scores.pop("loss", math.nan)
+        left_out = sorted({name for sums in (*validation, *test) if sums for name in sums.left_out})
+        return Scored("", 0, 0, step, self._version, loss, tuple(scores.items())), _scores(test), left_out
+
+
+def _scores(sites: Sequence[ScoreSums | None]) -> dict[str, float]:
+    """Return the loss and the other scores by name; nothing if the job has no such data."""
+    if not (given := [sums for sums in sites if sums is not None]):
+        return {}
+    loss, scores = combined_scores(given)
+    return {"loss": loss} | scores

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from heapq import nsmallest
+from typing import NamedTuple
 
 from paramserver.server.engine.deadlines import Deadlines
 from paramserver.server.engine.leases import Leases, ShardState
 from paramserver.server.engine.policies import slowest_shards
-from paramserver.server.engine.validation import VALIDATING_SHARD
+from paramserver.server.engine.sites import Sites
 from paramserver.v1.paramserver_pb2 import Wait
 
 #: Maximum number of waits that are explained.
@@ -23,18 +24,11 @@ _SOON_S = 30.0
 _MOST_NAMED = 4
 
 
-def late_shards(
-    phase: str, shards: Sequence[ShardState], clocks: Sequence[int], is_finishing: bool
-) -> tuple[list[int], str]:
-    """Return the shards that hold the job up, and the name of the work that they still owe."""
-    what = name_of_work(phase, min(clocks), is_finishing)
-    if is_finishing:
-        return [VALIDATING_SHARD], what
+def late_shards(phase: str, shards: Sequence[ShardState], clocks: Sequence[int]) -> list[int]:
+    """Return the shards that hold the job up, unless it waits for scores."""
     if phase == "train":
-        return slowest_shards(clocks), what
-    if phase == "statistics":
-        return [s for s, state in enumerate(shards) if not state.rows], what
-    return [0], what
+        return slowest_shards(clocks)
+    return [s for s, state in enumerate(shards) if not state.rows] if phase == "statistics" else [0]
 
 
 def name_of_work(phase: str, step: int, is_finishing: bool, validates: bool = False) -> str:
@@ -46,7 +40,7 @@ def name_of_work(phase: str, step: int, is_finishing: bool, validates: bool = Fa
     return "the statistics step" if phase == "statistics" else "the first θ"
 
 
-def longest_waits(leases: Leases, late: Sequence[int]) -> list[int]:
+def longest_waits(leases: Leases, sites: Sites, late: Sequence[int]) -> list[int]:
     """Return at most `MAX_WAITS` late shards, preferring those without a worker, then those that take longest.
 
     At the beginning of a round all shards are late, and explaining each would take longer than the round.
@@ -59,17 +53,43 @@ def longest_waits(leases: Leases, late: Sequence[int]) -> list[int]:
         worker = leases.workers[holder]
         return True, worker.assigned_at, worker.last_seen
 
+    if sites.are_incomplete:
+        return [*late[:1]]
+    if sites.chosen:
+        # One wait for each worker, and for each site that has none.
+        late = sorted({(sites.name_of(s), leases.shards[s].holder): s for s in reversed(late)}.values())
     return list(late) if len(late) <= MAX_WAITS else sorted(nsmallest(MAX_WAITS, late, key=urgency))
 
 
-def explain_wait(leases: Leases, deadlines: Deadlines, shard: int, what: str, absent_s: float, now: float) -> Wait:
-    """Explain why a shard has not delivered `what`. A shard without a worker fails the job after `absent_s`."""
-    state = leases.shards[shard]
+class Outlook(NamedTuple):
+    """What becomes of a job if a shard does not deliver."""
+
+    #: It fails after this long; 0: never.
+    absent_s: float
+    #: It does not fail, because the other shards are enough.
+    can_skip: bool = False
+    #: How the user can do without the sites that are gone, see `sites.how_to_continue`.
+    without_site: str = ""
+
+
+def explain_wait(
+    leases: Leases, sites: Sites, deadlines: Deadlines, shard: int, what: str, outlook: Outlook, now: float
+) -> Wait:
+    """Explain why a shard has not delivered `what`."""
+    state, absent_s = leases.shards[shard], 0.0 if outlook.can_skip else outlook.absent_s
     since_s = now - state.since if state.since else 0.0
     if state.holder is None:
         due_s = max(0.0, absent_s - since_s) if absent_s else None
-        then = "the job fails if none does" if absent_s else "there is no time limit"
-        reason = f"{what} of shard {shard} waits for {missing_worker(leases, shard)}; {then}{_in(due_s)}"
+        then = "the job fails if that does not happen" if absent_s else "there is no time limit"
+        missing = missing_worker(leases, sites, shard)
+        if outlook.can_skip:
+            then = "the job continues without it"
+            reason = f"{_name_of(sites, shard)} has no worker; {then}"
+        elif sites.are_incomplete:
+            reason = f"the job waits for {missing}; {then}{_in(due_s)}"
+        else:
+            of_shard = "" if sites.chosen else f" of shard {shard}"
+            reason = f"{what}{of_shard} waits for {missing}; {then}{_in(due_s)}{way_on(outlook.without_site)}"
         return Wait(shard=shard, since_s=since_s, reason=reason, then=then, due_s=due_s)
     worker = leases.workers[state.holder]
     heard_s = now - worker.last_seen
@@ -83,7 +103,7 @@ def explain_wait(leases: Leases, deadlines: Deadlines, shard: int, what: str, ab
         due_s = None if worker.parked else max(0.0, left_s)
     elif absent_s and not worker.parked:
         then, due_s = f"{then}, and the job fails if it does not finish", max(0.0, left_s + absent_s)
-    reason = f"{what} of shard {shard} waits for worker {state.holder}"
+    reason = f"{what} of {_name_of(sites, shard)} waits for worker {state.holder}"
     if heard_s > worker.heartbeat_s:
         reason += f", which has been silent for {heard_s:.1f} s"
     elif not worker.parked and worker.assigned:
@@ -95,15 +115,25 @@ def explain_wait(leases: Leases, deadlines: Deadlines, shard: int, what: str, ab
     )
 
 
-def missing_worker(leases: Leases, shard: int) -> str:
+def way_on(without_site: str) -> str:
+    """Return the sentence that ends a message about a site that is gone; see `Outlook.without_site`."""
+    return without_site and f". To continue without it, {without_site}"
+
+
+def _name_of(sites: Sites, shard: int) -> str:
+    return f"site {name}" if (name := sites.name_of(shard)) else f"shard {shard}"
+
+
+def missing_worker(leases: Leases, sites: Sites, shard: int) -> str:
     """Describe the worker that an unassigned shard waits for."""
-    pinned_to = leases.shards[shard].pinned_to
-    missing = "a worker to join" if pinned_to is None else f"worker {pinned_to}, to which it is pinned, to join"
+    if sites.are_incomplete:
+        return sites.describe_incomplete()
+    missing = f"site {sites.name_of(shard)} to come back" if sites.chosen else "a worker to join"
     failed = [f"{n} failed: {w.failure}" for n, w in leases.workers.items() if w.failure and leases.may_read(n, shard)]
     if failed:
         return f"{missing} (worker {failed[0]})"
     # Deaths at earlier steps do not matter, because other workers completed those steps.
-    lost = _lost(leases) if leases.shards[shard].deaths else ""
+    lost = _lost(leases) if leases.shards[shard].deaths and not sites.chosen else ""
     return f"{missing} ({lost})" if lost else missing
 
 

@@ -170,6 +170,8 @@ def describe_job(run: Controller, with_data: bool = True) -> pb.StatusResponse:
         unrepeatable=run.unrepeatable,
         bottleneck=bottleneck({name: worker.recent for name, worker in engine.workers.items() if worker.shards}),
     )
+    if engine.ended:
+        reply.test.extend(pb.Metric(name=name, value=value) for name, value in engine.test_scores.items())
     if with_data:
         add_data(reply, run)
     if not math.isnan(engine.loss):
@@ -199,6 +201,7 @@ def _workers(run: Controller, now: float) -> list[pb.WorkerStatus]:
                 lag=max((furthest - engine.clocks[s] for s in worker.shards), default=0),
                 state=_state(worker),
                 failure=worker.failure,
+                site=engine.sites.name_of(min(worker.accepts)) if worker.accepts else "",
                 reasons=worker.rejected,
                 waits=waits.get(name),
                 activity=to_enum(pb.WorkerActivity, activity.name),

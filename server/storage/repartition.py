@@ -13,7 +13,6 @@ from dataclasses import replace
 import numpy as np
 
 from paramserver.server.engine.state import EngineState
-from paramserver.server.engine.validation import ValidationState
 from paramserver.server.partition.embeddings.rows import Contents
 from paramserver.server.partition.optimizers.lbfgs import lbfgs
 from paramserver.server.partition.store import Frozen
@@ -66,8 +65,7 @@ def repartition(snapshots: Sequence[Snapshot], partitions: int) -> list[Snapshot
     whole = _joined(stored)
     if whole.best is None and state.validation.best_version:
         # As after a restart at which the servers' parts of the best θ do not match, see `Validation.forget_best`.
-        validation = ValidationState(step=state.validation.step, version=state.validation.version)
-        state = state.model_copy(update={"validation": validation})
+        state = state.model_copy(update={"validation": state.validation.without_best()})
     own, *others = (
         _part(whole, job, number, layout) for number, layout in enumerate(partition_layouts(whole.layout, job))
     )

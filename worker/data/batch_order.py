@@ -16,10 +16,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.wire.errors import DataError
-from paramserver.wire.job.schema import DataSection
+from paramserver.wire.job.schema import HELD_OUT, DataSection
 
-#: No training reaches this epoch, so its order is independent of the order of any batches.
-_DEALING_EPOCH = 2**64 - 1
+#: No training reaches these epochs, so their orders are independent of the order of any batches.
+_DEALING_EPOCH, _HOLDING_OUT_EPOCH = 2**64 - 1, 2**64 - 2
 #: Maximum number of blocks for each shard. More blocks make a shard a better sample, and fewer are faster to read.
 BLOCKS_PER_SHARD = 1024
 
@@ -151,18 +151,45 @@ class BatchOrder:
 
 
 def dealt_rows(data: DataSection, seed: int, shard: int, rows: int) -> NDArray[np.int64]:
-    """Return the numbers of a shard's rows in ascending order: a random sample, or all rows of a site.
-
-    The rows are cut into blocks, which are single rows if the data are small. The blocks are permuted, and the shard
-    takes its range of the rows in that order.
+    """Return the numbers of a shard's rows in ascending order: a random sample of the data, or of its site's data.
 
     Raises:
         DataError: if the shard would be empty.
     """
-    if data.sites:
-        return np.arange(rows)
-    start, stop = shard_range(rows, data.shards, shard, data.shard_weights)
-    length = -(-rows // (BLOCKS_PER_SHARD * data.shards))
+    if not data.sites:
+        return _sample(seed, shard, data.shards, rows, data.shard_weights)
+    training, shards = split_rows(data, seed, rows)["source"], data.shards_per_site
+    if len(training) < shards:
+        raise DataError(
+            f"this site has {len(training)} rows for training, but each of its {shards} shards needs one: set "
+            f"shards={data.sites * len(training)}"
+        )
+    return training[_sample(seed, shard % shards, shards, len(training))]
+
+
+def split_rows(data: DataSection, seed: int, rows: int) -> dict[str, NDArray[np.int64]]:
+    """Divide a site's rows at random. Return the ascending rows of `source`, and of each share that is held out.
+
+    Raises:
+        DataError: if no row would be left for training.
+    """
+    sizes = {key: max(1, int(data.share_of(key) * rows + 0.5)) for key in HELD_OUT if data.share_of(key)}
+    if not sizes:
+        return {"source": np.arange(rows)}
+    if sum(sizes.values()) >= rows:
+        raise DataError(f"this site has {rows} rows, which are too few to hold out some as {' and '.join(sizes)} data")
+    parts = np.split(epoch_order(seed, 0, _HOLDING_OUT_EPOCH, rows), np.cumsum([*sizes.values()]))
+    return dict(zip([*sizes, "source"], map(np.sort, parts), strict=True))
+
+
+def _sample(seed: int, shard: int, shards: int, rows: int, weights: Sequence[float] = ()) -> NDArray[np.int64]:
+    """Return a shard's part of the rows.
+
+    The rows are cut into blocks, which are single rows if the data are small. The blocks are permuted, and the shard
+    takes its range of the rows in that order.
+    """
+    start, stop = shard_range(rows, shards, shard, weights)
+    length = -(-rows // (BLOCKS_PER_SHARD * shards))
     firsts = _permutation(seed, -(-rows // length)) * length
     # Where each block begins and ends in the permuted rows. The last block of the data may be shorter.
     sizes = np.minimum(length, rows - firsts)

@@ -13,9 +13,10 @@ from numpy.typing import NDArray
 from paramserver.models.batches import Batch
 from paramserver.models.model import Model, Params
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.statistics.moments import Moments
 from paramserver.worker.data.batch_order import BatchOrder
+from paramserver.worker.data.row_digests import Digests
 
 
 class OpenShard(Protocol):
@@ -51,14 +52,17 @@ class Dataset(Protocol[S]):
     def prepare(self, shard: S, stats: pb.DatasetStats, moments: Moments | None) -> None:
         """Apply the dataset statistics to a shard. Must be called once, before its first batch."""
 
-    def validation(self, stats: pb.DatasetStats, moments: Moments | None) -> Batch:
-        """Return `data.validation` as one batch."""
+    def held_out(self, key: HeldOut, stats: pb.DatasetStats, moments: Moments | None) -> Batch:
+        """Return `data.validation` or `data.test` as one batch."""
 
     def initial_parameters(self, rng: np.random.Generator, batch: Batch, stats: pb.DatasetStats) -> Params:
         """Return the model's initial parameters, or raise a `ModelError` if it cannot learn from these data."""
 
     def sketch(self) -> str:
         """Return the version of the rows, see `source_version`; empty if they cannot be read."""
+
+    def digests(self) -> Digests:
+        """Return the digests of all rows, which identify a site."""
 
     @property
     def rows_at_hand(self) -> int:

@@ -16,9 +16,10 @@ from paramserver.models.model import Model, Params, call, initial_parameters
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.privacy import REPEATED_ROWS
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.statistics.moments import Moments
-from paramserver.worker.data.batch_order import BatchOrder, batches_of, dealt_rows
+from paramserver.worker.data.batch_order import BatchOrder, batches_of, dealt_rows, split_rows
+from paramserver.worker.data.row_digests import Digests, digests_of_examples
 from paramserver.worker.data.row_sketch import sketch_of_examples, values_of
 
 #: Keys of the section `data` that choose or change columns. If any is set, the data is treated as a table.
@@ -83,9 +84,12 @@ class ExampleDataset:
         """Set up the batch order of a shard."""
         shard.prepare(stats)
 
-    def validation(self, stats: pb.DatasetStats, moments: Moments | None) -> Batch:  # noqa: ARG002
-        """Return `data.validation` as one batch."""
-        return all_examples(self.job, self.job.data.validation, self.model, self.access)
+    def held_out(self, key: HeldOut, stats: pb.DatasetStats, moments: Moments | None) -> Batch:  # noqa: ARG002
+        """Return `data.validation` or `data.test` as one batch."""
+        job = self.job
+        if job.data.share_of(key):
+            return batch_of(self.examples, split_rows(job.data, job.train.seed, len(self.examples))[key], job)
+        return all_examples(job, job.data.file_of(key), self.model, self.access)
 
     def initial_parameters(self, rng: np.random.Generator, batch: Batch, stats: pb.DatasetStats) -> Params:  # noqa: ARG002
         """Return the model's initial parameters."""
@@ -94,6 +98,10 @@ class ExampleDataset:
     def sketch(self) -> str:
         """Return the version of the examples."""
         return sketch_of_examples(self.examples)
+
+    def digests(self) -> Digests:
+        """Return the digests of the examples."""
+        return digests_of_examples(self.examples)
 
     @property
     def rows_at_hand(self) -> int:

@@ -17,14 +17,21 @@ from paramserver.models.batches import Batch
 from paramserver.models.built_in import OPEN_EARLIER_MODEL, TABLE_DATASET
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
-from paramserver.models.loading.file_versions import check_data, check_same_version, check_source, needs_sketch
+from paramserver.models.loading.file_versions import (
+    check_data,
+    check_same_version,
+    check_source,
+    data_version,
+    needs_sketch,
+)
 from paramserver.models.model import Model
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, JobError, ModelError
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.statistics.moments import Moments
 from paramserver.worker.data.dataset import Dataset, EarlierModel, OpenShard
 from paramserver.worker.data.examples import ExampleDataset, open_examples
+from paramserver.worker.data.row_digests import Digests
 
 #: The sample has this many times √n of n rows. If all rows occur twice, it then has about 200 pairs of equal rows.
 SAMPLE_FACTOR = 20
@@ -50,6 +57,9 @@ class JobData:
         self._shards: dict[int, OpenShard] = {}
         #: The version of the training data; empty until the data is opened, see `check_source`.
         self._version = ""
+        #: `SiteDigests.exact`, if another process of this worker has told the server about the data.
+        self.site_digest = ""
+        self._held_out: dict[HeldOut, Batch] = {}
 
     @cached_property
     def dataset(self) -> Dataset[Any]:
@@ -65,7 +75,23 @@ class JobData:
         if not self._version and needs_sketch(job):
             self._version = dataset.sketch()
             check_same_version(job, self._version, known)
+        if self.site_digest and self._digests_of(dataset).exact != self.site_digest:
+            raise DataError(
+                f"{job.data.source} or the validation data has changed since this site joined the job, or gives other "
+                "rows in each process. Restore the files; if a function shuffles or draws rows, give it a seed"
+            )
         return dataset
+
+    @cached_property
+    def site_digests(self) -> Digests:
+        """The digests by which the server recognises this worker's site."""
+        return self._digests_of(self.dataset)
+
+    def _digests_of(self, dataset: Dataset[Any]) -> Digests:
+        rows = dataset.digests()
+        # The validation data decides which θ is the result, so it must not change either.
+        both = rows.exact + data_version(self.job.data.file_of("validation"), self._access)
+        return rows._replace(exact=hashlib.sha256(both.encode()).hexdigest())
 
     @cached_property
     def earlier_model(self) -> EarlierModel | None:
@@ -80,7 +106,7 @@ class JobData:
         if self.job.privacy is not None:
             if stats.names and reads_examples(self._model()):
                 raise DataError("text targets cannot be combined with privacy: number the classes yourself, from 0")
-            if (not shard or self.job.data.sites) and (note := note_on_repeats(self.dataset)):
+            if not shard % self.job.data.shards_per_site and (note := note_on_repeats(self.dataset)):
                 stats.notes.append(note)
         if self.earlier_model is not None:
             moments = self.earlier_model.add_to(stats, moments, self._model())
@@ -116,12 +142,13 @@ class JobData:
         opened = self.shard(shard)
         return opened.batch_of(opened.order.rows_of(step), step)
 
-    @cached_property
-    def validation(self) -> Batch:
-        """The validation data, read when they are first needed."""
+    def held_out(self, key: HeldOut) -> Batch:
+        """Return the validation or the test data, which are read when they are first needed."""
         assert self._is_prepared
-        check_data(self.job, self.job.data.validation, self._access)
-        return self.dataset.validation(self.stats, self.moments)
+        if key not in self._held_out:
+            check_data(self.job, self.job.data.file_of(key), self._access)
+            self._held_out[key] = self.dataset.held_out(key, self.stats, self.moments)
+        return self._held_out[key]
 
     @contextmanager
     def in_step(self, shard: int, step: int) -> Iterator[None]:

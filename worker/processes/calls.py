@@ -27,6 +27,8 @@ class Setup(NamedTuple):
     access: Access
     #: The serialised `DatasetStats`, and the moments; None before they are known.
     statistics: tuple[bytes, Moments | None] | None
+    #: See `JobData.site_digest`.
+    site_digest: str = ""
 
 
 class Call(NamedTuple):

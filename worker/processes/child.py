@@ -66,7 +66,7 @@ class Callee:
         if self._computation is None:
             self._computation = GradientComputation(Job.from_json(setup.job_json), setup.access)
         computation = self._computation
-        computation.sampling_key = call.sampling_key
+        computation.sampling_key, computation.data.site_digest = call.sampling_key, setup.site_digest
         for shard in call.forgotten:
             computation.forget(shard)
         if setup.statistics is not None and not self._is_prepared:

@@ -21,7 +21,7 @@ from paramserver.system.linux.malloc import WITHOUT_GAPS
 from paramserver.system.processes import start_module
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.logs import log_format
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Keys, Table
@@ -29,6 +29,7 @@ from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport import shared_memory
 from paramserver.worker import user_warnings
 from paramserver.worker.compute import Gradient, GradientComputation
+from paramserver.worker.data.row_digests import Digests
 from paramserver.worker.processes.calls import Call, Reply, Setup, dumps
 from paramserver.worker.runner import Runner
 
@@ -215,6 +216,14 @@ class _RemoteComputation(GradientComputation):
     def platform(self) -> pb.Platform:
         return pb.Platform.FromString(self.call(0, "loading the model", "platform"))
 
+    def site_digests(self) -> Digests:
+        digests: Digests = self.call(0, "reading the data", "site_digests")
+        self._setup = self._setup._replace(site_digest=digests.exact)
+        return digests
+
+    def read_held_out(self, key: HeldOut) -> None:
+        self.call(0, f"reading the {key} data", "read_held_out", key)
+
     def shard_stats(self, shard: int) -> tuple[pb.ShardStats, Moments | None]:
         stats, moments = self.call(shard, f"reading shard {shard}", "shard_stats", shard)
         return pb.ShardStats.FromString(stats), moments
@@ -225,12 +234,11 @@ class _RemoteComputation(GradientComputation):
     def keys(self, shard: int, step: int) -> dict[str, Keys]:
         return dict(self.call(shard, f"step {step} of shard {shard}", "keys", shard, step))
 
-    def validation_keys(self) -> dict[str, Keys]:
-        return dict(self.call(0, "the validation", "validation_keys"))
+    def held_out_keys(self, key: HeldOut) -> dict[str, Keys]:
+        return dict(self.call(0, f"the {key}", "held_out_keys", key))
 
-    def scores(self, theta: dict[str, Array]) -> tuple[float, dict[str, float]]:
-        loss, metrics = self.call(0, "the validation", "scores", theta)
-        return loss, metrics
+    def scores(self, theta: dict[str, Array], key: HeldOut = "validation") -> bytes:
+        return bytes(self.call(0, f"the {key}", "scores", theta, key))
 
     def forget(self, shard: int) -> None:
         self._runner.placed.pop(shard, None)

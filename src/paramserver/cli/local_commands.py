@@ -198,6 +198,7 @@ def run(
 
     launch = find_launch(os.environ)
     job, base = Job.from_toml(job_file), job_file.parent.resolve()
+    job.check_without_sites("`paramserver run`")
     if launch.rank:
         run_other_rank(job, base, directory, launch, server_per_machine)
         return

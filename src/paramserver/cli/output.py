@@ -32,6 +32,8 @@ def print_result(result: Result) -> None:
     """Print the summary of a run."""
     loss = "" if result.loss is None else f", loss {result.loss:.6g}"
     print(f"{result.status} after {result.steps} steps and {result.seconds:.2f} s{loss}: {result.reason}")
+    if result.data is not None and result.data.sites:
+        print(printable(f"training rows: {result.data.describe_sites()}"))
     if result.best is not None:
         scores = scores_text(result.best.scores)
         print(f"parameters after epoch {result.best.epoch:.4g}, with the best validation score: {scores}")

@@ -17,6 +17,7 @@ from paramserver.models.denominators import checked_denominator, split_loss
 from paramserver.models.examples import tree_map
 from paramserver.models.framework_model import FrameworkModel, Sample, blocks_of, sample_inputs, scores_of
 from paramserver.models.model import Params
+from paramserver.models.scores import Scores, with_denominator
 from paramserver.wire.errors import ModelError
 
 
@@ -91,7 +92,7 @@ class JaxFunction(FrameworkModel):
             )
         return loss, stated
 
-    def evaluate(self, params: Params, batch: Batch) -> tuple[float, dict[str, float]]:
+    def evaluate(self, params: Params, batch: Batch) -> tuple[float, Scores]:
         """Return the loss of a batch, block by block; there is no score without a function that predicts."""
         tree, losses, sizes = tree_of(self._tree, params), [], []
         for part in blocks_of(batch):
@@ -99,7 +100,7 @@ class JaxFunction(FrameworkModel):
             if size := part.n if stated is None else checked_denominator(stated):
                 losses.append(float(loss))
                 sizes.append(size)
-        return float(np.average(losses, weights=sizes)) if sizes else math.nan, {}
+        return float(np.average(losses, weights=sizes)) if sizes else math.nan, with_denominator(sum(sizes))
 
     def _arguments(self, batch: Batch) -> tuple[Any, ...]:
         """Return the inputs and the targets of a batch, and a random key if the loss takes one."""
@@ -123,15 +124,15 @@ class JaxPredictor(JaxFunction):
         tree = tree_of(self._tree, params)
         return np.concatenate([np.asarray(self._predict(tree, self._arguments(part)[0])) for part in blocks_of(batch)])
 
-    def evaluate(self, params: Params, batch: Batch) -> tuple[float, dict[str, float]]:
+    def evaluate(self, params: Params, batch: Batch) -> tuple[float, Scores]:
         """Return the loss and the scores of a batch, block by block."""
-        loss, _ = super().evaluate(params, batch)
+        loss, scores = super().evaluate(params, batch)
         predicted = self.predict(params, batch)
         targets = [self._arguments(part)[1] for part in blocks_of(batch)]
         if not all(isinstance(target, np.ndarray) for target in targets):
-            return loss, {}
+            return loss, scores
         target = np.concatenate(targets)
-        return loss, scores_of(target, predicted, None) if predicted.shape == target.shape else {}
+        return loss, scores | scores_of(target, predicted, None) if predicted.shape == target.shape else scores
 
 
 def _takes_key(loss: Callable[..., Any]) -> bool:

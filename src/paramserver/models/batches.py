@@ -17,6 +17,8 @@ class RowWeights:
     """The weights of a batch. `were_read` detects models that ignore them."""
 
     values: NDArray[Any]
+    #: For rows that are scored: the factor that gives the weights as they are in the data.
+    unit: float = 1.0
     were_read: bool = False
 
 

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
 from paramserver.models.examples import Examples
-from paramserver.models.scores import accuracy, probabilistic, regression
+from paramserver.models.scores import Scores, accuracy, probabilistic, regression
 from paramserver.wire.tensors.embeddings import Keys
 
 #: Number of examples that are evaluated or predicted at once.
@@ -52,7 +52,7 @@ class FrameworkModel(ABC):
         """
 
     @abstractmethod
-    def evaluate(self, params: dict[str, NDArray[Any]], batch: Batch) -> tuple[float, dict[str, float]]:
+    def evaluate(self, params: dict[str, NDArray[Any]], batch: Batch) -> tuple[float, Scores]:
         """Return the mean loss of a batch of any size in evaluation mode, and the scores that its targets allow."""
 
     def sample(self) -> Sample | None:
@@ -101,7 +101,7 @@ def blocks_of(batch: Batch) -> list[Batch]:
     return [batch.part(slice(start, start + BLOCK)) for start in range(0, batch.n, BLOCK)]
 
 
-def scores_of(target: NDArray[Any], predicted: NDArray[Any], probabilities: NDArray[Any] | None) -> dict[str, float]:
+def scores_of(target: NDArray[Any], predicted: NDArray[Any], probabilities: NDArray[Any] | None) -> Scores:
     """Return classification scores if the predictions are integers, otherwise rmse and r2.
 
     Args:
@@ -113,4 +113,4 @@ def scores_of(target: NDArray[Any], predicted: NDArray[Any], probabilities: NDAr
     batch = Batch(np.empty((len(target), 0)), target.astype(np.float64), numbers=numbers)
     if numbers is None:
         return regression(predicted, batch)
-    return accuracy(predicted, batch) | ({} if probabilities is None else probabilistic(probabilities, batch))
+    return accuracy(predicted, batch) | (Scores({}) if probabilities is None else probabilistic(probabilities, batch))

@@ -13,7 +13,7 @@ from paramserver.models import autodiff
 from paramserver.models.batches import Batch
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.error_text import describe_error
-from paramserver.models.scores import accuracy, probabilistic, regression
+from paramserver.models.scores import Scores, accuracy, probabilistic, regression
 from paramserver.wire.errors import ModelError, NotFinite, ParamserverError, did_you_mean
 from paramserver.wire.tensors.layout import Array, Layout, is_finite
 
@@ -323,14 +323,14 @@ def checked_loss(loss: Any) -> float:
     return value
 
 
-def evaluate(model: Model, params: Params, batch: Batch) -> tuple[float, dict[str, float]]:
+def evaluate(model: Model, params: Params, batch: Batch) -> tuple[float, Scores]:
     """Return the mean loss over a batch, NaN if it is not finite, and the metrics of the model.
 
     Raises:
         ModelError: if the model fails.
     """
     if reads_examples(model):
-        scores: tuple[float, dict[str, float]] = call(model, "evaluate", params, batch)
+        scores: tuple[float, Scores] = call(model, "evaluate", params, batch)
         return scores
     try:
         loss = loss_of(model, params, batch)
@@ -339,7 +339,7 @@ def evaluate(model: Model, params: Params, batch: Batch) -> tuple[float, dict[st
     return loss, metrics(model, params, batch)
 
 
-def metrics(model: Model, params: Params, batch: Batch) -> dict[str, float]:
+def metrics(model: Model, params: Params, batch: Batch) -> Scores:
     """Return the result of the model's `metrics`, or else the scores of its `predict`, or {} if it has neither.
 
     Integers that are predicted for class labels are scored by accuracy, and with `predict_proba` also by log loss and
@@ -351,7 +351,7 @@ def metrics(model: Model, params: Params, batch: Batch) -> dict[str, float]:
     if hasattr(model, "metrics"):
         result = call(model, "metrics", params, batch)
         try:
-            return {str(name): _as_float(value) for name, value in result.items()}
+            return Scores({str(name): _as_float(value) for name, value in result.items()})
         except (AttributeError, TypeError, ValueError):
             raise ModelError(f"metrics returned {describe(result)}; a dict of numbers is expected") from None
     if hasattr(model, "predict"):
@@ -360,8 +360,8 @@ def metrics(model: Model, params: Params, batch: Batch) -> dict[str, float]:
             raise ModelError(f"predict returned shape {predicted.shape}; {batch.y.shape} is expected")
         # Whole-number labels may be classes or values. The dtype of the predictions decides.
         if predicted.dtype.kind not in "biu" or not (batch.classes or classifies(model, batch)):
-            score = getattr(model, "score_values", regression)
-            return score(predicted, batch)
+            of_values = getattr(model, "score_values", regression)(predicted, batch)
+            return of_values if isinstance(of_values, Scores) else Scores(of_values)
         scores = accuracy(predicted, batch)
         if hasattr(model, "predict_proba"):
             probabilities = np.asarray(call(model, "predict_proba", params, batch))
@@ -369,9 +369,9 @@ def metrics(model: Model, params: Params, batch: Batch) -> dict[str, float]:
                 raise ModelError(
                     f"predict_proba returned shape {probabilities.shape}; ({batch.n}, classes) is expected"
                 )
-            scores |= probabilistic(probabilities, batch)
+            scores = scores | probabilistic(probabilities, batch)
         return scores
-    return {}
+    return Scores({})
 
 
 def _check_tensor(name: str, value: Any, param: NDArray[Any]) -> None:

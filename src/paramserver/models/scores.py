@@ -2,29 +2,63 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.statistics.score_sums import area_under_curve, bins_of
 
 
-def accuracy(predicted: NDArray[Any], batch: Batch) -> dict[str, float]:
+class Scores(dict[str, float]):
+    """Scores by name, which also know the sums that they come from. Sites send only these sums.
+
+    Args:
+        values: the scores.
+        sums: returns their part of the sums. It is called only at a site. Without it, they cannot be combined.
+    """
+
+    def __init__(self, values: Mapping[str, float], sums: Callable[[], pb.ScoreSums] | None = None) -> None:
+        super().__init__(values)
+        self._parts = [sums or (lambda: pb.ScoreSums(left_out=[*values]))]
+
+    def __or__(self, other: Scores) -> Scores:  # type: ignore[override]
+        both = Scores({**self, **other})
+        both._parts = self._parts + other._parts
+        return both
+
+    def sums(self, loss: float, batch: Batch) -> pb.ScoreSums:
+        """Return the sums for these scores of a batch, and for its mean loss."""
+        weight = float(_weights(batch).sum())
+        sums = pb.ScoreSums(weight=weight, denominator=weight)
+        for part in self._parts:
+            sums.MergeFrom(part())
+        sums.loss = loss * sums.denominator
+        return sums
+
+
+def with_denominator(denominator: float) -> Scores:
+    """Return no scores, but record that the mean loss divides by this number instead of the number of rows."""
+    return Scores({}, lambda: pb.ScoreSums(denominator=denominator))
+
+
+def accuracy(predicted: NDArray[Any], batch: Batch) -> Scores:
     """Return the accuracy of integer predictions, and the balanced accuracy, which is the mean over classes.
 
     The latter shows whether a rare class is recognised. A label that training never saw counts as wrong.
     """
-    numbers = batch.whole_labels
+    numbers = batch.whole_labels.ravel()
     # An example may have several labels.
     weights = np.repeat(_weights(batch), numbers.size // batch.n)
-    is_right = (predicted == numbers).ravel()
-    _, places = np.unique(numbers.ravel(), return_inverse=True)
-    shares = np.bincount(places, weights * is_right) / np.bincount(places, weights)
-    return {"accuracy": float(np.average(is_right, weights=weights)), "balanced_accuracy": float(np.mean(shares))}
+    classes, (sizes, correct) = _by_key(numbers, weights, weights * (predicted.ravel() == numbers))
+    scores = {"accuracy": float(correct.sum() / sizes.sum()), "balanced_accuracy": float(np.mean(correct / sizes))}
+    return Scores(scores, lambda: pb.ScoreSums(class_weights=_map(classes, sizes), correct=_map(classes, correct)))
 
 
-def probabilistic(probabilities: NDArray[Any], batch: Batch) -> dict[str, float]:
+def probabilistic(probabilities: NDArray[Any], batch: Batch) -> Scores:
     """Return the log loss of class probabilities, shape (n, classes), and for two classes the area under the ROC curve
     (auc): how often an example of class 1 is ranked above one of class 0."""
     numbers, weights = batch.whole_labels, _weights(batch)
@@ -32,37 +66,61 @@ def probabilistic(probabilities: NDArray[Any], batch: Batch) -> dict[str, float]
     chosen = probabilities[np.arange(len(numbers)), np.where(is_known, numbers, 0)]
     of_label = np.where(is_known, chosen, 0).astype(np.float64)
     # A label that training never saw has probability 0, and its infinite loss would swamp all others.
-    losses = -np.log(np.maximum(of_label, np.finfo(np.float32).tiny))
-    scores = {"log_loss": float(np.average(losses, weights=weights))}
+    scores = _mean("log_loss", -np.log(np.maximum(of_label, np.finfo(np.float32).tiny)), weights)
+    if probabilities.shape[1] != 2:
+        return scores
     is_one = numbers == 1
-    if probabilities.shape[1] == 2 and 0 < is_one.sum() < len(is_one):
-        _, places = np.unique(probabilities[:, 1], return_inverse=True)
-        ones, others = np.bincount(places, weights * is_one), np.bincount(places, weights * ~is_one)
-        # A pair with equal probabilities counts half.
-        below = np.cumsum(others) - others / 2
-        scores["auc"] = float((ones * below).sum() / (ones.sum() * others.sum()))
-    return scores
+    by_class = weights * is_one, weights * ~is_one
+
+    def histograms() -> pb.ScoreSums:
+        bins, (positives, negatives) = _by_key(bins_of(probabilities[:, 1].astype(np.float64)), *by_class)
+        return pb.ScoreSums(positives=_map(bins, positives), negatives=_map(bins, negatives))
+
+    has_both = 0 < is_one.sum() < len(is_one)
+    auc = {"auc": area_under_curve(*_by_key(probabilities[:, 1], *by_class)[1])} if has_both else {}
+    return scores | Scores(auc, histograms)
 
 
-def regression(predicted: NDArray[Any], batch: Batch) -> dict[str, float]:
+def regression(predicted: NDArray[Any], batch: Batch) -> Scores:
     """Return rmse, the root of the mean squared error, and r2 unless all labels are equal. Several labels per
     example are scored together."""
     y, weights = batch.y.astype(np.float64), _weights(batch)
     squared = float(np.mean(np.average(np.square(predicted - y), axis=0, weights=weights)))
-    scores = {"rmse": squared**0.5}
-    # The variance of equal labels can differ from 0 in the last digits.
-    if (y != y[0]).any():
-        mean = np.average(y, axis=0, weights=weights)
-        scores["r2"] = 1 - squared / float(np.mean(np.average(np.square(y - mean), axis=0, weights=weights)))
-    return scores
+    # Relative to the first label, so that equal labels have a variance of exactly 0.
+    offset = np.average(y - y[0], axis=0, weights=weights)
+    variances = np.ravel(np.average(np.square(y - y[0] - offset), axis=0, weights=weights))
+    scores = {"rmse": squared**0.5} | ({"r2": 1 - squared / float(np.mean(variances))} if variances.any() else {})
+
+    def sums() -> pb.ScoreSums:
+        total, means = weights.sum(), np.ravel(y[0] + offset)
+        return pb.ScoreSums(totals={"squared_error": total * squared}, label_means=means, label_m2=total * variances)
+
+    return Scores(scores, sums)
 
 
-def poisson_deviance(predicted: NDArray[Any], batch: Batch) -> dict[str, float]:
+def poisson_deviance(predicted: NDArray[Any], batch: Batch) -> Scores:
     """Return the mean Poisson deviance of predictions above 0."""
     y, means = batch.y.astype(np.float64), np.maximum(predicted.astype(np.float64), np.finfo(np.float32).tiny)
-    losses = 2 * (y * np.log(np.where(y > 0, y, 1) / means) - y + means)
-    return {"poisson_deviance": float(np.average(losses, weights=_weights(batch)))}
+    return _mean("poisson_deviance", 2 * (y * np.log(np.where(y > 0, y, 1) / means) - y + means), _weights(batch))
+
+
+def _mean(name: str, values: NDArray[np.float64], weights: NDArray[np.float64]) -> Scores:
+    total = float((values * weights).sum())
+    return Scores({name: total / float(weights.sum())}, lambda: pb.ScoreSums(totals={name: total}))
+
+
+def _by_key(keys: NDArray[Any], *weights: NDArray[np.float64]) -> tuple[NDArray[Any], list[NDArray[Any]]]:
+    """Return the different keys in ascending order, and the sums of each array of weights by key."""
+    different, places = np.unique(keys, return_inverse=True)
+    return different, [np.bincount(places, each) for each in weights]
+
+
+def _map(keys: NDArray[np.int64], values: NDArray[np.float64]) -> dict[int, float]:
+    return {key: value for key, value in zip(keys.tolist(), values.tolist(), strict=True) if value}
 
 
 def _weights(batch: Batch) -> NDArray[np.float64]:
-    return np.ones(batch.n) if batch.weights is None else batch.weights.astype(np.float64)
+    """Return the weights as they are in the data, so that those of different sites can be added."""
+    if batch.row_weights is None or batch.weights is None:
+        return np.ones(batch.n)
+    return batch.weights.astype(np.float64) * batch.row_weights.unit

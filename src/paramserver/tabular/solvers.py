@@ -199,7 +199,7 @@ def _is_wide(sections: Sections) -> bool:
 
 def _rows_of_file(data: Mapping[str, Any], base: Path) -> int:
     """Return the exact number of rows of a small file; 0 for any other source."""
-    if not 0 < _size(base / str(data["source"])) <= _SMALL_BYTES:
+    if data.get("sites") or not 0 < _size(base / str(data["source"])) <= _SMALL_BYTES:
         return 0
     choice = {key: data[key] for key in ("label", "hash", "features", "ignore", "weight") if key in data}
     # Workers report what is wrong with the data.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Self
@@ -26,6 +27,11 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.labels import MANY_CLASSES, format_labels, kind_of_labels, labels_of
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.statistics.notes import left_out_note
+
+#: A description of the data names at most this many sites.
+_MOST_SITES = 20
+#: There is a warning if the rows of a site count more than this many times as much as those of the largest one.
+_TOLERATED_WEIGHT = 1.2
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -56,6 +62,11 @@ class TrainingData:
     #: The statistics that the server has combined.
     stats: pb.DatasetStats = field(default_factory=pb.DatasetStats)
 
+    @property
+    def sites(self) -> dict[str, int]:
+        """The number of training rows at each site, by its name; empty if the job has no `data.sites`."""
+        return dict(sorted((site.name, site.rows) for site in self.stats.sites))
+
     @classmethod
     def of(cls, status: pb.StatusResponse) -> Self:
         """Return the data description from a status that has the `stats` field."""
@@ -68,7 +79,7 @@ class TrainingData:
         stats = encoding.stats
         classes: tuple[int, ...] | tuple[str, ...] = tuple(stats.names) or tuple(labels_of(stats))
         is_class = predicts_classes(job, stats)
-        notes = [*stats.notes, *filter(None, [single_label_warning(job, stats)])]
+        notes = [*stats.notes, *filter(None, [single_label_warning(job, stats), _small_site_warning(job, stats)])]
         if stats.left_out_rows:
             notes.append(left_out_note(job.data.missing, stats.left_out_rows))
         options = job.task.options
@@ -115,7 +126,7 @@ class TrainingData:
         return f"TrainingData({self})"
 
     def __str__(self) -> str:
-        parts = [f"{self.rows} rows"]
+        parts = [f"{self.rows} rows" + (f" ({self.describe_sites()})" if self.sites else "")]
         if self.features:
             parts.append(f"{self.features} feature{'s' * (self.features != 1)}")
         if self.classes:
@@ -128,10 +139,16 @@ class TrainingData:
             parts.append(f"label {self.label!r}")
         return ", ".join(parts)
 
+    def describe_sites(self) -> str:
+        """Return the rows of the sites in words, such as `100 at north, 300 at south`."""
+        parts = [f"{rows} at {name}" for name, rows in self.sites.items()]
+        return ", ".join(parts[:_MOST_SITES]) + ", …" * (len(parts) > _MOST_SITES)
+
     def summary(self) -> dict[str, Any]:
         """Return the content of `data.json`: everything except mean and deviation."""
         return {
             "rows": self.rows,
+            **({"sites": self.sites} if self.sites else {}),
             "features": self.features,
             "columns": self.columns,
             "label": self.label,
@@ -157,6 +174,30 @@ def single_label_warning(job: Job, stats: pb.DatasetStats) -> str:
         return ""
     label = repr(stats.names[0]) if stats.names else "the same"
     return f"all labels are {label}, so there is nothing to learn: check the column of labels"
+
+
+def _small_site_warning(job: Job, stats: pb.DatasetStats) -> str:
+    """Warn if the rows of the smallest site count more than those of the largest."""
+    if not stats.sites or job.privacy is not None:
+        return ""
+    data, train = job.data, job.train
+    small, large = (extreme(stats.sites, key=lambda site: site.rows) for extreme in (min, max))
+    factor = large.rows / small.rows
+    if train.mode != "sync":
+        why = f'in mode {train.mode}, all sites make equally many updates. Use mode="sync"'
+    elif train.is_robust:
+        why = f'aggregate = {train.aggregate!r} treats all shards alike. Use aggregate="mean"'
+    elif data.batch_of == "shard" and data.batch_size:
+        in_step = data.batch_size * data.shards_per_site
+        factor *= min(in_step, small.rows) / min(in_step, large.rows)
+        why = 'every shard has batches of the same size. Use batch_of="step"'
+    else:
+        needed = math.ceil(stats.rows * data.shards_per_site / small.rows)
+        factor = min(factor, needed / (data.batch_size or stats.rows))
+        why = f"every step takes a row from each of its shards. Use batch_size={needed} or more"
+    if factor <= _TOLERATED_WEIGHT:
+        return ""
+    return f"a row of site {small.name} counts about {factor:,.1f} times as much as one of {large.name}: {why}"
 
 
 def predicts_classes(job: Job, stats: pb.DatasetStats) -> bool:

@@ -160,6 +160,7 @@ def train(
             ):
                 return on_server.train(client, show)
         job = arguments.in_this_process()
+        job.check_without_sites("a run on this machine")
         check_model(job, access)
         if workers is None and (dashboard or needs_workers(job, access.base)):
             workers = default_workers(job)
@@ -242,14 +243,14 @@ def _server_run(arguments: Arguments, directory: RunDirectory | Unrecorded, serv
 
 def warn_of_idle_workers(job: Job, workers: int) -> None:
     """Log a warning if the data has fewer shards than there are workers."""
-    if advice := idle_advice(workers, job.data.shards, bool(job.data.sites)):
+    if advice := idle_advice(workers, job.data.shards):
         log.warning("%s", advice)
 
 
 def check_model(job: Job, access: Access) -> None:
     """Load the model and the methods, and look for the test data, to find errors before anything starts."""
     resolve(job, method_loader(access))
-    test = job.data.test
+    test = "" if job.data.sites else job.data.file_of("test")
     if test and not is_custom(test) and not (path := access.data_path(test)).exists():
         raise DataError(f"{path}: no such data file")
     if tables := declared_tables(load_model(job.task.use, job.task.options, access)):

@@ -172,13 +172,13 @@ class ProbeResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("protocol", "worker", "host", "pid", "accepts", "pinned", "instance", "acknowledge", "bytes_per_s", "processes", "round", "partition", "partitions", "features", "job_id", "platform")
+    __slots__ = ("protocol", "worker", "host", "pid", "accepts", "site", "instance", "acknowledge", "bytes_per_s", "processes", "round", "partition", "partitions", "features", "job_id", "platform")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
     PID_FIELD_NUMBER: _ClassVar[int]
     ACCEPTS_FIELD_NUMBER: _ClassVar[int]
-    PINNED_FIELD_NUMBER: _ClassVar[int]
+    SITE_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGE_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
@@ -194,7 +194,7 @@ class Join(_message.Message):
     host: str
     pid: int
     accepts: _containers.RepeatedScalarFieldContainer[int]
-    pinned: _containers.RepeatedScalarFieldContainer[int]
+    site: str
     instance: int
     acknowledge: bool
     bytes_per_s: float
@@ -205,7 +205,7 @@ class Join(_message.Message):
     features: _containers.RepeatedScalarFieldContainer[str]
     job_id: str
     platform: Platform
-    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., accepts: _Optional[_Iterable[int]] = ..., pinned: _Optional[_Iterable[int]] = ..., instance: _Optional[int] = ..., acknowledge: bool = ..., bytes_per_s: _Optional[float] = ..., processes: _Optional[int] = ..., round: _Optional[int] = ..., partition: _Optional[int] = ..., partitions: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., job_id: _Optional[str] = ..., platform: _Optional[_Union[Platform, _Mapping]] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., accepts: _Optional[_Iterable[int]] = ..., site: _Optional[str] = ..., instance: _Optional[int] = ..., acknowledge: bool = ..., bytes_per_s: _Optional[float] = ..., processes: _Optional[int] = ..., round: _Optional[int] = ..., partition: _Optional[int] = ..., partitions: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., job_id: _Optional[str] = ..., platform: _Optional[_Union[Platform, _Mapping]] = ...) -> None: ...
 
 class Platform(_message.Message):
     __slots__ = ("system", "versions", "arithmetic")
@@ -377,7 +377,7 @@ class LoadStateResponse(_message.Message):
     def __init__(self, payload: _Optional[bytes] = ...) -> None: ...
 
 class DatasetStats(_message.Message):
-    __slots__ = ("rows", "features", "classes", "columns", "label", "notes", "left_out_rows", "labels", "sparse", "categories", "names", "weight", "source_version", "dates", "label_type", "label_mean", "label_deviation", "class_sizes")
+    __slots__ = ("rows", "features", "classes", "columns", "label", "notes", "left_out_rows", "labels", "sparse", "categories", "names", "weight", "source_version", "dates", "label_type", "label_mean", "label_deviation", "class_sizes", "sites")
     ROWS_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
     CLASSES_FIELD_NUMBER: _ClassVar[int]
@@ -396,6 +396,7 @@ class DatasetStats(_message.Message):
     LABEL_MEAN_FIELD_NUMBER: _ClassVar[int]
     LABEL_DEVIATION_FIELD_NUMBER: _ClassVar[int]
     CLASS_SIZES_FIELD_NUMBER: _ClassVar[int]
+    SITES_FIELD_NUMBER: _ClassVar[int]
     rows: int
     features: int
     classes: int
@@ -414,7 +415,16 @@ class DatasetStats(_message.Message):
     label_mean: float
     label_deviation: float
     class_sizes: _containers.RepeatedCompositeFieldContainer[ClassSize]
-    def __init__(self, rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., left_out_rows: _Optional[int] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., categories: _Optional[_Iterable[_Union[Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ..., label_mean: _Optional[float] = ..., label_deviation: _Optional[float] = ..., class_sizes: _Optional[_Iterable[_Union[ClassSize, _Mapping]]] = ...) -> None: ...
+    sites: _containers.RepeatedCompositeFieldContainer[SiteSize]
+    def __init__(self, rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., left_out_rows: _Optional[int] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., categories: _Optional[_Iterable[_Union[Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ..., label_mean: _Optional[float] = ..., label_deviation: _Optional[float] = ..., class_sizes: _Optional[_Iterable[_Union[ClassSize, _Mapping]]] = ..., sites: _Optional[_Iterable[_Union[SiteSize, _Mapping]]] = ...) -> None: ...
+
+class SiteSize(_message.Message):
+    __slots__ = ("name", "rows")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ROWS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    rows: int
+    def __init__(self, name: _Optional[str] = ..., rows: _Optional[int] = ...) -> None: ...
 
 class ClassSize(_message.Message):
     __slots__ = ("label", "weight")
@@ -475,18 +485,28 @@ class Tensor(_message.Message):
     def __init__(self, name: _Optional[str] = ..., shape: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PullWork(_message.Message):
-    __slots__ = ("held", "job_id", "computing_s", "version", "number")
+    __slots__ = ("held", "job_id", "computing_s", "site", "version", "number")
     HELD_FIELD_NUMBER: _ClassVar[int]
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     COMPUTING_S_FIELD_NUMBER: _ClassVar[int]
+    SITE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     held: int
     job_id: str
     computing_s: float
+    site: SiteDigests
     version: int
     number: int
-    def __init__(self, held: _Optional[int] = ..., job_id: _Optional[str] = ..., computing_s: _Optional[float] = ..., version: _Optional[int] = ..., number: _Optional[int] = ...) -> None: ...
+    def __init__(self, held: _Optional[int] = ..., job_id: _Optional[str] = ..., computing_s: _Optional[float] = ..., site: _Optional[_Union[SiteDigests, _Mapping]] = ..., version: _Optional[int] = ..., number: _Optional[int] = ...) -> None: ...
+
+class SiteDigests(_message.Message):
+    __slots__ = ("exact", "unordered")
+    EXACT_FIELD_NUMBER: _ClassVar[int]
+    UNORDERED_FIELD_NUMBER: _ClassVar[int]
+    exact: str
+    unordered: str
+    def __init__(self, exact: _Optional[str] = ..., unordered: _Optional[str] = ...) -> None: ...
 
 class Work(_message.Message):
     __slots__ = ("version", "offset", "last", "assignments", "heartbeat_s", "sums", "round", "is_change", "number", "in_step")
@@ -655,20 +675,85 @@ class Addend(_message.Message):
     def __init__(self, term: _Optional[int] = ..., samples: _Optional[int] = ..., loss: _Optional[float] = ..., denominator: _Optional[float] = ..., rows: _Optional[int] = ...) -> None: ...
 
 class Scores(_message.Message):
-    __slots__ = ("shard", "term", "step", "version", "loss", "metrics")
+    __slots__ = ("shard", "term", "step", "version", "loss", "metrics", "validation", "test")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     METRICS_FIELD_NUMBER: _ClassVar[int]
+    VALIDATION_FIELD_NUMBER: _ClassVar[int]
+    TEST_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     step: int
     version: int
     loss: float
     metrics: _containers.RepeatedCompositeFieldContainer[Metric]
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., loss: _Optional[float] = ..., metrics: _Optional[_Iterable[_Union[Metric, _Mapping]]] = ...) -> None: ...
+    validation: ScoreSums
+    test: ScoreSums
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., loss: _Optional[float] = ..., metrics: _Optional[_Iterable[_Union[Metric, _Mapping]]] = ..., validation: _Optional[_Union[ScoreSums, _Mapping]] = ..., test: _Optional[_Union[ScoreSums, _Mapping]] = ...) -> None: ...
+
+class ScoreSums(_message.Message):
+    __slots__ = ("weight", "loss", "denominator", "totals", "class_weights", "correct", "positives", "negatives", "label_means", "label_m2", "left_out")
+    class TotalsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: float
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
+    class ClassWeightsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: float
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[float] = ...) -> None: ...
+    class CorrectEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: float
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[float] = ...) -> None: ...
+    class PositivesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: float
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[float] = ...) -> None: ...
+    class NegativesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: float
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[float] = ...) -> None: ...
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    LOSS_FIELD_NUMBER: _ClassVar[int]
+    DENOMINATOR_FIELD_NUMBER: _ClassVar[int]
+    TOTALS_FIELD_NUMBER: _ClassVar[int]
+    CLASS_WEIGHTS_FIELD_NUMBER: _ClassVar[int]
+    CORRECT_FIELD_NUMBER: _ClassVar[int]
+    POSITIVES_FIELD_NUMBER: _ClassVar[int]
+    NEGATIVES_FIELD_NUMBER: _ClassVar[int]
+    LABEL_MEANS_FIELD_NUMBER: _ClassVar[int]
+    LABEL_M2_FIELD_NUMBER: _ClassVar[int]
+    LEFT_OUT_FIELD_NUMBER: _ClassVar[int]
+    weight: float
+    loss: float
+    denominator: float
+    totals: _containers.ScalarMap[str, float]
+    class_weights: _containers.ScalarMap[int, float]
+    correct: _containers.ScalarMap[int, float]
+    positives: _containers.ScalarMap[int, float]
+    negatives: _containers.ScalarMap[int, float]
+    label_means: _containers.RepeatedScalarFieldContainer[float]
+    label_m2: _containers.RepeatedScalarFieldContainer[float]
+    left_out: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, weight: _Optional[float] = ..., loss: _Optional[float] = ..., denominator: _Optional[float] = ..., totals: _Optional[_Mapping[str, float]] = ..., class_weights: _Optional[_Mapping[int, float]] = ..., correct: _Optional[_Mapping[int, float]] = ..., positives: _Optional[_Mapping[int, float]] = ..., negatives: _Optional[_Mapping[int, float]] = ..., label_means: _Optional[_Iterable[float]] = ..., label_m2: _Optional[_Iterable[float]] = ..., left_out: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Metric(_message.Message):
     __slots__ = ("name", "value")
@@ -903,7 +988,7 @@ class StatusRequest(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., without_data: bool = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("job_id", "job_json", "state", "reason", "cause", "refusals", "fallbacks", "version", "clock", "total_steps", "workers", "shards", "waiting_for", "staleness", "rejected", "bytes_received", "bytes_sent", "loss", "seconds", "samples", "stats", "moments", "durability", "left", "table_rows", "removed_rows", "partitions", "failure", "steps_per_epoch", "validation", "best", "submitted_by", "bytes_shared", "snapshot_bytes", "lacks_state", "bottleneck", "name", "key", "waiting_jobs", "snapshot_age_s", "disk_error", "platforms", "unrepeatable")
+    __slots__ = ("job_id", "job_json", "state", "reason", "cause", "refusals", "fallbacks", "version", "clock", "total_steps", "workers", "shards", "waiting_for", "staleness", "rejected", "bytes_received", "bytes_sent", "loss", "seconds", "samples", "stats", "moments", "durability", "left", "table_rows", "removed_rows", "partitions", "failure", "steps_per_epoch", "validation", "best", "test", "submitted_by", "bytes_shared", "snapshot_bytes", "lacks_state", "bottleneck", "name", "key", "waiting_jobs", "snapshot_age_s", "disk_error", "platforms", "unrepeatable")
     class StalenessEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -956,6 +1041,7 @@ class StatusResponse(_message.Message):
     STEPS_PER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     VALIDATION_FIELD_NUMBER: _ClassVar[int]
     BEST_FIELD_NUMBER: _ClassVar[int]
+    TEST_FIELD_NUMBER: _ClassVar[int]
     SUBMITTED_BY_FIELD_NUMBER: _ClassVar[int]
     BYTES_SHARED_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -999,6 +1085,7 @@ class StatusResponse(_message.Message):
     steps_per_epoch: float
     validation: Validation
     best: Validation
+    test: _containers.RepeatedCompositeFieldContainer[Metric]
     submitted_by: str
     bytes_shared: int
     snapshot_bytes: int
@@ -1011,7 +1098,7 @@ class StatusResponse(_message.Message):
     disk_error: str
     platforms: _containers.RepeatedCompositeFieldContainer[Platform]
     unrepeatable: str
-    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., state: _Optional[_Union[JobState, str]] = ..., reason: _Optional[str] = ..., cause: _Optional[_Union[Cause, str]] = ..., refusals: _Optional[_Iterable[str]] = ..., fallbacks: _Optional[_Iterable[str]] = ..., version: _Optional[int] = ..., clock: _Optional[_Iterable[int]] = ..., total_steps: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[_Union[Wait, _Mapping]]] = ..., staleness: _Optional[_Mapping[int, int]] = ..., rejected: _Optional[_Mapping[str, int]] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ..., loss: _Optional[float] = ..., seconds: _Optional[float] = ..., samples: _Optional[int] = ..., stats: _Optional[_Union[DatasetStats, _Mapping]] = ..., moments: _Optional[bytes] = ..., durability: _Optional[str] = ..., left: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., table_rows: _Optional[_Mapping[str, int]] = ..., removed_rows: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., failure: _Optional[_Union[FailureKind, str]] = ..., steps_per_epoch: _Optional[float] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ..., best: _Optional[_Union[Validation, _Mapping]] = ..., submitted_by: _Optional[str] = ..., bytes_shared: _Optional[int] = ..., snapshot_bytes: _Optional[int] = ..., lacks_state: bool = ..., bottleneck: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., waiting_jobs: _Optional[int] = ..., snapshot_age_s: _Optional[float] = ..., disk_error: _Optional[str] = ..., platforms: _Optional[_Iterable[_Union[Platform, _Mapping]]] = ..., unrepeatable: _Optional[str] = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., state: _Optional[_Union[JobState, str]] = ..., reason: _Optional[str] = ..., cause: _Optional[_Union[Cause, str]] = ..., refusals: _Optional[_Iterable[str]] = ..., fallbacks: _Optional[_Iterable[str]] = ..., version: _Optional[int] = ..., clock: _Optional[_Iterable[int]] = ..., total_steps: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[_Union[Wait, _Mapping]]] = ..., staleness: _Optional[_Mapping[int, int]] = ..., rejected: _Optional[_Mapping[str, int]] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ..., loss: _Optional[float] = ..., seconds: _Optional[float] = ..., samples: _Optional[int] = ..., stats: _Optional[_Union[DatasetStats, _Mapping]] = ..., moments: _Optional[bytes] = ..., durability: _Optional[str] = ..., left: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., table_rows: _Optional[_Mapping[str, int]] = ..., removed_rows: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., failure: _Optional[_Union[FailureKind, str]] = ..., steps_per_epoch: _Optional[float] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ..., best: _Optional[_Union[Validation, _Mapping]] = ..., test: _Optional[_Iterable[_Union[Metric, _Mapping]]] = ..., submitted_by: _Optional[str] = ..., bytes_shared: _Optional[int] = ..., snapshot_bytes: _Optional[int] = ..., lacks_state: bool = ..., bottleneck: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., waiting_jobs: _Optional[int] = ..., snapshot_age_s: _Optional[float] = ..., disk_error: _Optional[str] = ..., platforms: _Optional[_Iterable[_Union[Platform, _Mapping]]] = ..., unrepeatable: _Optional[str] = ...) -> None: ...
 
 class PartitionStatus(_message.Message):
     __slots__ = ("partition", "address", "state", "ready", "version", "start", "elements", "bytes_received", "bytes_sent")
@@ -1036,7 +1123,7 @@ class PartitionStatus(_message.Message):
     def __init__(self, partition: _Optional[int] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., ready: bool = ..., version: _Optional[int] = ..., start: _Optional[int] = ..., elements: _Optional[int] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ...) -> None: ...
 
 class WorkerStatus(_message.Message):
-    __slots__ = ("name", "host", "pid", "shards", "silent_s", "pushes", "rejected", "lag", "state", "failure", "reasons", "waits", "activity", "activity_s", "work", "waits_for", "processes", "computing_s", "sending_s", "receiving_s", "waiting_s", "platform")
+    __slots__ = ("name", "host", "pid", "shards", "silent_s", "pushes", "rejected", "lag", "state", "failure", "site", "reasons", "waits", "activity", "activity_s", "work", "waits_for", "processes", "computing_s", "sending_s", "receiving_s", "waiting_s", "platform")
     class ReasonsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1054,6 +1141,7 @@ class WorkerStatus(_message.Message):
     LAG_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
+    SITE_FIELD_NUMBER: _ClassVar[int]
     REASONS_FIELD_NUMBER: _ClassVar[int]
     WAITS_FIELD_NUMBER: _ClassVar[int]
     ACTIVITY_FIELD_NUMBER: _ClassVar[int]
@@ -1076,6 +1164,7 @@ class WorkerStatus(_message.Message):
     lag: int
     state: WorkerState
     failure: str
+    site: str
     reasons: _containers.ScalarMap[str, int]
     waits: str
     activity: WorkerActivity
@@ -1088,7 +1177,7 @@ class WorkerStatus(_message.Message):
     receiving_s: float
     waiting_s: float
     platform: Platform
-    def __init__(self, name: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., silent_s: _Optional[float] = ..., pushes: _Optional[int] = ..., rejected: _Optional[int] = ..., lag: _Optional[int] = ..., state: _Optional[_Union[WorkerState, str]] = ..., failure: _Optional[str] = ..., reasons: _Optional[_Mapping[str, int]] = ..., waits: _Optional[str] = ..., activity: _Optional[_Union[WorkerActivity, str]] = ..., activity_s: _Optional[float] = ..., work: _Optional[str] = ..., waits_for: _Optional[_Iterable[str]] = ..., processes: _Optional[int] = ..., computing_s: _Optional[float] = ..., sending_s: _Optional[float] = ..., receiving_s: _Optional[float] = ..., waiting_s: _Optional[float] = ..., platform: _Optional[_Union[Platform, _Mapping]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., silent_s: _Optional[float] = ..., pushes: _Optional[int] = ..., rejected: _Optional[int] = ..., lag: _Optional[int] = ..., state: _Optional[_Union[WorkerState, str]] = ..., failure: _Optional[str] = ..., site: _Optional[str] = ..., reasons: _Optional[_Mapping[str, int]] = ..., waits: _Optional[str] = ..., activity: _Optional[_Union[WorkerActivity, str]] = ..., activity_s: _Optional[float] = ..., work: _Optional[str] = ..., waits_for: _Optional[_Iterable[str]] = ..., processes: _Optional[int] = ..., computing_s: _Optional[float] = ..., sending_s: _Optional[float] = ..., receiving_s: _Optional[float] = ..., waiting_s: _Optional[float] = ..., platform: _Optional[_Union[Platform, _Mapping]] = ...) -> None: ...
 
 class ShardStatus(_message.Message):
     __slots__ = ("shard", "clock", "worker", "term", "rows")

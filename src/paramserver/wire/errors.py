@@ -186,7 +186,7 @@ def exit_status(error: ParamserverError) -> int:
 
 
 def how_to_set(key: str, value: bool) -> str:
-    """Return how to set a boolean key, such as `data.sites`, in Python and in a job file.
+    """Return how to set a boolean key, such as `data.standardize`, in Python and in a job file.
 
     Other advice is written as `shards=4` or `missing="drop"`, which is valid in both.
     """

@@ -50,7 +50,7 @@ RECIPES = {"twice the batch": twice_the_batch, "async": async_changes}
 def for_workers(job: Job, workers: int) -> Changes:
     """Return changes that give each worker a shard, but keep the total batch size; {} if there are enough shards."""
     data = job.data
-    if workers <= data.shards or data.sites or data.shard_weights:
+    if workers <= data.shards or data.shard_weights:
         return {}
     changes = {"data.shards": workers}
     if data.batch_size and data.batch_of == "shard":

@@ -20,7 +20,7 @@ from paramserver.wire.errors import DataError, ModelError, RequestError
 from paramserver.wire.job.file_names import is_url
 from paramserver.wire.job.methods import custom_methods
 from paramserver.wire.job.schema import Job
-from paramserver.wire.statistics.source_version import OTHER_ROWS, is_sketch, versions_differ
+from paramserver.wire.statistics.source_version import OTHER_ROWS, OWN_DATA, is_sketch, versions_differ
 
 #: Files up to this size are compared in full. Larger files are compared by `_SAMPLES` blocks, including the first and
 #: the last.
@@ -39,13 +39,13 @@ _DATA = ("source", "label", "validation", "test")
 
 def with_versions(job: Job, access: Access) -> Job:
     """Return the job with the versions of the files that it names, as they are now on this machine."""
-    names = [getattr(job.data, key) for key in _DATA]
+    names = [job.data.file_of(key) for key in _DATA]
     versions: dict[str, str] = {}
     for name in (job.task.use, *custom_methods(job).values(), *names):
         versions |= {key: source.digest for key, source in _sources(name, access).items()}
     # With `data.sites`, each site has different data, so the data gets no version.
     for name in [] if job.data.sites else names:
-        if version := _data_version(name, access):
+        if version := data_version(name, access):
             versions[name] = version
     return job.model_copy(update={"versions": versions})
 
@@ -106,7 +106,7 @@ def check_same_version(job: Job, version: str, known: str, hint: str = "") -> No
         )
     raise DataError(
         f"{job.data.source} differs from the data of the other workers, or it was changed during the training. "
-        f"Copy the same data to all machines{hint}"
+        f"Copy the same data to all machines{hint}. {OWN_DATA}"
     )
 
 
@@ -117,7 +117,7 @@ def check_data(job: Job, name: str, access: Access) -> str:
         ModelError, DataError: if a file differs.
     """
     check_code(job, name, access)
-    version = _data_version(name, access)
+    version = data_version(name, access)
     if version and job.versions.get(name, version) != version:
         raise DataError(
             f"{name} is not the data that was submitted: it changed since, or this machine has another version. "
@@ -143,7 +143,7 @@ def _sources(name: str, access: Access) -> dict[str, CodeFile]:
     return {}
 
 
-def _data_version(name: str, access: Access) -> str:
+def data_version(name: str, access: Access) -> str:
     """Return the version of the file or folder of files with this name; empty if there is none."""
     if not name or is_url(name) or name.startswith((session_objects.PREFIX, "builtin:")):
         return ""

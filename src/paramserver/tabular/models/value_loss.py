@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
-from paramserver.models.scores import poisson_deviance, regression
+from paramserver.models.scores import Scores, poisson_deviance, regression
 from paramserver.tabular.models.losses import Loss, Penalty, squared_loss
 from paramserver.tabular.models.option_checks import check_choice
 from paramserver.wire.errors import ModelError, how_to_set
@@ -67,7 +67,7 @@ class LossOptions(Penalty):
         _, deviation = batch.label_scaling
         return deviation * deviation
 
-    def score_values(self, predicted: NDArray[Any], batch: Batch) -> dict[str, float]:
+    def score_values(self, predicted: NDArray[Any], batch: Batch) -> Scores:
         """Return rmse and r2, and the Poisson deviance if that is the loss."""
         if self.loss == "squared":
             return regression(predicted, batch)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -16,16 +16,19 @@ from paramserver.models.loading.access import Access
 from paramserver.models.model import Model, Params, classifies, initial_parameters
 from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.readers.formats import open_data
+from paramserver.tabular.selection import Selection
 from paramserver.tabular.shards.privacy import check_and_hide_labels, private_advice
-from paramserver.tabular.shards.scoring import open_test
+from paramserver.tabular.shards.scoring import open_test, read_test
 from paramserver.tabular.shards.shard import Shard
 from paramserver.tabular.source import Source
 from paramserver.tabular.sparse import HASHED_FEATURES, take_rows
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.statistics.source_version import sketch, sums_of
+from paramserver.worker.data.batch_order import split_rows
+from paramserver.worker.data.row_digests import Digests, digests_of, value_hashes
 from paramserver.worker.data.row_sketch import sample_size, spread_rows
 
 #: Hashes and column numbers are taken modulo this prime, since a sketch ignores small changes in large values.
@@ -64,9 +67,13 @@ class TableDataset:
         """Encode and scale the rows of a shard."""
         shard.prepare(self._encoding_of(stats, moments))
 
-    def validation(self, stats: pb.DatasetStats, moments: Moments | None) -> Batch:
-        """Return `data.validation` as one batch, encoded like the training data."""
-        return open_test(self._job, self._encoding_of(stats, moments), self._access, "validation", self._model)
+    def held_out(self, key: HeldOut, stats: pb.DatasetStats, moments: Moments | None) -> Batch:
+        """Return `data.validation` or `data.test` as one batch, encoded like the training data."""
+        job, encoding = self._job, self._encoding_of(stats, moments)
+        if not job.data.share_of(key):
+            return open_test(job, encoding, self._access, key, self._model)
+        rows = split_rows(job.data, job.train.seed, self._source.rows)[key]
+        return read_test(job, self._source, f"the {key} rows of {job.data.source}", encoding, self._model, key, rows)
 
     def _encoding_of(self, stats: pb.DatasetStats, moments: Moments | None) -> Encoding:
         # The encoding of a wide table is large, so all shards share it.
@@ -93,6 +100,10 @@ class TableDataset:
     def sketch(self) -> str:
         """Return the version of the rows."""
         return sketch_of_table(self._source)
+
+    def digests(self) -> Digests:
+        """Return the digests of all rows."""
+        return digests_of(_row_hashes(self._source))
 
     @property
     def rows_at_hand(self) -> int:
@@ -128,16 +139,44 @@ def sketch_of_table(source: Source) -> str:
     if isinstance(x, np.ndarray):
         x = x.astype(np.float64)
         for column, names in source.categories.items():
-            x[:, column] = _by_name(x[:, column], names)
+            x[:, column] = _by_name(x[:, column], names) % _MODULUS
         # Workers may have the columns in different orders.
         parts = [x[:, np.argsort(source.columns, kind="stable")] if len(source.columns) == x.shape[1] else x]
     else:
         parts = [x.data, x.indices % _MODULUS]
-    parts.append(y if source.label_categories is None else _by_name(y, source.label_categories))
+    parts.append(y if source.label_categories is None else _by_name(y, source.label_categories) % _MODULUS)
     return sketch(source.rows, [*map(sums_of, parts if weights is None else [*parts, weights[rows]])])
+
+
+def _row_hashes(source: Source) -> Iterator[NDArray[np.uint64]]:
+    """Yield a hash of each row, in blocks. It does not depend on the order of the columns, or the format of the file."""
+    x, y, weights = source.unchecked
+    y = y if source.label_categories is None else _by_name(y, source.label_categories)
+    others = np.column_stack([y] if weights is None else [y, weights])
+    names = {column: _name_hashes(each) for column, each in source.categories.items()}
+    for rows, block in Selection(x).blocks():
+        if isinstance(block, np.ndarray):
+            values = block.astype(np.float64)
+            for column, hashes in names.items():
+                values[:, column] = _looked_up(values[:, column], hashes)
+            has_names = len(source.columns) == source.features
+            columns = _name_hashes(source.columns)[:-1] if has_names else np.arange(source.features)
+            of_features = value_hashes(values, columns).sum(axis=1)
+        else:
+            sums = np.cumsum(np.insert(value_hashes(block.data, block.indices), 0, 0))
+            of_features = np.diff(sums[block.indptr])
+        yield of_features + value_hashes(others[rows], -2 - np.arange(others.shape[1])).sum(axis=1)
 
 
 def _by_name(codes: NDArray[Any], names: Sequence[str]) -> NDArray[np.float64]:
     """Replace the codes of categories, which may differ between processes, with hashes of their names."""
-    texts = (names[int(code)] if 0 <= code < len(names) else "" for code in codes.ravel())
-    return np.array([zlib.crc32(text.encode(errors="replace")) % _MODULUS for text in texts], np.float64)
+    return _looked_up(codes.ravel(), _name_hashes(names))
+
+
+def _name_hashes(names: Sequence[str]) -> NDArray[np.float64]:
+    """Return a hash of each name, followed by that of the empty name."""
+    return np.array([zlib.crc32(name.encode(errors="replace")) for name in (*names, "")], np.float64)
+
+
+def _looked_up(codes: NDArray[Any], hashes: NDArray[np.float64]) -> NDArray[np.float64]:
+    return hashes[np.where((codes >= 0) & (codes < len(hashes)), codes, -1).astype(np.int64)]

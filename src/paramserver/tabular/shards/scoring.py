@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,7 +32,7 @@ from paramserver.tabular.source import SelectedRows, Source
 from paramserver.tabular.sparse import Features, with_features
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.logs import warn_once
 from paramserver.wire.statistics.labels import (
     format_labels,
@@ -49,7 +49,7 @@ def open_test(
     job: Job,
     encoding: Encoding,
     access: Access = ANY_FILE,
-    key: Literal["test", "validation"] = "test",
+    key: HeldOut = "test",
     model: Model | None = None,
 ) -> Batch:
     """Return `data.test` as one batch, see `read_test`.
@@ -59,31 +59,36 @@ def open_test(
     Raises:
         DataError: if the job has no such data, or they do not match the training data.
     """
-    name: str = getattr(job.data, key)
-    stats = encoding.stats
+    name, stats = job.data.file_of(key), encoding.stats
     if not name:
         raise DataError(f"the job has no data.{key} to evaluate on")
     model = model or load_model(job.task.use, job.task.options, access)
     if are_read_by_model(stats):
         return all_examples(job, name, model, access)
     source = open_source(name, _test_label(job, key), access, **known_columns(job, stats))
-    # Validation must judge the loss that training minimises.
-    weighs_classes = key == "validation" and bool(job.data.class_weight)
-    return read_test(job, source, name.removeprefix(session_objects.PREFIX), encoding, model, weighs_classes)
+    return read_test(job, source, name.removeprefix(session_objects.PREFIX), encoding, model, key)
 
 
 def read_test(
-    job: Job, source: Source, name: str, encoding: Encoding, model: Model, weighs_classes: bool = False
+    job: Job,
+    source: Source,
+    name: str,
+    encoding: Encoding,
+    model: Model,
+    key: HeldOut = "test",
+    rows: NDArray[np.int64] | None = None,
 ) -> Batch:
-    """Return the rows of a source with labels as one batch, encoded like the training data. Rows that do not count are
-    left out: those of weight 0, and those that `data.missing` would remove from the training data.
+    """Return `rows` of a source with labels, by default all, as one batch that is encoded like the training data.
+
+    Rows that do not count are left out: those of weight 0, and those that `data.missing` would remove from the training
+    data.
 
     Raises:
         DataError: if they do not match the training data; `name` is what the message calls them.
     """
     stats, dtype = encoding.stats, np.dtype(job.train.dtype)
     with private_advice(job):
-        kept = _with_weight(source.select(np.arange(source.rows)), name)
+        kept = _with_weight(source.select(np.arange(source.rows) if rows is None else rows), name)
     if kept.weights is None and job.data.weight:
         missing = f"there is no column {job.data.weight!r} with weights, so all rows count alike"
         warn_once(log, f"{Path(name).name}: {missing}")
@@ -98,12 +103,13 @@ def read_test(
     unseen = y[:0] if numbers is None or not stats.classes else np.flatnonzero(numbers < 0)
     if unseen.size and classifies(model, batch):
         raise _unseen(name, labels, unseen, source, stats)
-    if weighs_classes:
+    if key == "validation" and job.data.class_weight:
+        # Validation must judge the loss that training minimises.
         weights = weighted_by_class(weights, class_factors(job.data, stats)[0], y, numbers)
     if weights is None:
         return batch
-    normalised = normalised_weights(weights, len(y), float(weights.sum(dtype=np.float64)), dtype)
-    return replace(batch, row_weights=RowWeights(normalised))
+    total = float(weights.sum(dtype=np.float64))
+    return replace(batch, row_weights=RowWeights(normalised_weights(weights, len(y), total, dtype), total / len(y)))
 
 
 def batch_without_labels(x: Features, source: Source, encoding: Encoding, job: Job, name: str) -> Batch:
@@ -136,7 +142,7 @@ def _unseen(name: str, y: NDArray[Any], unseen: NDArray[Any], source: Source, st
 
 def _test_label(job: Job, key: str) -> str:
     """Return the label setting for the test data: `data.label`, or empty if that names a file."""
-    label, name = job.data.label, getattr(job.data, key)
+    label, name = job.data.label, job.data.file_of(key)
     if label.endswith(".npy") and name.endswith(".npy"):
         raise DataError(
             f"data.label = {label!r} labels the training rows; data.{key} = {name!r} has "

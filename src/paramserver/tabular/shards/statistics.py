@@ -29,6 +29,8 @@ MAX_COLUMNS = 10_000
 SCALE_ROWS = 10_000
 #: A private model starts at zero and takes bounded steps, so it may never reach labels larger than this.
 LARGE_PRIVATE_LABEL = 5.0
+#: A column with at most this many different texts never counts as one that identifies rows.
+FEW_IDENTIFIERS = 20
 
 
 def statistics_of(
@@ -65,6 +67,7 @@ def statistics_of(
         label=source.label,
         notes=(
             *source.notes,
+            *_withheld(job, source, rows),
             *_unscaled(job, source, rows),
             *(() if has_classes else _unscaled_label(job, source, rows)),
         )[:MAX_NOTES],
@@ -98,17 +101,33 @@ def _class_names(source: Source, rows: SelectedRows) -> list[str]:
 def _category_stats(job: Job, source: Source, rows: SelectedRows) -> list[pb.Categories]:
     by_column, x = [], rows.x
     for column, categories in sorted(source.categories.items()):
+        is_withheld = _identifies_rows(job, source, column)
         if not x.is_dense:
-            many, whole = len(categories) > job.data.max_categories, column in source.whole
+            many, whole = is_withheld or len(categories) > job.data.max_categories, column in source.whole
             by_column.append(
                 pb.Categories(column=column, values=() if many else sorted(categories), many=many, whole=whole)
             )
             continue
-        counts = categories_in(x.column(column), categories)
+        counts = {} if is_withheld else categories_in(x.column(column), categories)
         if rest := len(counts) > MAX_CATEGORIES:
             counts = dict(sorted(sorted(counts.items(), key=lambda each: -each[1])[:MAX_CATEGORIES]))
-        by_column.append(pb.Categories(column=column, values=counts, counts=counts.values(), rest=rest))
+        by_column.append(pb.Categories(column=column, values=counts, counts=counts.values(), rest=rest or is_withheld))
     return by_column
+
+
+def _identifies_rows(job: Job, source: Source, column: int) -> bool:
+    """Return whether the texts of a column, such as names or ids, would reveal the rows of a site."""
+    return bool(job.data.sites) and len(source.categories[column]) > max(FEW_IDENTIFIERS, source.rows / 2)
+
+
+def _withheld(job: Job, source: Source, rows: SelectedRows) -> list[str]:
+    """Return a note on each column that has no effect at this site, because its texts stay there."""
+    return [
+        f"{source.describe_column(column)} has a different text in most rows of a site. Such texts could identify the "
+        "rows, so they stay there, and the model cannot learn from them"
+        for column in sorted(source.categories)
+        if rows.x.is_dense and _identifies_rows(job, source, column)
+    ]
 
 
 def _moments(source: Source, rows: SelectedRows) -> Moments:

@@ -21,6 +21,7 @@ from paramserver.models.examples import tree_map
 from paramserver.models.framework_model import FrameworkModel, Sample, blocks_of
 from paramserver.models.loading.session_objects import on_disk
 from paramserver.models.model import Params
+from paramserver.models.scores import Scores
 from paramserver.torch.arithmetic import ask_for_determinism, sample
 from paramserver.torch.model.embeddings import (
     SparseEmbeddings,
@@ -285,7 +286,7 @@ class TorchModule(FrameworkModel):
                 )
         return loss
 
-    def evaluate(self, params: Params, batch: Batch) -> tuple[float, dict[str, float]]:
+    def evaluate(self, params: Params, batch: Batch) -> tuple[float, Scores]:
         """Return the loss and the scores of a batch in evaluation mode, block by block.
 
         Outputs are scored if there is one for each target, or one for each class.

@@ -13,6 +13,7 @@ from torch.nn import functional
 
 from paramserver.models.denominators import checked_denominator, split_loss
 from paramserver.models.framework_model import scores_of
+from paramserver.models.scores import Scores, with_denominator
 from paramserver.torch.cross_entropy import UNEVEN, backward_is_uneven
 from paramserver.torch.model.examples import split
 from paramserver.torch.model.forward import Forward
@@ -111,7 +112,7 @@ class Objective:
         loss.backward()
         return float(loss.detach()), (denominator, "")
 
-    def evaluate(self, forward: Forward, blocks: Sequence[Block]) -> tuple[float, dict[str, float]]:
+    def evaluate(self, forward: Forward, blocks: Sequence[Block]) -> tuple[float, Scores]:
         """Return the loss and the scores of all blocks together. The caller sets the evaluation mode.
 
         Outputs are scored if there is one for each target, or one for each class.
@@ -126,7 +127,7 @@ class Objective:
         with torch.enable_grad():
             return self._evaluate(forward, blocks)
 
-    def _evaluate(self, forward: Forward, blocks: Sequence[Block]) -> tuple[float, dict[str, float]]:
+    def _evaluate(self, forward: Forward, blocks: Sequence[Block]) -> tuple[float, Scores]:
         losses, sizes = list[float](), list[float]()
         predictions: list[tuple[NDArray[Any], ...]] = []
         outputs, targets = [], []
@@ -141,13 +142,13 @@ class Objective:
             if self.metrics:
                 outputs.append(output)
                 targets.append(target)
-        scores: dict[str, float] = {}
+        scores = with_denominator(sum(sizes))
         # Blocks may be padded to different lengths.
         if len(predictions) == len(blocks) and len({each[0].shape[1:] for each in predictions}) == 1:
             target, answers, *probabilities = (np.concatenate(each) for each in zip(*predictions, strict=True))
-            scores = scores_of(target, answers, probabilities[0] if probabilities else None)
-        for name, metric in self.metrics.items():
-            scores[name] = float(metric(_joined(outputs), _joined(targets)))
+            scores = scores | scores_of(target, answers, probabilities[0] if probabilities else None)
+        own = {name: float(metric(_joined(outputs), _joined(targets))) for name, metric in self.metrics.items()}
+        scores = scores | Scores(own)
         return float(np.average(losses, weights=sizes)) if sizes else math.nan, scores
 
     def _predicted(self, output: Any, target: Any) -> tuple[NDArray[Any], ...] | None:

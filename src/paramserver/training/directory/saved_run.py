@@ -7,7 +7,6 @@ from pathlib import Path
 
 import numpy as np
 
-from paramserver.client.evaluate import returns_best
 from paramserver.server.storage.run_state import newest_snapshots, whole_theta
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.tabular.encoding import Encoding, Standardizer
@@ -42,7 +41,7 @@ def latest_model(folder: Path) -> tuple[SavedModel, int | None]:
     assert first.engine is not None
     steps, total = first.engine.finished_steps, first.engine.total_steps
     log.warning("the run in %s is not finished: this is its model after step %d of %d", folder, steps, total)
-    theta = {name: np.array(values) for name, values in whole_theta(snapshots, returns_best(job)).items()}
+    theta = {name: np.array(values) for name, values in whole_theta(snapshots, job.returns_best).items()}
     encoding = _encoding(job, first)
     return SavedModel(job, encoding, to_data_units(job, encoding, theta)), steps
 

@@ -166,6 +166,7 @@ class Result:
             "gradient_counts": self.gradient_counts,
             "modes": {str(step): mode for step, mode in self.modes.items()},
             "metrics": self.metrics,
+            **({"sites": self.data.sites} if self.data is not None and self.data.sites else {}),
             **({} if self.privacy is None else {"privacy": asdict(self.privacy)}),
             "best": None if self.best is None else self.best.record(),
             "theta_sha256": self.theta_sha256,

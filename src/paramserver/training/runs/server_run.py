@@ -10,7 +10,7 @@ from contextlib import suppress
 from paramserver.client.connection.client import Client, Update, user_and_host
 from paramserver.client.connection.snapshot_copy import SnapshotCopier
 from paramserver.client.connection.status import Status
-from paramserver.client.progress.advice import idle_workers
+from paramserver.client.progress.advice import idle_workers, missing_sites
 from paramserver.client.progress.terminal import Progress, WithNotes
 from paramserver.client.progress.view import View
 from paramserver.models.loading.access import Access
@@ -32,6 +32,7 @@ from paramserver.wire.errors import (
     Unreachable,
 )
 from paramserver.wire.job.schema import Job
+from paramserver.wire.statistics.notes import warning_pattern
 
 log = logging.getLogger(__name__)
 
@@ -56,6 +57,8 @@ class ServerRun(TrainingRun):
         self._is_submitted = directory.was_submitted
         #: Whether to log that workers are idle. This happens once, and not if the progress view shows it.
         self._reports_idle = True
+        #: Whether to log which sites the job waits for. The progress view shows that too.
+        self._logs_waits = True
 
     def detach(self, client: Client) -> Status:
         """Submit the job and return its status. A later `train` with the same directory fetches its result."""
@@ -80,7 +83,7 @@ class ServerRun(TrainingRun):
     def train(self, client: Client, progress: Progress | None) -> Result:
         """Train, and stop the job if this client fails or the user interrupts it with Ctrl-C."""
         self._connect(client)
-        self._reports_idle = not isinstance(progress, WithNotes)
+        self._reports_idle = self._logs_waits = not isinstance(progress, WithNotes)
         try:
             return self._run_until_done(progress)
         except Unreachable as error:
@@ -155,7 +158,7 @@ class ServerRun(TrainingRun):
                 yield update
 
     def _watch(self) -> Generator[Update]:
-        place = None
+        place, missing = None, set[str]()
         for update in self._client.watch():
             if update.state == "waiting":
                 # Without the step of the running job, which changes all the time.
@@ -166,6 +169,10 @@ class ServerRun(TrainingRun):
             if self._reports_idle and (advice := idle_workers(View(update.status))):
                 self._reports_idle = False
                 log.warning("%s", advice)
+            for reason in missing_sites(View(update.status)) if self._logs_waits else ():
+                if warning_pattern(reason) not in missing:
+                    missing.add(warning_pattern(reason))
+                    log.warning("%s", reason)
             yield update
 
     def _withdraw(self, error: BaseException) -> str:

@@ -11,7 +11,7 @@ from typing import Any, Self
 
 from paramserver.client.connection.client import ENDED, Client, Point, Update
 from paramserver.client.connection.status import Status
-from paramserver.client.evaluate import evaluate, open_test, returns_best
+from paramserver.client.evaluate import evaluate, open_test, scores_of_sites
 from paramserver.client.privacy import check_accountant
 from paramserver.client.progress.terminal import Progress, WithNotes
 from paramserver.client.progress.view import View
@@ -260,9 +260,11 @@ class TrainingRun:
         job, model, theta = self._job, self._model, self._result.theta
         test, encoding = self._open_test(status), encoding_of(job, status)
         scaled = to_training_units(job, encoding, theta)
-        metrics = {} if test is None else evaluate(job, scaled, test, self._access, model)
+        metrics = scores_of_sites(status) if test is None else evaluate(job, scaled, test, self._access, model)
         if (data := self._result.data) is not None:
             notes = learning_checks.after_training(job, status, self._result.history, model, scaled, self._access)
+            if job.data.sites and job.data.test and not metrics:
+                notes.append("there are no test scores, because the job was stopped before the sites had computed them")
             self._set_data(replace(data, notes=(*data.notes, *notes)))
             for note in notes:
                 warn_once(log, note)
@@ -272,13 +274,13 @@ class TrainingRun:
         return replace(self._result, theta=theta, metrics=metrics, model=trained)
 
     def _open_test(self, status: Status) -> Batch | None:
-        if self._test is None and self._job.data.test:
+        if self._test is None and self._job.data.test and not self._job.data.sites:
             self._test = open_test(self._job, status, self._access, self._model)
         return self._test
 
     def _pull(self, client: Client | InProcessClient) -> None:
         """Fetch the parameters with the best validation score, or the last ones."""
-        theta, version = client.pull(best=returns_best(self._job))
+        theta, version = client.pull(best=self._job.returns_best)
         best = next((each for each in self._result.validations if each.version == version), None)
         self._update(theta=theta, theta_sha256=theta_sha256(theta), best=best)
 

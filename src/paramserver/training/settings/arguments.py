@@ -117,7 +117,7 @@ class Arguments:
         check_separate(self._sections.get("privacy"), **data)
         if shares:
             self._hold_out(shares)
-            source = self._objects["data", "source"]
+            source = self._objects.get(("data", "source"), ())
         x = source[0] if isinstance(source, tuple) and source else source
         rows = rows_of(x) or rows_in(base / self._section("data")["source"])
         use = self._objects.get(("task", "use"), self._section("task")["use"])
@@ -288,12 +288,10 @@ class Arguments:
                 raise DataError(
                     f"{name} is {share:g}; a share of the rows between 0 and 1 is expected, such as {name}=0.2, or data"
                 )
-        asked = " and ".join(f"{name}={share:g}" for name, share in shares.items())
         if ("data", "source") not in self._objects:
-            raise DataError(
-                f"{asked} holds out rows of data in memory, but the data is {self._section('data')['source']!r}: "
-                "read it first, for example with pandas.read_csv, or give the name of other data"
-            )
+            # Only sites hold out rows of their files. The job refuses the others.
+            self._section("data").update(shares)
+            return
         seed = self._section("train").get("seed", 0)
         # An invalid seed is refused later, with the other settings.
         seed = seed if isinstance(seed, int) and seed >= 0 else 0

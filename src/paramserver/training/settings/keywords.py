@@ -39,7 +39,7 @@ class Settings(TypedDict, total=False):
     label: str | int
     shards: int
     shard_weights: Sequence[float]
-    sites: bool
+    sites: int
     batch_size: int
     batch_of: Literal["shard", "step"]
     standardize: bool

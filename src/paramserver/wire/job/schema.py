@@ -29,12 +29,16 @@ from paramserver.wire.job.file_names import with_slashes
 from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.job.privacy import REQUIRED, SCORES_PRIVATE_ROWS, PrivacySection
 from paramserver.wire.job.schema_errors import explain_faults
-from paramserver.wire.job.section import OR_CUSTOM, FileName, Section, is_custom
+from paramserver.wire.job.section import OR_CUSTOM, FileName, FileOrShare, Section, is_custom
 from paramserver.wire.job.watched import Watched
 from paramserver.wire.statistics.labels import FEW_CATEGORIES, MAX_CATEGORIES, label_text
 
 #: The dtypes of all tensors of a job.
 Dtype = Literal["float32", "float64"]
+
+#: The keys of the section `data` that name rows on which θ is scored.
+HeldOut = Literal["test", "validation"]
+HELD_OUT: tuple[HeldOut, ...] = ("test", "validation")
 
 #: Step numbers must fit in 64 bits, and in a double for languages without such integers.
 MAX_STEPS = 10**15
@@ -78,10 +82,10 @@ class DataSection(Section):
 
     #: A file, a URL, `builtin:NAME`, `module:function` or `file.py:function`.
     source: FileName = Field(min_length=1)
-    #: Data of the same kind, on which the result is scored.
-    test: FileName = ""
-    #: Data of the same kind, on which the model is scored during training. See docs/job-file.md#validation.
-    validation: FileName = ""
+    #: Data of the same kind, on which the result is scored. With `sites`, it can also be a share of the rows.
+    test: FileOrShare = ""
+    #: Like `test`, but the model is scored on it during training. See docs/job-file.md#validation.
+    validation: FileOrShare = ""
     #: Epochs between two validations.
     validate_every: float = Field(default=1.0, gt=0, le=10**9)
     #: The column, array or file with the labels. See docs/job-file.md#sources.
@@ -90,9 +94,8 @@ class DataSection(Section):
     shards: int = Field(default=4, ge=1, le=65536)
     #: Relative sizes of the shards, each above 0; empty: equal sizes.
     shard_weights: list[Annotated[float, Field(gt=0)]] = Field(default_factory=list, fail_fast=True)
-    #: Each worker has its own data, which forms one shard. See
-    #: docs/faq.md#can-the-data-stay-on-the-machine-where-it-is-stored.
-    sites: bool = False
+    #: Number of sites to wait for, if each has its own data; 0: all workers have the same data. See docs/sites.md.
+    sites: int = Field(default=0, ge=0, le=65536)
     #: Rows of a step, over all shards; at least one for each shard; 0: all rows.
     batch_size: int = Field(default=256, ge=0)
     #: What `batch_size` counts: the rows of each shard, or those of a step over all shards.
@@ -124,6 +127,28 @@ class DataSection(Section):
         """Whether the encoding of the data needs the mean of every column."""
         return self.standardize or self.missing == "mean"
 
+    @property
+    def shards_per_site(self) -> int:
+        """The number of consecutive shards that are made from the same data; without `sites`, all of them."""
+        return self.shards // (self.sites or 1)
+
+    def file_of(self, key: str) -> str:
+        """Return the name of the data that a key such as `test` gives; empty if it gives none, or a share."""
+        value = getattr(self, key)
+        return value if isinstance(value, str) else ""
+
+    def share_of(self, key: HeldOut) -> float:
+        """Return the share of each site's rows that is held out as test or validation data; 0 if none is."""
+        value = getattr(self, key)
+        return value if isinstance(value, float) else 0.0
+
+    @field_validator("sites", mode="before")
+    @classmethod
+    def _number_of_sites(cls, given: Any) -> Any:
+        if isinstance(given, bool):
+            raise ValueError("the number of sites to wait for is expected, such as sites = 2")
+        return given
+
     @field_validator("label")
     @classmethod
     def _file_of_labels(cls, label: str) -> str:
@@ -154,14 +179,32 @@ class DataSection(Section):
                 "missing = 'mean' cannot be combined with hash: set missing='drop', which leaves out rows with empty "
                 "cells, or fill the cells first"
             )
-        if self.sites and self.shard_weights:
-            raise ValueError("shard_weights has no meaning with sites = true, where each shard is the data of one site")
         if self.features and self.ignore:
             raise ValueError("features and ignore are both set; give the columns to use, or those to leave out")
         if self.shard_weights and len(self.shard_weights) != self.shards:
             raise ValueError(
                 f"shard_weights has {len(self.shard_weights)} weights for {self.shards} shards;"
                 " give one for each, or none"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _sites_fit(self) -> Self:
+        for key in HELD_OUT:
+            if self.share_of(key) and not self.sites:
+                raise ValueError(
+                    f"{key} = {self.share_of(key):g} holds out rows of data in memory or at sites, but the data is "
+                    f"{self.source!r}: read it first, for example with pandas.read_csv, or give the name of other data"
+                )
+        if sum(map(self.share_of, HELD_OUT)) >= 1:
+            raise ValueError(f"test = {self.test} and validation = {self.validation} leave no rows for training")
+        if self.sites and self.shard_weights:
+            raise ValueError(f"shard_weights has no meaning with sites = {self.sites}: their rows decide the sizes")
+        # The client fills in the shards if the user has not set them.
+        if self.sites and self.shards % self.sites and "shards" in self.model_fields_set:
+            raise ValueError(
+                f"shards = {self.shards} is not a multiple of sites = {self.sites}, but all sites have the same number "
+                f"of shards: leave out shards, or use shards={(self.shards_per_site + 1) * self.sites}"
             )
         return self
 
@@ -175,7 +218,7 @@ class TrainSection(Section):
     #: `sync`: all shards make a step together; `async`: each shard by itself; `ssp`: as `async`, within `staleness`.
     #: For your own class, see docs/extending.md#consistency.
     mode: Annotated[Literal["sync", "async", "ssp"], *OR_CUSTOM] = "sync"
-    #: `sync`: number of slowest shards that a step does not wait for; fewer than `shards`.
+    #: `sync`: number of slowest shards, or with `sites` of slowest sites, that a step does not wait for.
     backup_workers: int = Field(default=0, ge=0)
     #: `ssp`: how many steps a shard may be ahead of the slowest.
     staleness: int = Field(default=3, ge=0)
@@ -381,6 +424,19 @@ class Job(Section):
         return self.task.use == LOOP_TASK
 
     @property
+    def is_scored_by_workers(self) -> bool:
+        """Whether workers score θ: on validation data, or on test data that stays at its sites."""
+        return bool(self.data.validation or (self.data.sites and self.data.test))
+
+    @property
+    def returns_best(self) -> bool:
+        """Whether the result has the parameters with the best validation score, rather than the last.
+
+        L-BFGS ends at the minimum, so its last parameters are used, unless the user set `early_stopping` or `watch`.
+        """
+        return not self.optimizer.uses_line_search or self.stop.early_stopping > 0 or self.stop.watch != "loss"
+
+    @property
     def loop_name(self) -> str:
         """Identifies the run of a user's loop. All jobs of the run have the same name."""
         text = json.dumps([self.task.options, self.data.shards], sort_keys=True)
@@ -433,9 +489,10 @@ class Job(Section):
 
     @model_validator(mode="after")
     def _can_make_progress(self) -> Self:
-        if self.train.backup_workers >= self.data.shards:
+        key, count = ("sites", self.data.sites) if self.data.sites else ("shards", self.data.shards)
+        if self.train.backup_workers >= count:
             raise ValueError(
-                f"train.backup_workers = {self.train.backup_workers} must be below data.shards = {self.data.shards}:"
+                f"train.backup_workers = {self.train.backup_workers} must be below data.{key} = {count}:"
                 " a round needs at least one gradient"
             )
         return self
@@ -535,6 +592,19 @@ class Job(Section):
             here = f"job: this process has paramserver {version('paramserver')}; the job may need another version"
             raise JobError(f"{error}\n{here}") from None
 
+    def check_without_sites(self, what: str) -> None:
+        """Check that the job can run on workers that all read the same data; `what` names who starts them.
+
+        Raises:
+            JobError: if it has `data.sites`.
+        """
+        if self.data.sites:
+            raise JobError(
+                f"sites = {self.data.sites} needs workers that have their own data, but {what} starts workers that all "
+                "read the same. Start a server, run `paramserver work --site DIR` at each site, and train with "
+                "--server (in Python: server=…). See docs/sites.md"
+            )
+
     def with_all_set(self) -> Self:
         """Return a copy of the job in which every key counts as explicitly set.
 
@@ -574,9 +644,10 @@ def _check_private(job: Job) -> None:
             actual = attrgetter(key)(job)
             shown = "true" if actual is True else repr(actual)
             raise ValueError(f"{key} = {shown} cannot be combined with privacy: {reason}. Leave out {key}")
-    for key in ("validation", "test"):
+    for key in HELD_OUT:
         # A client replaces "?:?" with the name of data in memory.
-        if data.source != "?:?" and getattr(data, key) and normpath(getattr(data, key)) == normpath(data.source):
+        is_source = data.source != "?:?" and data.file_of(key) and normpath(data.file_of(key)) == normpath(data.source)
+        if is_source or data.share_of(key):
             raise ValueError(SCORES_PRIVATE_ROWS.format(key=key))
     if any(group.average for group in job.optimizer.groups):
         raise ValueError(

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Annotated, Any
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, PlainSerializer, WrapValidator
+from pydantic import AfterValidator, BaseModel, ConfigDict, PlainSerializer, PlainValidator, WrapValidator
+from pydantic_core import PydanticKnownError
 
 from paramserver.wire.job.file_names import with_slashes, without_drive
 
@@ -25,6 +26,20 @@ OR_CUSTOM = WrapValidator(_custom_or_built_in), PlainSerializer(str.__str__, ret
 
 #: A key that can name a file.
 FileName = Annotated[str, AfterValidator(with_slashes)]
+
+
+def _file_or_share(value: Any) -> str | float:
+    if isinstance(value, str):
+        return with_slashes(value)
+    if not isinstance(value, int | float):
+        raise PydanticKnownError("string_type")
+    if not 0 < value < 1:
+        raise ValueError(f"{value} found; the name of data is expected, or a share between 0 and 1, such as 0.2")
+    return float(value)
+
+
+#: A key that names a file, or gives a share of the rows.
+FileOrShare = Annotated[str | float, PlainValidator(_file_or_share)]
 
 
 class Section(BaseModel):

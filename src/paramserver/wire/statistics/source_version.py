@@ -13,17 +13,17 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.wire.errors import how_to_set
-
 #: Sums that differ by more than this come from different values. Reordering the rows typically changes them by 0.1.
 TOLERANCE = 1e-3
 #: The number of sums for each part of the rows, such as the labels.
 SUMS = 8
+#: The advice for workers whose data differ on purpose.
+OWN_DATA = "If each worker has its own data, start them with --site, and set data.sites to their number"
 #: Explains why sketches differ, and how to fix it.
 OTHER_ROWS = (
     "The source must give the same rows in the same order in every process, or some rows would count twice and others "
     "never. Use a seed wherever it shuffles, splits or draws rows, sort the results of queries and lists of files, or "
-    f"save the rows to a file. If each worker has its own data, set {how_to_set('data.sites', True)}"
+    f"save the rows to a file. {OWN_DATA}"
 )
 _PREFIX = "sketch "
 

@@ -1,0 +1,187 @@
+"""Sites: decides which workers have which data, if each site has its own. See docs/sites.md.
+
+A site is known by a digest of its rows, not by its worker. So a restarted worker is recognised, two workers with the
+same rows share one site, and the order of the sites, which decides the bits of θ, does not depend on who came first.
+
+This module imports no grpc, no threading, no time and no random.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from paramserver.server.engine import events as ev
+from paramserver.server.engine.events import Effect
+from paramserver.server.engine.leases import Leases
+from paramserver.wire.job.schema import Job
+
+_MOST_NAMED = 8
+
+
+class Site(NamedTuple):
+    """A name for people, and the digests of the site's data; these are empty until its worker has read the data."""
+
+    name: str
+    exact: str = ""
+    unordered: str = ""
+
+
+class Sites:
+    """The sites of one job, which may have none. It sets `accepts` of their workers in `leases`.
+
+    Invariants:
+        - No shard has a worker until all sites are present at the same time. From then on, `chosen` never changes.
+        - Site i has the shards from i · `shards_per_site`. Only workers with its `exact` digest can read them.
+        - No two sites have the same rows.
+    """
+
+    def __init__(self, job: Job, leases: Leases, chosen: Sequence[Site] = ()) -> None:
+        self._wanted, self._size, self._leases = job.data.sites, job.data.shards_per_site, leases
+        #: The sites in the order of their shards; empty until all are present.
+        self.chosen = tuple(chosen)
+        #: What each connected worker has, unless it has no data of its own or was barred because of its data.
+        self._offers: dict[str, Site] = {}
+        #: The kind of each failure among these workers, see `states.FailureKind`.
+        self._failures: dict[str, str] = {}
+
+    @property
+    def are_incomplete(self) -> bool:
+        """Whether the job still waits for its sites to join."""
+        return len(self.chosen) < self._wanted
+
+    def name_of(self, shard: int) -> str:
+        """Return the name of a shard's site; empty if it has none."""
+        return self.chosen[shard // self._size].name if self.chosen else ""
+
+    def join(self, event: ev.Joined) -> None:
+        """Note a worker that has joined. It has yet to say which data it has."""
+        self.leave(event.worker)
+        if event.site and not event.failure:
+            self._offers[event.worker] = Site(event.site)
+
+    def leave(self, worker: str) -> None:
+        """Forget a worker. Its site waits for another one."""
+        self._offers.pop(worker, None)
+        self._failures.pop(worker, None)
+
+    def note_failure(self, worker: str, kind: str) -> None:
+        """Note that a worker without shards has failed, for example because its file is missing."""
+        if worker in self._offers:
+            self._failures[worker] = kind
+
+    def identify(self, event: ev.Identified, effects: list[Effect]) -> None:
+        """Take the digests of a worker's data. Bar the worker if its rows must not take part."""
+        offer = self._offers.get(event.worker)
+        if offer is None or offer.exact or not event.exact:
+            return
+        site = Site(offer.name, event.exact, event.unordered)
+        if reason := self._why_barred(site):
+            self.leave(event.worker)
+            self._leases.workers[event.worker].failure = reason
+            effects += ev.Bar(event.worker, reason), ev.Warn(f"the data of {site.name} takes no part: {reason}")
+            return
+        self._offers[event.worker] = site
+        if self.chosen:
+            self._assign([event.worker])
+
+    def gather(self) -> ev.Broken | None:
+        """Choose the sites if all are present. Return why the job fails, if waiting would not help."""
+        present = self._present()
+        if "" in present:
+            # The outcome must not depend on who reads faster.
+            return None
+        if len(present) > self._wanted:
+            return ev.Broken(
+                f"sites = {self._wanted}, but {len(present)} sites with different data have joined: "
+                f"{self._names(present.values())}. Set sites={len(present)}, or stop the workers of the others",
+                "job",
+            )
+        if len(present) == self._wanted:
+            self.chosen = _with_unique_names(
+                min(map(self._offers.__getitem__, present[key])) for key in sorted(present)
+            )
+            self._assign(self._offers)
+        elif self._failures and len(present) + len(self._failures) >= self._wanted:
+            worker = min(self._failures)
+            reason = f"site {self._offers[worker].name}: {self._leases.workers[worker].failure}"
+            return ev.Broken(reason, self._failures[worker])
+        return None
+
+    def describe_incomplete(self) -> str:
+        """Describe the sites that the job waits for, and those that have joined."""
+        present = self._present()
+        reading = present.pop("", [])
+        missing = self._wanted - len(present)
+        if reading and len(reading) >= missing:
+            return f"{self._names([worker] for worker in reading)} to read the data"
+        facts = [f"so far: {self._names([*present.values(), *([worker] for worker in reading)]) or 'none'}"]
+        if shared := next((workers for workers in present.values() if len(workers) > 1), None):
+            facts.append(f"the workers {' and '.join(sorted(shared)[:2])} have the same rows, so they are one site")
+        for worker in sorted(self._failures)[:1]:
+            facts.append(f"{self._offers[worker].name} failed: {self._leases.workers[worker].failure}")
+        return f"{missing - len(reading)} of {self._wanted} sites to join ({'; '.join(facts)})"
+
+    def _present(self) -> dict[str, list[str]]:
+        """Return the usable workers by their `exact` digest."""
+        present: dict[str, list[str]] = {}
+        for worker, site in self._offers.items():
+            if self._leases.workers[worker].usable:
+                present.setdefault(site.exact, []).append(worker)
+        return present
+
+    def _why_barred(self, site: Site) -> str:
+        others = self.chosen or [each for worker, each in self._offers.items() if self._leases.workers[worker].usable]
+        if any(other.exact == site.exact for other in others):
+            return ""
+        if twin := next((other for other in others if other.unordered == site.unordered and other.exact), None):
+            return (
+                f"it has the same rows as site {twin.name}, but in another order or with other validation data. Rows "
+                "must not count twice. To compute for that site, it needs the same files"
+            )
+        if not self.chosen:
+            return ""
+        if any(other.name == site.name for other in self.chosen):
+            return (
+                f"its rows are not those with which site {site.name} began the job. Restore its files, or train a new "
+                "job with the new rows"
+            )
+        return (
+            f"the job began with other sites ({_listed([each.name for each in self.chosen])}). If this is one of them, "
+            f"restore the files that it had. If it is a further site, train a new job with sites={self._wanted + 1}"
+        )
+
+    def _assign(self, workers: Iterable[str]) -> None:
+        """Let workers read the shards of their sites."""
+        firsts = {site.exact: number * self._size for number, site in enumerate(self.chosen)}
+        for worker in workers:
+            if (first := firsts.get(self._offers[worker].exact)) is not None:
+                self._leases.workers[worker].accepts = frozenset(range(first, first + self._size))
+                self._leases.offer(worker)
+
+    def _names(self, sites: Iterable[Sequence[str]]) -> str:
+        """List some sites, each of which is given by its workers."""
+        return _listed([min(self._offers[worker].name for worker in workers) for workers in sites])
+
+
+def how_to_continue(job: Job, gone: int, is_training: bool) -> str:
+    """Return how a job can do without `gone` of its sites; empty if no site would be left."""
+    left = job.data.sites - gone
+    if left < 1:
+        return ""
+    anew = f"train a new job with sites={left}"
+    takes_backups = job.train.mode == "sync" and not job.optimizer.uses_line_search and job.privacy is None
+    return f"run `paramserver set --backup-workers {gone}`, or {anew}" if is_training and takes_backups else anew
+
+
+def _with_unique_names(sites: Iterable[Site]) -> tuple[Site, ...]:
+    seen, unique = Counter[str](), []
+    for site in sites:
+        seen[site.name] += 1
+        unique.append(site if seen[site.name] == 1 else site._replace(name=f"{site.name} ({seen[site.name]})"))
+    return tuple(unique)
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(sorted(names)[:_MOST_NAMED]) + ", …" * (len(names) > _MOST_NAMED)
