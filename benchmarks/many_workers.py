@@ -51,7 +51,7 @@ class Crowd:
         """Let the next worker join and ask for work."""
         number = len(self.sessions)
         pinned = () if self._sites is None else self._sites(number)
-        session = Session(pb.Join(protocol=PROTOCOL, worker=f"w{number}", pinned=pinned))
+        session = Session(pb.Join(protocol=PROTOCOL, worker=f"w{number}", accepts=pinned))
         self.sessions.append(session)
         self.jobs.join(session)
         self._send(session, pb.TrainRequest(pull=pb.PullWork(job_id="crowd")))

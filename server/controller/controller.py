@@ -410,7 +410,8 @@ class Controller:
 
     def _tick(self) -> Action[None]:
         """Let the engine check its deadlines, and log the workers whose leases expire."""
-        alive = [(name, worker) for name, worker in self.engine.workers.items() if worker.alive]
+        # A worker that was refused sends no heartbeats, and has not died.
+        alive = [(name, worker) for name, worker in self.engine.workers.items() if worker.alive and not worker.failure]
         yield from self._handle(ev.Tick())
         for name, worker in alive:
             if worker.alive:

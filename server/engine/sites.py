@@ -113,15 +113,16 @@ class Sites:
         """Describe the sites that the job waits for, and those that have joined."""
         present = self._present()
         reading = present.pop("", [])
-        missing = self._wanted - len(present)
-        if reading and len(reading) >= missing:
+        sites = [*present.values(), *([worker] for worker in reading)]
+        if (missing := self._wanted - len(sites)) <= 0:
             return f"{self._names([worker] for worker in reading)} to read the data"
-        facts = [f"so far: {self._names([*present.values(), *([worker] for worker in reading)]) or 'none'}"]
+        facts = [f"{len(sites)} of {self._wanted} {'has' if len(sites) == 1 else 'have'} joined"]
+        facts[0] += f": {self._names(sites)}" if sites else ""
         if shared := next((workers for workers in present.values() if len(workers) > 1), None):
             facts.append(f"the workers {' and '.join(sorted(shared)[:2])} have the same rows, so they are one site")
         for worker in sorted(self._failures)[:1]:
             facts.append(f"{self._offers[worker].name} failed: {self._leases.workers[worker].failure}")
-        return f"{missing - len(reading)} of {self._wanted} sites to join ({'; '.join(facts)})"
+        return f"{missing} more site{'s' * (missing > 1)} ({'; '.join(facts)})"
 
     def _present(self) -> dict[str, list[str]]:
         """Return the usable workers by their `exact` digest."""

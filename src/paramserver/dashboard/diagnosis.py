@@ -118,13 +118,9 @@ def _no_workers(view: Overview) -> Iterator[Finding]:
     unheld = {each.shard for each in status.shards if not each.worker}
     for wait in status.waiting_for:
         if wait.shard in unheld and wait.since_s >= WITHOUT_WORKER_S:
-            remedy = f"Start a worker that can read {'its data' if view.sites else 'this shard'}: {start_command(view)}"
-            yield Finding(
-                "fault",
-                "A site is missing" if view.sites else f"No worker takes shard {wait.shard}",
-                _sentence(wait.reason),
-                remedy,
-            )
+            headline = "A site is missing" if view.sites else f"No worker takes shard {wait.shard}"
+            remedy = f"Start a worker that can read its data: {start_command(view)}"
+            yield Finding("fault", headline, _sentence(wait.reason), remedy)
             return
 
 

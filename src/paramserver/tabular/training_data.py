@@ -96,7 +96,8 @@ class TrainingData:
                 "use linear_regression or mlp to predict numbers"
             )
         for each in stats.categories if stats.features else ():
-            if each.rest:
+            # A site explains why it has sent no categories.
+            if each.rest and (each.values or not stats.sites):
                 name = repr(stats.columns[each.column]) if each.column < len(stats.columns) else str(each.column)
                 known = len(each.values)
                 effect = (

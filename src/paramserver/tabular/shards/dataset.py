@@ -149,7 +149,7 @@ def sketch_of_table(source: Source) -> str:
 
 
 def _row_hashes(source: Source) -> Iterator[NDArray[np.uint64]]:
-    """Yield a hash of each row, in blocks. It does not depend on the order of the columns, or the format of the file."""
+    """Yield a hash of each row, in blocks. The order of the columns and the file format do not matter."""
     x, y, weights = source.unchecked
     y = y if source.label_categories is None else _by_name(y, source.label_categories)
     others = np.column_stack([y] if weights is None else [y, weights])

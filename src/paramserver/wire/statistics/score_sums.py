@@ -21,7 +21,7 @@ def bins_of(probabilities: NDArray[np.float64]) -> NDArray[np.int64]:
     """Return the bin of each probability of class 1, shape (n,). A higher probability never has a lower bin."""
     with np.errstate(all="ignore"):
         places = BINS_PER_UNIT * np.arcsinh(np.log(probabilities) - np.log1p(-probabilities))
-    return np.rint(np.clip(np.nan_to_num(places), -LAST_BIN, LAST_BIN)).astype(np.int64)
+    return np.asarray(np.rint(np.clip(np.nan_to_num(places), -LAST_BIN, LAST_BIN)), np.int64)
 
 
 def area_under_curve(positives: NDArray[np.float64], negatives: NDArray[np.float64]) -> float:
