@@ -36,14 +36,30 @@ def test_a_server_and_two_workers_print_slope_and_intercept_in_sync_and_async(tm
         cluster.end()
 
 
+def test_two_workers_that_each_own_a_file_fit_the_line_of_all_rows(tmp_path: Path) -> None:
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    section = README.partition("## Each worker owns its data")[2].partition("\n## ")[0]
+    serve, *workers, train = map(shlex.split, re.findall(r"^\$ paramserver (.*)", section, re.MULTILINE))
+    cluster = Cluster(tmp_path)
+    try:
+        control = cluster.server("127.0.0.1:0", *serve[1:])
+        for command in workers:
+            cluster.start("cli", *command, "--server", control.address)
+        status, said = cluster.run("cli", *train[:-1], control.address)
+    finally:
+        cluster.end()
+    assert status == 0, said
+    assert section.partition("…\n")[2].splitlines()[0] in said.splitlines()
+    assert "warning" not in said
+    [line] = re.findall(r"slope (\S+), intercept (\S+)", said)
+    assert [*map(float, line)] == pytest.approx([2, 1], abs=0.03)
+
+
 def test_the_readme_is_short_and_its_times_are_the_measured_ones() -> None:
     assert len(README.splitlines()) < 170
     performance = (ROOT / "docs/performance.md").read_text(encoding="utf-8")
-    rows = re.findall(r"^\| (\d × \d) \| (\S+) s \| (\S+) s \| (\S+) s \|", README, re.MULTILINE)
-    assert len(rows) == 4
-    for machines, *times in rows:
-        cells = next(line for line in performance.splitlines() if line.startswith(f"| {machines} |")).split("|")
-        assert [*map(float, times)] == pytest.approx([float(cells[column]) for column in (2, 3, 5)], abs=0.0051)
+    ratios = [float(ratio) for ratio in re.findall(r"^\| \d × \d \| \S+ \| \S+ \| (\S+) \| \S+ \|", performance, re.M)]
+    assert f"a step takes {min(ratios):.1f} to {max(ratios):.1f} times as long" in README
 
 
 def test_the_help_cuts_off_no_summary_and_gives_flags_no_type(

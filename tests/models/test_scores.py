@@ -12,6 +12,8 @@ from sklearn import metrics
 
 from paramserver.models.batches import Batch, RowWeights
 from paramserver.models.model import metrics as scores_of
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.statistics.score_sums import combined_scores
 
 ROWS = 60
 RANDOM = np.random.default_rng(0)
@@ -59,3 +61,45 @@ def test_equal_labels_have_no_r2(weights: NDArray[Any] | None) -> None:
     batch = weighted(np.full(ROWS, 0.1), weights)
     model: Any = SimpleNamespace(predict=lambda _p, _b: np.full(ROWS, 0.6))
     assert scores_of(model, {}, batch) == pytest.approx({"rmse": 0.5})
+
+
+def combined(model: Any, batch: Batch, cuts: tuple[int, ...]) -> dict[str, float]:
+    """Score ranges of the rows as sites do, with weights whose mean is 1 at each, and combine their sums."""
+    sites = []
+    for rows in np.split(np.arange(ROWS), cuts):
+        given = None if batch.weights is None else batch.weights[rows]
+        weights = None if given is None else RowWeights(given / given.mean(), given.mean())
+        part = Batch(rows, batch.y[rows], batch.classes, row_weights=weights)
+        sites.append(pb.ScoreSums.FromString(scores_of(model, {}, part).sums(0.0, part).SerializeToString()))
+    return combined_scores(sites)[1]
+
+
+def test_the_sums_of_sites_with_one_class_each_give_the_scores_of_all_rows(weights: NDArray[Any] | None) -> None:
+    y = np.repeat([0, 1], [25, ROWS - 25])
+    ones = 1 / (1 + np.exp(-(y + np.random.default_rng(1).normal(size=ROWS)) * 8))
+    model = SimpleNamespace(
+        predict=lambda _, batch: (ones[batch.x] > 0.5).astype(int),
+        predict_proba=lambda _, batch: np.c_[1 - ones[batch.x], ones[batch.x]],
+    )
+    assert combined(model, weighted(y.astype(float), weights, 2), (3, 25)) == pytest.approx(
+        {
+            "accuracy": metrics.accuracy_score(y, ones > 0.5, sample_weight=weights),
+            "balanced_accuracy": metrics.balanced_accuracy_score(y, ones > 0.5, sample_weight=weights),
+            "log_loss": metrics.log_loss(y, ones, sample_weight=weights),
+            "auc": metrics.roc_auc_score(y, ones, sample_weight=weights),
+        }
+    )
+
+
+def test_the_sums_of_sites_give_r2_for_labels_far_from_zero_or_equal_at_a_site(weights: NDArray[Any] | None) -> None:
+    rng = np.random.default_rng(1)
+    y = 1e9 + np.r_[np.zeros(10), rng.normal(3, 1, ROWS - 10)]
+    predicted = y + rng.normal(size=ROWS)
+    model = SimpleNamespace(predict=lambda _, batch: predicted[batch.x])
+    assert combined(model, weighted(y, weights), (10, 50)) == pytest.approx(
+        {
+            "rmse": metrics.root_mean_squared_error(y, predicted, sample_weight=weights),
+            "r2": metrics.r2_score(y, predicted, sample_weight=weights),
+        }
+    )
+    assert "r2" not in combined(model, weighted(np.full(ROWS, 0.1), weights), (10, 50))

@@ -28,10 +28,10 @@ def test_two_different_kernels_in_one_job_give_one_warning_and_a_note_in_the_res
 ) -> None:
     data(cluster.folder)
     control = cluster.server()
-    cluster.worker(control, "new", "--shards", "pinned:0", "--processes", "2")
+    cluster.worker(control, "new", "--shards", "0", "--processes", "2")
     with monkeypatch.context() as patch:
         patch.setenv("OPENBLAS_CORETYPE", "Nehalem")
-        cluster.worker(control, "old", "--shards", "pinned:1")
+        cluster.worker(control, "old", "--shards", "1")
     control.joined("new", "old")
     _, said = cluster.run("cli", "status", "--server", control.address)
     assert f"old: Linux x86_64, openblas Nehalem; paramserver {ps.__version__}, Python " in said

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import signal
 import socket
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -98,22 +99,30 @@ def test_a_worker_without_a_server_ends_with_status_3(cluster: Cluster) -> None:
     assert f"error: no server answers at {address} for 0.5 s" in said
 
 
-@pytest.mark.parametrize("shards", ["x", "-1", "pinned:", "1,,2"])
+@pytest.mark.parametrize("shards", ["x", "-1", "pinned:0", "1,,2"])
 def test_an_invalid_shard_list_is_refused_with_the_allowed_forms(
     shards: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as caught:
         main([f"--shards={shards}"])
     assert caught.value.code == 2
-    assert f"'{shards}' is not auto, 0,1 or pinned:3" in capsys.readouterr().err
+    assert f"'{shards}' is not auto or a list such as 0,1" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
-    ("text", "accepts", "pinned"), [("auto", (), ()), ("0,2", (0, 2), ()), ("pinned:3,1", (3, 1), (3, 1))]
+    ("arguments", "accepts", "site"),
+    [
+        ("--shards auto", (), ""),
+        ("--shards 0,2", (0, 2), ""),
+        ("--site .", (), f"{socket.gethostname()}:clinic"),
+        ("--site . --name north", (), "north"),
+    ],
 )
-def test_a_shard_list_sets_the_accepted_and_the_pinned_shards(
-    text: str, accepts: tuple[int, ...], pinned: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+def test_the_options_set_the_accepted_shards_and_the_name_of_the_site(
+    arguments: str, accepts: tuple[int, ...], site: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
+    (tmp_path / "clinic").mkdir()
+    monkeypatch.chdir(tmp_path / "clinic")
     told: list[Identity] = []
 
     async def note(_servers: Any, worker_session: WorkerSession, _timeout: float) -> None:
@@ -121,8 +130,8 @@ def test_a_shard_list_sets_the_accepted_and_the_pinned_shards(
 
     monkeypatch.setattr("paramserver.worker.__main__.work_until_signalled", note)
     monkeypatch.setattr("paramserver.worker.__main__.keep_freed_memory", lambda: None)
-    assert main(["--shards", text]) == 0
-    assert [(identity.accepts, identity.pinned) for identity in told] == [(accepts, pinned)]
+    assert main(arguments.split()) == 0
+    assert [(identity.accepts, identity.site) for identity in told] == [(accepts, site)]
 
 
 def test_the_grpc_log_filter_drops_only_cancelled_streams(

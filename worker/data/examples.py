@@ -52,6 +52,7 @@ class ExampleShard:
 
     def prepare(self, stats: pb.DatasetStats) -> None:
         """Set up the batch order from the total number of examples. Must be called once, before the first batch."""
+        _check_classes(self._examples, stats, self._job.data.source)
         batches = batches_of(self._job.data, self._shard, self.rows, stats.rows or len(self._examples))
         self.order = BatchOrder(self._job.train.seed, self._shard, batches)
 
@@ -89,7 +90,10 @@ class ExampleDataset:
         job = self.job
         if job.data.share_of(key):
             return batch_of(self.examples, split_rows(job.data, job.train.seed, len(self.examples))[key], job)
-        return all_examples(job, job.data.file_of(key), self.model, self.access)
+        batch = all_examples(job, name := job.data.file_of(key), self.model, self.access)
+        assert batch.examples is not None
+        _check_classes(batch.examples, stats, name)
+        return batch
 
     def initial_parameters(self, rng: np.random.Generator, batch: Batch, stats: pb.DatasetStats) -> Params:  # noqa: ARG002
         """Return the model's initial parameters."""
@@ -111,6 +115,15 @@ class ExampleDataset:
     def values_of_row(self, row: NDArray[np.int64]) -> list[NDArray[Any]]:
         """Return the numbers in each tensor of an example."""
         return values_of(self.examples.take(row))
+
+
+def _check_classes(examples: Examples, stats: pb.DatasetStats, name: str) -> None:
+    """Refuse text targets that lack a class, because they were numbered without it."""
+    if examples.names and stats.names and [*examples.names] != [*stats.names]:
+        raise DataError(
+            f"the targets of {name} are text with the classes {', '.join(examples.names[:10])}, but all training data "
+            f"have {', '.join(stats.names[:10])}, so their numbers would differ: number the classes yourself, from 0"
+        )
 
 
 def all_examples(job: Job, name: str, model: Model, access: Access) -> Batch:

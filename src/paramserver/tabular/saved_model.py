@@ -120,6 +120,7 @@ def publishable(saved: SavedModel) -> SavedModel:
     job, stats = Job.from_dict(sections), pb.DatasetStats()
     stats.CopyFrom(saved.encoding.stats)
     stats.ClearField("notes")
+    stats.ClearField("sites")
     stats.ClearField("source_version")
     return SavedModel(job, Encoding(job.data, stats), saved.theta)
 

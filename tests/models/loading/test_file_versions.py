@@ -165,7 +165,7 @@ def test_data_that_only_workers_have_are_compared_between_workers(tmp_path: Path
 def test_every_site_may_have_different_data(tmp_path: Path) -> None:
     job = job_in(tmp_path)
     job = with_versions(
-        job.model_copy(update={"data": job.data.model_copy(update={"sites": True})}), Access.unrestricted(tmp_path)
+        job.model_copy(update={"data": job.data.model_copy(update={"sites": 2})}), Access.unrestricted(tmp_path)
     )
     assert sorted(job.versions) == ["model.py", "model.py > part_of_model.py"]
     assert check_source(job, Access.unrestricted(tmp_path), "another") == ""
@@ -173,7 +173,7 @@ def test_every_site_may_have_different_data(tmp_path: Path) -> None:
 
 def test_sites_read_their_data_with_the_same_code(tmp_path: Path) -> None:
     write(tmp_path, reader="def load(): ...")
-    job = with_versions(make_job(data={"source": "reader.py:load", "sites": True}), Access.unrestricted(tmp_path))
+    job = with_versions(make_job(data={"source": "reader.py:load", "sites": 2}), Access.unrestricted(tmp_path))
     assert check_source(job, Access.unrestricted(tmp_path), "another") == ""
     write(tmp_path, reader="def load(): return 1")
     with pytest.raises(ModelError, match=r"^reader\.py is not the file that was submitted"):

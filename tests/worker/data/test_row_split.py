@@ -21,7 +21,7 @@ from paramserver.tabular.shards.shard import Shard
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import DataSection, Job
-from paramserver.worker.data.batch_order import dealt_rows, shard_range
+from paramserver.worker.data.batch_order import dealt_rows, shard_range, split_rows
 from paramserver.worker.data.examples import ExampleShard
 from tests.shard_rows import rows_of_shard
 
@@ -46,8 +46,25 @@ def test_the_seed_decides_the_shards() -> None:
     assert first == again != other
 
 
-def test_a_site_keeps_all_its_examples() -> None:
-    assert rows_of_shards(sites=True) == [[*range(1000)]] * 4
+def test_each_site_divides_its_examples_among_its_own_shards() -> None:
+    shards = rows_of_shards(sites=2)
+    assert sorted(shards[0] + shards[1]) == sorted(shards[2] + shards[3]) == [*range(1000)]
+
+
+def test_no_row_of_a_site_is_in_two_of_training_validation_and_test() -> None:
+    data = DataSection(source="any", sites=2, shards=4, test=0.1, validation=0.25)
+    parts = split_rows(data, 0, 1000)
+    assert {key: len(rows) for key, rows in parts.items()} == {"test": 100, "validation": 250, "source": 650}
+    training = [row for shard in rows_of_shards(sites=2, test=0.1, validation=0.25)[:2] for row in shard]
+    assert sorted([*training, *parts["test"], *parts["validation"]]) == [*range(1000)]
+    assert 0.35 < np.mean(parts["test"] < 500) < 0.65
+
+
+def test_a_site_with_too_few_rows_says_what_helps() -> None:
+    with pytest.raises(DataError, match="3 rows for training, but each of its 4 shards needs one: set shards=6"):
+        dealt_rows(DataSection(source="any", sites=2, shards=8), 0, 5, 3)
+    with pytest.raises(DataError, match="2 rows, which are too few to hold out some as test and validation data"):
+        split_rows(DataSection(source="any", sites=2, test=0.1, validation=0.1), 0, 2)
 
 
 @pytest.mark.long

@@ -121,6 +121,7 @@ def plan(
     refuse_repeats(job.privacy, "plan")
     if server is not None and workers is not None:
         raise RequestError(f"workers is {workers}, but a plan for a server uses the server's workers: leave it out")
+    job.check_without_sites("`plan`")
     job = complete(job, Access.unrestricted(job.folder)).in_folder(job.folder)
     counts = _counts_up_to(usable_cores() if workers is None else workers) if server is None else [_workers_of(server)]
     trials = _Trials(job, server, progress)
