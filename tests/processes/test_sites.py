@@ -287,7 +287,8 @@ def noisy():
     return Noisy()
 
 def text():
-    return torch.ones(40, 2), ["cat", open("shift.txt").read()] * 20
+    shift = open("shift.txt").read()
+    return torch.ones(40, 2) + int(shift), ["cat", shift] * 20
 """
 
 

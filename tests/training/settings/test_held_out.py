@@ -80,12 +80,26 @@ def test_the_split_is_the_same_in_process_and_with_workers() -> None:
         ((NUMBERS[:, None], NUMBERS), {"test": 20}, r"test is 20; a share of the rows between 0 and 1"),
         ((NUMBERS[:, None], NUMBERS), {"test": 0.5, "validation": 0.5}, r"cannot divide 100 rows"),
         ((NUMBERS[:, None], NUMBERS[1:]), {"test": 0.5}, r"different numbers of rows: 100, 99"),
-        ("builtin:linear", {"test": 0.2}, r"test=0.2 holds out rows of data in memory, .*pandas.read_csv"),
     ],
 )
 def test_data_that_cannot_be_split_is_explained(data: Any, given: Any, message: str) -> None:
     with pytest.raises(ps.DataError, match=message):
         ps.train("linear_regression", data, **given)
+
+
+@pytest.mark.parametrize(
+    ("given", "message"),
+    [
+        ({"test": 0.2}, r"test = 0.2 holds out rows of data in memory or at sites, .*pandas.read_csv"),
+        ({"sites": True}, "the number of sites to wait for is expected, such as sites = 2"),
+        ({"sites": 3, "shards": 4}, "shards = 4 is not a multiple of sites = 3.*use shards=6"),
+        ({"sites": 2, "test": 0.5, "validation": 0.5}, "leave no rows for training"),
+        ({"sites": 2, "test": 0.2, "privacy": {"noise": 1.0}}, "test rows from the training data cannot be combined"),
+    ],
+)
+def test_shares_and_sites_that_do_not_fit_the_job_are_explained(given: Any, message: str) -> None:
+    with pytest.raises(ps.JobError, match=message):
+        ps.train("linear_regression", "builtin:linear", **given)
 
 
 def test_the_split_is_stratified_and_training_keeps_every_class() -> None:
