@@ -124,4 +124,14 @@ def explain_divergence(job: Job, version: int, reason: str) -> str:
     lower = f"lower {rate}"
     if train.mode != "sync" and job.data.shards > 1 and train.local_learning_rate is None:
         lower += f" (in {train.mode} mode each of the {job.data.shards} shards makes an update of its own with it)"
-    return f"the run diverged: {lower}{standardize}; {reason}"
+    return f"the run diverged: {error_feedback_advice(job)}{lower}{standardize}; {reason}"
+
+
+def error_feedback_advice(job: Job) -> str:
+    """Return the words that precede other advice on a rising loss; empty if the job has no error feedback."""
+    if not job.wire.has_residual:
+        return ""
+    return (
+        "error feedback is on, and it amplifies the error of an unbiased compressor. If yours is unbiased, set "
+        f"{how_to_set('wire.error_feedback', False)}. Otherwise, "
+    )

@@ -33,7 +33,7 @@ class Decoder:
 
     def size(self, step: int) -> int:
         """Return the number of elements of a push."""
-        return self._layout.size if self._in_full(step) else self._size
+        return self._layout.size if self._wire.flushes_residual(step) else self._size
 
     def nbytes(self, step: int) -> int:
         """Return the number of bytes of a push, in one message or in chunks."""
@@ -52,7 +52,7 @@ class Decoder:
         if self._codec is None:
             values = read_values(payload, self._layout.dtype, offset, size)
             finite = is_finite(values)
-            if not finite and not self._in_full(step):
+            if not finite and not self._wire.flushes_residual(step):
                 # Compressed numbers do not map to tensors, so the error cannot name one.
                 raise TensorError("a compressed number is not finite")
             return values, finite
@@ -68,7 +68,7 @@ class Decoder:
         Raises:
             TensorError: if a value is not finite.
         """
-        if self._in_full(step) or self._vector_codec is None:
+        if self._wire.flushes_residual(step) or self._vector_codec is None:
             return chunks
         flat = np.empty(self._layout.size, np.float32)
         try:
@@ -77,6 +77,3 @@ class Decoder:
             # Blame the push: a user's compressor can decode its own output, which the worker has checked.
             raise TensorError(str(error)) from None
         return [flat]
-
-    def _in_full(self, step: int) -> bool:
-        return self._wire.has_residual and self._wire.flushes_residual(step)

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from paramserver.lab.simulation import simulate
+from paramserver.server.engine.stopping import error_feedback_advice
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.methods import METHODS, Step, checked_result, generator
 from paramserver.wire.tensors.layout import Array
@@ -25,7 +26,7 @@ __all__ = ["check"]
 _SIZES = (1, 7, 1000)
 
 
-def check(method: Any) -> None:
+def check(method: Any, **settings: Any) -> None:
     """Check an aggregation, a consistency policy, an optimizer or a compressor.
 
     The method is called with unusual values, such as all-zero gradients, and then trains a small model in simulation.
@@ -41,6 +42,7 @@ def check(method: Any) -> None:
 
     Args:
         method: a class, or an instance.
+        settings: settings of `train` that the method needs, such as `error_feedback=False`.
 
     Raises:
         AssertionError: if equal calls have different results, or if the model does not learn.
@@ -58,7 +60,7 @@ def check(method: Any) -> None:
         used = _new(method)
         call(used)
         assert np.array_equal(first, call(used)), f"{name}: a call changes the result of the next one, with {what}"
-    _train(name, key, method)
+    _train(name, key, method, settings)
 
 
 def _new(method: Any) -> Any:
@@ -131,14 +133,17 @@ _CALLS = {
 }
 
 
-def _train(name: str, key: str, method: Any) -> None:
+def _train(name: str, key: str, method: Any, given: dict[str, Any]) -> None:
     """Train a small model twice."""
     x = np.random.default_rng(0).normal(size=(200, 5))
     section, _, argument = key.partition(".")
     data = x, x @ np.arange(5.0)
-    settings: Any = {"optimizer": "sgd", "learning_rate": 0.02, "steps": 50}
+    settings: Any = {"optimizer": "sgd", "learning_rate": 0.02, "steps": 50, **given}
     settings[section if argument == "name" else argument] = method
     first, again = (simulate("linear_regression", data, workers=[1, 2, 5], **settings) for _ in range(2))
     assert first.theta_sha256 == again.theta_sha256, f"{name}: two equal trainings have different results"
     losses = [point.loss for point in first.history]
-    assert losses[-1] < losses[0], f"{name}: the loss has risen from {losses[0]:.3g} to {losses[-1]:.3g} in 50 steps"
+    assert losses[-1] < losses[0], (
+        f"{name}: the loss has risen from {losses[0]:.3g} to {losses[-1]:.3g} in {first.steps} steps: "
+        f"{error_feedback_advice(first.job)}check the method, or pass a lower learning_rate"
+    )

@@ -168,6 +168,7 @@ FEATURES = [
     rounds("long-chunks-int8", **LONG, wire={"push": "int8", "pull": "bf16"}),
     rounds("int8", wire={"push": "int8", "pull": "int8"}),
     rounds("wide-int4", **WIDE, wire={"push": "int4", "pull": "int4"}),
+    rounds("topk-without-feedback", wire={"push": TOP_K, "error_feedback": False}),
     residuals("topk", wire={"push": TOP_K, **WITH_RESIDUAL}),
     residuals("sign", wire={"push": SIGN, **WITH_RESIDUAL}, optimizer={"learning_rate": 0.01}),
     in_order(
@@ -277,6 +278,7 @@ FEATURES = [
 REFUSED: dict[str, str] = {
     "refuse-norm": r"train\.refuse_norm = 1e\+06 needs whole gradients",
     "topk": r"wire\.push = '.*TopK' needs whole gradients",
+    "topk-without-feedback": r"wire\.push = '.*TopK' needs whole gradients",
     "async-topk": r"wire\.push = '.*TopK' needs whole gradients",
     "sign": r"wire\.push = '.*Sign' needs whole gradients",
     "async-sign-log": r"wire\.push = '.*Sign' needs whole gradients",

@@ -53,7 +53,7 @@ class Encoder:
         """
         codec = self._codec
         if codec is None:
-            return self._encode_with_residual(flat, node[0], step)
+            return self._encode_whole(flat, node[0], step)
         encode = partial(self._encode_chunk, flat, node, step)
         plain = self._cut(flat, self._covering)
         encoded = [
@@ -80,7 +80,7 @@ class Encoder:
     def encode_lazily(self, flat: Array, node: Node, step: int) -> list[Chunks]:
         """Return the chunks of a gradient for each server, as `encode` does.
 
-        For a single server without error feedback, each chunk is encoded when it is needed, so `flat` must not change
+        For a single server and a built-in codec, each chunk is encoded when it is needed, so `flat` must not change
         until then. With several servers, everything is encoded first. Otherwise one server could receive its part
         before encoding fails for another.
 
@@ -95,8 +95,8 @@ class Encoder:
         return [LazyChunks(plain, partial(self._encode_chunk, flat, node, step, buffer=buffer))]
 
     @np.errstate(over="ignore", invalid="ignore")  # `_check_finite` reports it.
-    def _encode_with_residual(self, flat: Array, shard: int, step: int) -> list[list[Chunk]]:
-        """Encode the sum of residual and gradient, and keep what is not sent as the new residual.
+    def _encode_whole(self, flat: Array, shard: int, step: int) -> list[list[Chunk]]:
+        """Encode with a user's compressor. Error feedback adds the residual first, and keeps what is not sent.
 
         Source: Karimireddy et al., "Error Feedback Fixes SignSGD and other Gradient Compression Schemes", 2019,
         algorithm 2.
@@ -118,7 +118,8 @@ class Encoder:
         coded = self._vector_codec.encode(whole, origin)
         # A copy, because the user's method may overwrite its argument.
         self._vector_codec.decode(coded.copy(), flat, origin)
-        self._residuals[shard] = step + 1, whole - flat
+        if self._wire.has_residual:
+            self._residuals[shard] = step + 1, whole - flat
         return self._cut(coded, [slice(None)])
 
     def _encode_chunk(

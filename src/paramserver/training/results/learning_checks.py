@@ -16,6 +16,7 @@ from paramserver.models.embeddings import with_rows
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.session_objects import PREFIX
 from paramserver.models.model import Model, call
+from paramserver.server.engine.stopping import error_feedback_advice
 from paramserver.tabular.readers.formats import open_data
 from paramserver.tabular.shards.conversion import have_missing_values
 from paramserver.tabular.shards.scoring import batch_without_labels
@@ -59,7 +60,7 @@ def loss_has_risen(job: Job, stats: pb.DatasetStats, history: Sequence[Point]) -
         return ""
     scaling = "" if job.data.standardize or not stats.features else f", or set {how_to_set('data.standardize', True)}"
     return (
-        f"the loss has risen from {first:.6g} to {last[-1].loss:.6g}: lower learning_rate="
+        f"the loss has risen from {first:.6g} to {last[-1].loss:.6g}: {error_feedback_advice(job)}lower learning_rate="
         f"{job.optimizer.learning_rate:g}{scaling}"
     )
 

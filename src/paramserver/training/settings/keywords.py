@@ -28,7 +28,7 @@ class Settings(TypedDict, total=False):
     - Section `stop`: target_loss, tolerance, patience, max_seconds, early_stopping, watch.
     - Section `server`: partitions, durability, snapshot_every_s, lease_s, stuck_s, absent_s, balance, max_bad_pushes,
       table_max_rows, table_max_age.
-    - Section `wire`: push, pull, exact_every.
+    - Section `wire`: push, pull, error_feedback, exact_every.
     - Options of built-in models: l2, alpha, loss, hidden, activation, output, rank, scale.
     - PyTorch modules: loss, metrics, device, amp.
     - Whole sections, as dicts: task, train, optimizer, stop, wire, privacy.
@@ -105,6 +105,7 @@ class Settings(TypedDict, total=False):
     table_max_age: int
     push: Literal["full", "bf16", "int8", "int4"] | str | Compressor | type[Compressor]
     pull: Literal["full", "bf16", "int8", "int4"]
+    error_feedback: bool | None
     exact_every: int
     alpha: float
     loss: str | Callable[..., Any] | None

@@ -86,7 +86,7 @@ class Optimizer(Protocol):
 
 
 class Compressor(Protocol):
-    """Compresses gradients before they are sent. The error is added to the next gradient of the shard."""
+    """Compresses gradients before they are sent. See also `wire.error_feedback`."""
 
     def encode(self, gradient: Array, rng: np.random.Generator) -> Array:
         """Return the numbers to send, at most as many as the gradient has.

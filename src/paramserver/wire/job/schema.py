@@ -300,21 +300,27 @@ class WireSection(Section):
     push: Annotated[Literal["full", "bf16", "int8", "int4"], *OR_CUSTOM] = "full"
     #: Parameters, from the server to workers. `int8` and `int4` round each update, and send only the change.
     pull: Literal["full", "bf16", "int8", "int4"] = "full"
-    #: With your own compressor: number of steps between two pushes that carry the whole residual.
+    #: With your own compressor: add what a push leaves out, the residual, to the next gradient of the shard. This is on
+    #: by default. Turn it off for an unbiased compressor.
+    error_feedback: bool | None = None
+    #: With error feedback: number of steps between two pushes that carry the whole residual.
     exact_every: int = Field(default=64, ge=1, le=10**6)
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
+        if self.error_feedback and not is_custom(self.push):
+            raise ValueError(f"error_feedback is only for your own compressor, found push = {self.push!r}")
         if not self.has_residual and self.exact_every != self.default_of("exact_every"):
+            found = "error_feedback = false" if is_custom(self.push) else f"push = {self.push!r}"
             raise ValueError(
-                f"exact_every = {self.exact_every} is only for your own compressor, found push = {self.push!r}"
+                f"exact_every = {self.exact_every} is only for your own compressor with error feedback, found {found}"
             )
         return self
 
     @property
     def has_residual(self) -> bool:
         """Whether a push leaves a residual, which is added to the next push of the shard (error feedback)."""
-        return is_custom(self.push)
+        return is_custom(self.push) and self.error_feedback is not False
 
     @property
     def pulls_changes(self) -> bool:
@@ -323,7 +329,7 @@ class WireSection(Section):
 
     def flushes_residual(self, step: int) -> bool:
         """Return whether the push of this step sends the residual in full."""
-        return (step + 1) % self.exact_every == 0
+        return self.has_residual and (step + 1) % self.exact_every == 0
 
 
 #: Settings that a line search requires. It needs the exact loss and gradient of all rows, and stops by itself.
@@ -480,7 +486,7 @@ class Job(Section):
             (is_custom(train.aggregate), f"train.aggregate = {train.aggregate!r}", "'median'"),
             (train.refuse_norm, f"train.refuse_norm = {train.refuse_norm:g}", "aggregate='median'"),
             (is_custom(name), f"optimizer.name = {name!r}", "'sgd'"),
-            (self.wire.has_residual, f"wire.push = {push!r}", "'int8'"),
+            (is_custom(push), f"wire.push = {push!r}", "'int8'"),
             # θ is then cut at other places than the blocks of a norm.
             (
                 self.wire.pulls_changes and (self.optimizer.clip_norm or self.stop.tolerance),

@@ -150,7 +150,7 @@ def check_job(job: Job, tables: Iterable[str]) -> None:
         f"train.aggregate = {train.aggregate!r}: 'mean' is expected": train.aggregate != "mean",
         f"train.refuse_norm = {train.refuse_norm:g}": train.refuse_norm > 0,
         f"server.durability = {job.server.durability!r}": job.server.durability == "log",
-        f"wire.push = {job.wire.push!r}, which uses error feedback": job.wire.has_residual,
+        f"wire.push = {job.wire.push!r}, which needs whole tensors": is_custom(job.wire.push),
         f"optimizer.name = {optimizer.name!r}, which needs whole tensors": (
             optimizer.uses_line_search or is_custom(optimizer.name)
         ),

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import numpy as np
 
-from paramserver.wire.errors import ModelError
+from paramserver.wire.errors import ModelError, NotFinite
 from paramserver.wire.job.methods import Compressor, checked_result, generator, method_errors
 from paramserver.wire.tensors.codecs.codec import Origin
-from paramserver.wire.tensors.layout import Array, Layout
+from paramserver.wire.tensors.layout import Array, Layout, is_finite
+
+#: The square of a larger value overflows in float32.
+_HUGE = 1e19
 
 
 class CustomCompressor:
@@ -26,18 +29,26 @@ class CustomCompressor:
     def encode(self, flat: Array, origin: Origin) -> Array:
         """Return the encoded vector."""
         coded = self._encoded(flat.copy(), origin)
+        _check_overflow(flat, coded, f"{self._name}.encode")
         return checked_result(coded, (self.size,), coded.dtype, f"{self._name}.encode")
 
     def decode(self, coded: Array, out: Array, origin: Origin) -> None:
         """Decode a vector to `out`."""
         what = f"{self._name}.decode"
         with method_errors(what):
-            decoded = self._method.decode(coded, self._count, _generator(origin))
+            decoded = np.asarray(self._method.decode(coded, self._count, _generator(origin)), out.dtype)
+        _check_overflow(coded, decoded, what)
         out[:] = checked_result(decoded, out.shape, out.dtype, what)
 
     def _encoded(self, flat: Array, origin: Origin) -> Array:
         with method_errors(f"{self._name}.encode"):
             return np.asarray(self._method.encode(flat, _generator(origin)), np.float32).reshape(-1)
+
+
+def _check_overflow(given: Array, result: Array, what: str) -> None:
+    """Report an overflow as a divergence of the training, which is not a fault of the method."""
+    if not is_finite(result) and (largest := np.abs(given).max()) > _HUGE:
+        raise NotFinite(f"{what} overflowed on a value of {largest:.3g}")
 
 
 def _generator(origin: Origin) -> np.random.Generator:
