@@ -97,6 +97,14 @@ def fill_in(
     _add_averages(optimizer, getattr(custom, "averaged", ()))
 
 
+def fill_in_for_all_modes(sections: Sections, **arguments: Any) -> None:
+    """Like `fill_in`, but choose no method that works only in `sync`, such as L-BFGS, so that modes can be compared."""
+    train = sections.setdefault("train", {})
+    mode, train["mode"] = train.get("mode", "sync"), "async"
+    fill_in(sections, **arguments)
+    train["mode"] = mode
+
+
 def _choose_shards(data: dict[str, Any], rows: int, min_rows: int) -> None:
     """Choose the usual number of shards, or fewer if the data or a step has fewer rows.
 

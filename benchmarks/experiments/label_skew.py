@@ -10,21 +10,18 @@ from numpy.typing import NDArray
 
 import paramserver as ps
 from paramserver.tabular.readers.formats import open_source
-from paramserver.wire.job.schema import DataSection
-from paramserver.worker.data.batch_order import dealt_rows
 
 
-def digits(shards: int, concentration: float | None, seed: int) -> tuple[NDArray[Any], NDArray[Any]]:
-    """Return the training digits in an order that makes the shards of a job with this seed skewed; alike with None."""
+def digits(shards: int, concentration: float | None, seed: int) -> list[tuple[NDArray[Any], NDArray[Any]]]:
+    """Return the training digits as one (x, y) for each shard. The shards are skewed, or alike with None."""
     source = open_source("builtin:digits/train")
     x, y = source.read(0, source.rows)
-    places = [dealt_rows(DataSection(source="digits", shards=shards), seed, shard, len(y)) for shard in range(shards)]
-    order = np.arange(len(y))
+    ends = np.arange(shards + 1) * len(y) // shards
+    # The rows are in random order.
+    parts = np.split(np.arange(len(y)), ends[1:-1])
     if concentration is not None:
-        order = np.concatenate(deal_by_label(y, [*map(len, places)], concentration, seed))
-    # Put the rows of each shard where the job will take them from.
-    order = order[np.argsort(np.concatenate(places))]
-    return x[order], y[order]
+        parts = deal_by_label(y, [*map(len, parts)], concentration, seed)
+    return [(x[rows], y[rows]) for rows in parts]
 
 
 def compare_on_digits(

@@ -66,6 +66,7 @@ def make_job(seed: int, mode: str, source: Path) -> Job:
             "data": {
                 "source": str(source),
                 "shards": FAST_WORKERS + 1,
+                "contiguous_shards": True,
                 "batch_size": 32,
                 "batch_of": "shard",
             },
@@ -134,7 +135,7 @@ def measure(seeds: Sequence[int], tiny: bool) -> list[Row]:
         for seed in seeds:
             for cut in list(CUTS)[:1] if tiny else CUTS:
                 file = Path(folder) / f"{cut}-{seed}.npz"
-                x, y = digits(FAST_WORKERS + 1, CUTS[cut], seed)
+                x, y = map(np.concatenate, zip(*digits(FAST_WORKERS + 1, CUTS[cut], seed), strict=True))
                 np.savez(file, x=x, y=y)
                 for mode in modes:
                     job = make_job(seed, mode, file)

@@ -146,6 +146,7 @@ FEATURES = [
         optimizer={"name": "adam", "schedule": "step", "decay_steps": 2},
         data={"shard_weights": [1.0, 2.0, 4.0, 1.0]},
     ),
+    rounds("contiguous-shards", data={"contiguous_shards": True}),
     rounds("ftrl", optimizer={"name": "ftrl", "l1": 0.01}),
     rounds("lbfgs", optimizer={"name": "lbfgs"}, data={"batch_size": 0}),
     rounds(

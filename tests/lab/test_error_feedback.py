@@ -19,7 +19,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:overflow encountered", "ignore:i
 
 
 class Line:
-    def init(self, rng: np.random.Generator, batch: ps.Batch) -> dict[str, Any]:
+    def init(self, _rng: np.random.Generator, _batch: ps.Batch) -> dict[str, Any]:
         return {"w": np.zeros(20)}
 
     def loss_and_grad(self, params: dict[str, Any], batch: ps.Batch) -> tuple[float, dict[str, Any]]:
@@ -30,7 +30,7 @@ class Line:
 class Slope(Line):
     """Its loss and gradient stay finite, so only the residual can overflow."""
 
-    def loss_and_grad(self, params: dict[str, Any], batch: ps.Batch) -> tuple[float, dict[str, Any]]:
+    def loss_and_grad(self, _params: dict[str, Any], _batch: ps.Batch) -> tuple[float, dict[str, Any]]:
         return 1.0, {"w": np.ones(20, np.float32)}
 
 

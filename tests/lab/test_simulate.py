@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from scipy import sparse
 
 import paramserver as ps
 
@@ -166,3 +167,13 @@ def test_real_workers_have_a_timeline_too() -> None:
         own = [span for span in result.timeline if span.worker == name]
         assert all(before.end <= after.start for before, after in pairwise(own))
         assert all(0 <= span.start <= span.end <= result.seconds for span in own)
+
+
+@pytest.mark.parametrize("model", ["linear_regression", "logistic_regression", "mlp", "sparse_logistic_regression"])
+def test_the_mode_changes_no_other_setting(model: str) -> None:
+    data = (sparse.csr_array(X) if model.startswith("sparse") else X), Y > 0
+    jobs = [
+        ps.simulate(model, data, workers=2, mode=mode, max_seconds=2).job.model_dump(exclude={"train": {"mode"}})
+        for mode in ("sync", "ssp", "async")
+    ]
+    assert jobs[0] == jobs[1] == jobs[2]

@@ -162,6 +162,8 @@ def dealt_rows(data: DataSection, seed: int, shard: int, rows: int) -> NDArray[n
     if data.sites:
         return np.arange(rows)
     start, stop = shard_range(rows, data.shards, shard, data.shard_weights)
+    if data.contiguous_shards:
+        return np.arange(start, stop)
     length = -(-rows // (BLOCKS_PER_SHARD * data.shards))
     firsts = _permutation(seed, -(-rows // length)) * length
     # Where each block begins and ends in the permuted rows. The last block of the data may be shorter.

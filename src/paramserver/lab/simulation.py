@@ -35,6 +35,7 @@ from paramserver.training.progress.callbacks import ProgressArgument, asks_to_st
 from paramserver.training.results.result import Result
 from paramserver.training.runs.training_run import TrainingRun
 from paramserver.training.settings.arguments import Arguments
+from paramserver.training.settings.given_shards import is_list_of_shards
 from paramserver.training.settings.keywords import Settings
 from paramserver.training.train_call import check_model, warn_of_idle_workers
 from paramserver.v1 import paramserver_pb2 as pb
@@ -144,10 +145,11 @@ def simulate(
     """Train in virtual time in this process, and return the result, whose seconds are virtual.
 
     The server's decisions are the real ones. In mode `sync`, the parameters are bit-identical to those of `train` with
-    as many shards. `result.timeline` says which worker computed when, and `plot` draws it.
+    the same shards and optimizer. `result.timeline` says which worker computed when, and `plot` draws it.
 
-    One default differs from `train`: with `balance="processes"`, a slow worker keeps its shards, so `sync` waits for it
-    as in the textbooks. With `balance="speed"`, the server moves them to faster workers, as it does in a real run.
+    Two defaults differ from `train`. All modes get the same optimizer, so linear models do not use `lbfgs` in `sync`.
+    And with `balance="processes"`, a slow worker keeps its shards, so `sync` waits for it as in the textbooks. With
+    `balance="speed"`, the server moves them to faster workers, as it does in a real run.
 
     Example:
         In `sync`, every step waits for the worker that needs five seconds.
@@ -161,13 +163,49 @@ def simulate(
         model, data, labels, validation, test, options, base, progress, settings: as for `train`. In `async` and `ssp`,
             `steps` and `epochs` count for each shard, so compare modes over the same time, with `max_seconds`.
         workers: the simulated workers, or just the seconds that each needs for a step. An integer n means n workers
-            that each need one second. Each worker has one shard of the data, unless you set `shards`.
+            that each need one second. Each worker has one shard of the data, unless you set `shards`. If `data` is a
+            list with one `(X, y)` for each worker, worker i owns pair i, and no other worker takes it over.
         until: called after every update of the parameters with the `Moment`. If it returns True, training ends.
 
     Raises:
         RequestError: if the model, the data or a setting is invalid.
         JobFailed: if training failed.
     """
+    simulated = _simulated(workers)
+    arguments = simulated_arguments(
+        model, data, labels, workers=simulated, validation=validation, test=test, options=options, base=base, **settings
+    )
+    access = arguments.access
+    job = arguments.in_this_process()
+    check_model(job, access)
+    warn_of_idle_workers(job, len(simulated))
+    with TrainingRun(job, Unrecorded(), access) as training, SimulatedClient(job, access, simulated, until) as client:
+        return training.run(client, progress_function(progress))
+
+
+def simulated_arguments(
+    model: Any,
+    data: Any = None,
+    labels: Any = None,
+    *,
+    workers: int | Sequence[SimulatedWorker | Duration],
+    validation: Any = None,
+    test: Any = None,
+    options: dict[str, Any] | None = None,
+    base: str | Path | None = None,
+    **settings: Any,
+) -> Arguments:
+    """Return the arguments of `simulate`, with the defaults of a simulation."""
+    if not isinstance(model, Job) and not is_list_of_shards(data):
+        # Further workers would have nothing to do.
+        settings.setdefault("shards", len(_simulated(workers)))
+    if not isinstance(model, Job) or "balance" not in model.server.model_fields_set:
+        settings = {"balance": "processes", **settings}
+    sources = {"source": data, "test": test, "validation": validation}
+    return Arguments(model, sources, options, settings, base, labels, for_all_modes=True)
+
+
+def _simulated(workers: int | Sequence[SimulatedWorker | Duration]) -> list[SimulatedWorker]:
     if isinstance(workers, int | np.integer) and workers > 0:
         workers = [1.0] * workers
     if isinstance(workers, str) or not isinstance(workers, Iterable):
@@ -178,19 +216,7 @@ def simulate(
     simulated = [each if isinstance(each, SimulatedWorker) else SimulatedWorker(each) for each in workers]
     if not simulated:
         raise RequestError("workers is empty: say how long each worker needs for a step, such as workers=[1, 1, 5]")
-    if not isinstance(model, Job):
-        # Further workers would have nothing to do.
-        settings.setdefault("shards", len(simulated))
-    if not isinstance(model, Job) or "balance" not in model.server.model_fields_set:
-        settings = {"balance": "processes", **settings}
-    sources = {"source": data, "test": test, "validation": validation}
-    arguments = Arguments(model, sources, options, settings, base, labels)
-    access = arguments.access
-    job = arguments.in_this_process()
-    check_model(job, access)
-    warn_of_idle_workers(job, len(simulated))
-    with TrainingRun(job, Unrecorded(), access) as training, SimulatedClient(job, access, simulated, until) as client:
-        return training.run(client, progress_function(progress))
+    return simulated
 
 
 class SimulatedClient(InProcessClient):
@@ -261,8 +287,9 @@ class SimulatedClient(InProcessClient):
 
     async def _train(self, training: Training, workers: Sequence[SimulatedWorker]) -> None:
         seeds = np.random.SeedSequence(training.run.job.train.seed).spawn(len(workers))
+        own = _own_shards(training.run.job, len(workers))
         lives = [
-            asyncio.create_task(self._live(training, f"w{number}", worker, np.random.default_rng(seed)))
+            asyncio.create_task(self._live(training, f"w{number}", worker, np.random.default_rng(seed), own[number]))
             for number, (worker, seed) in enumerate(zip(workers, seeds, strict=True))
         ]
         self._time.on_standstill = lambda: self.stop("no simulated worker can go on")
@@ -279,12 +306,19 @@ class SimulatedClient(InProcessClient):
             if training.run.engine.ended:
                 return
 
-    async def _live(self, training: Training, name: str, worker: SimulatedWorker, random: np.random.Generator) -> None:
+    async def _live(
+        self,
+        training: Training,
+        name: str,
+        worker: SimulatedWorker,
+        random: np.random.Generator,
+        shards: tuple[int, ...],
+    ) -> None:
         """Run a worker, which dies and returns at the times in `away`."""
         compute = self._compute_by(worker, random)
         for dies, returns in (*worker.away, (math.inf, math.inf)):
             stream = _Link(training, self._time, worker)
-            working = training.start_worker(name, compute, stream)
+            working = training.start_worker(name, compute, stream, shards)
             try:
                 death = asyncio.ensure_future(self._time.until(dies))
                 await asyncio.wait([working, death], return_when=asyncio.FIRST_COMPLETED)
@@ -312,6 +346,13 @@ class SimulatedClient(InProcessClient):
             return gradient
 
         return compute
+
+
+def _own_shards(job: Job, workers: int) -> list[tuple[int, ...]]:
+    """Return the shards that each worker can read; empty means all. If shards differ, it matters who has which."""
+    if not job.data.contiguous_shards:
+        return [()] * workers
+    return [tuple(range(number % job.data.shards, job.data.shards, workers)) for number in range(workers)]
 
 
 def _drawn(seconds: Duration, random: np.random.Generator) -> float:

@@ -57,7 +57,7 @@ def as_source(origin: str, data: Any, choice: Choice) -> Source:
     of_x = choice
     if y is not None:
         of_x = replace(choice, label="", has_label=False, known=choice.known and replace(choice.known, label=""))
-    names, columns = _columns(x)
+    names, columns = columns_of(x)
     source = _from_columns(origin, names, columns, of_x) if columns else _from_array(origin, x, of_x)
     if y is not None and choice.has_label:
         _add_labels(origin, source, y, choice.known)
@@ -112,7 +112,7 @@ def _from_array(origin: str, x: Any, choice: Choice) -> Source:
 
 def _add_labels(origin: str, source: Source, y: Any, known: TrainingColumns | None) -> None:
     """Add labels that are given separately from the features."""
-    names, columns = _columns(y)
+    names, columns = columns_of(y)
     name = names[0] if len(names) == 1 else str(getattr(y, "name", None) or "")
     if columns:
         several = [numbers(arrow_array(origin, each)) for each in columns if len(columns) > 1]
@@ -170,7 +170,7 @@ def as_array(origin: str, values: Any) -> NDArray[Any]:
         raise DataError(f"{origin}: the data cannot be converted to an array: {detail(error)}") from None
 
 
-def _columns(data: Any) -> tuple[list[str], list[Any]]:
+def columns_of(data: Any) -> tuple[list[str], list[Any]]:
     """Return the names and the columns of a table; two empty lists if it is something else."""
     if hasattr(data, "collect_schema") and hasattr(data, "collect"):
         # A lazy polars query.

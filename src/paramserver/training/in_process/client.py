@@ -104,10 +104,15 @@ class Training:
         for worker in failed:
             worker.result()
 
-    def start_worker(self, name: str, compute: Compute | None, stream: LocalStream | None = None) -> asyncio.Task[None]:
-        """Start a worker on its own stream. Cancelling the task ends the worker without telling the server."""
+    def start_worker(
+        self, name: str, compute: Compute | None, stream: LocalStream | None = None, shards: tuple[int, ...] = ()
+    ) -> asyncio.Task[None]:
+        """Start a worker on its own stream, for these shards or else for all.
+
+        Cancelling the task ends the worker without telling the server.
+        """
         own: Any = stream or LocalStream(self)
-        session = WorkerSession(Identity(name), self._access, compute, runner=Runner(self._executor))
+        session = WorkerSession(Identity(name, accepts=shards), self._access, compute, runner=Runner(self._executor))
         session.runner.clock = self.run.clock
         session.logs_failures = False
         return asyncio.create_task(session.follow(own))

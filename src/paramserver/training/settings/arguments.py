@@ -13,7 +13,7 @@ from typing import Any, Self
 
 import numpy as np
 
-from paramserver.client.defaults import fill_in
+from paramserver.client.defaults import fill_in, fill_in_for_all_modes
 from paramserver.models.built_in import BUILT_IN
 from paramserver.models.examples import Examples
 from paramserver.models.loading import session_objects
@@ -30,6 +30,7 @@ from paramserver.training.results.trained_model import TrainedModel, write_saved
 from paramserver.training.settings.custom_code import name_for_remote_workers
 from paramserver.training.settings.digests import examples_digest, object_digest, table_digest
 from paramserver.training.settings.framework_names import FAMILIAR_NAMES
+from paramserver.training.settings.given_shards import is_list_of_shards, joined, keys_for
 from paramserver.training.settings.held_out import hold_out, rows_of
 from paramserver.training.settings.private_calls import check_separate
 from paramserver.wire.errors import DataError, JobError, ModelError, did_you_mean
@@ -57,6 +58,7 @@ class Arguments:
         settings: other keys of the job, by name, or whole sections.
         base: the directory that relative paths start from, as for `train`.
         labels: the labels, if `source` has only the features, or the name of their column.
+        for_all_modes: choose the same defaults in every mode.
 
     Raises:
         JobError: if a setting does not exist, or there are no data.
@@ -71,6 +73,7 @@ class Arguments:
         settings: Mapping[str, Any],
         base: str | Path | None = None,
         labels: Any = None,
+        for_all_modes: bool = False,
     ) -> None:
         if isinstance(labels, str):
             settings = {**settings, "label": labels}
@@ -94,8 +97,14 @@ class Arguments:
             self._section("task")["options"] = dict(options)
         self._model_options = _options_of(self._section("task").get("use") if isinstance(model, Job) else model)
         shares = {key: float(value) for key, value in data.items() if isinstance(value, Real) and key != "source"}
+        #: The number of rows of each shard, if the data is a list of shards.
+        self._sizes: list[int] = []
         for key, value in data.items():
-            if value is not None and key not in shares:
+            if is_list_of_shards(value):
+                rows_of_all, sizes = joined(_name_of("data", key, value), value)
+                self._set("data", key, rows_of_all)
+                self._sizes = sizes if key == "source" else self._sizes
+            elif value is not None and key not in shares:
                 self._set("data", key, value)
         for key, value in settings.items():
             self._add_setting(key, value)
@@ -118,13 +127,16 @@ class Arguments:
         if shares:
             self._hold_out(shares)
             source = self._objects["data", "source"]
+        if self._sizes:
+            self._section("data").update(keys_for(self._sizes, settings))
         x = source[0] if isinstance(source, tuple) and source else source
         rows = rows_of(x) or rows_in(base / self._section("data")["source"])
         use = self._objects.get(("task", "use"), self._section("task")["use"])
         start = self._objects.get(("task", "start"))
         earlier = None if start is None else start.job
+        fill = fill_in_for_all_modes if for_all_modes else fill_in
         self._fill_in = partial(
-            fill_in, model=use, rows=rows, access=self.access, is_sparse=hasattr(x, "tocsr"), earlier=earlier
+            fill, model=use, rows=rows, access=self.access, is_sparse=hasattr(x, "tocsr"), earlier=earlier
         )
         #: The sections before defaults are filled in.
         self._given = _copy(self._sections)
@@ -297,7 +309,11 @@ class Arguments:
         seed = self._section("train").get("seed", 0)
         # An invalid seed is refused later, with the other settings.
         seed = seed if isinstance(seed, int) and seed >= 0 else 0
-        left, held_out = hold_out(self._objects["data", "source"], shares, seed)
+        # Each given shard contributes its share, and keeps its other rows.
+        shard_of = np.repeat(np.arange(len(self._sizes)), self._sizes) if self._sizes else None
+        left, held_out = hold_out(self._objects["data", "source"], shares, seed, shard_of)
+        if shard_of is not None:
+            self._sizes = np.bincount(hold_out(shard_of, shares, seed, shard_of)[0]).tolist()
         for name, rows in {"source": left, **held_out}.items():
             self._set("data", name, rows)
 

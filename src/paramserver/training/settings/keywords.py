@@ -18,8 +18,8 @@ class Settings(TypedDict, total=False):
     """The settings of `train`, described in docs/job-file.md.
 
     - Section `task`: start.
-    - Section `data`: validate_every, label, shards, shard_weights, sites, batch_size, batch_of, standardize,
-      standardize_label, hash, features, ignore, categories, max_categories, weight, class_weight, missing.
+    - Section `data`: validate_every, label, shards, shard_weights, contiguous_shards, sites, batch_size, batch_of,
+      standardize, standardize_label, hash, features, ignore, categories, max_categories, weight, class_weight, missing.
     - Section `train`: mode, backup_workers, staleness, max_delay, staleness_scaling, reduce, aggregate, refuse_norm,
       local_steps, local_update, local_learning_rate, epochs, steps, seed, dtype.
     - Section `optimizer`: learning_rate, momentum, nesterov, weight_decay, beta1, beta2, epsilon, rho,
@@ -39,6 +39,7 @@ class Settings(TypedDict, total=False):
     label: str | int
     shards: int
     shard_weights: Sequence[float]
+    contiguous_shards: bool
     sites: bool
     batch_size: int
     batch_of: Literal["shard", "step"]

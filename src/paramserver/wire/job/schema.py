@@ -90,6 +90,8 @@ class DataSection(Section):
     shards: int = Field(default=4, ge=1, le=65536)
     #: Relative sizes of the shards, each above 0; empty: equal sizes.
     shard_weights: list[Annotated[float, Field(gt=0)]] = Field(default_factory=list, fail_fast=True)
+    #: Each shard is a range of consecutive rows instead of a random sample, so sorted data gives shards that differ.
+    contiguous_shards: bool = False
     #: Each worker has its own data, which forms one shard. See
     #: docs/faq.md#can-the-data-stay-on-the-machine-where-it-is-stored.
     sites: bool = False
