@@ -75,9 +75,13 @@ class Training(in_process.Training):
         return self
 
     def start_worker(
-        self, name: str, compute: Compute | None = at_once, stream: in_process.LocalStream | None = None
+        self,
+        name: str,
+        compute: Compute | None = at_once,
+        stream: in_process.LocalStream | None = None,
+        shards: tuple[int, ...] = (),
     ) -> asyncio.Task[None]:
-        return super().start_worker(name, compute, stream)
+        return super().start_worker(name, compute, stream, shards)
 
 
 def initialise(job: Job, access: Access = NO_CODE) -> tuple[Controller, GradientComputation]:

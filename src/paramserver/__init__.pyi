@@ -12,6 +12,7 @@ from paramserver.lab.comparing.comparison import Comparison as Comparison
 from paramserver.lab.planner.planning import Plan as Plan
 from paramserver.lab.planner.planning import plan as plan
 from paramserver.lab.plot import plot as plot
+from paramserver.lab.plot import plot_staleness as plot_staleness
 from paramserver.lab.simulation import Moment as Moment
 from paramserver.lab.simulation import SimulatedWorker as SimulatedWorker
 from paramserver.lab.simulation import simulate as simulate

@@ -7,6 +7,7 @@ import math
 import os
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -78,6 +79,48 @@ def test_there_is_a_bar_for_each_step_and_a_line_for_each_loss() -> None:
     for result in results.values():
         assert [point.loss for point in result.history] in drawn
     assert [each.loss for each in results["runs"].validations] in drawn
+
+
+@pytest.mark.parametrize(
+    ("seconds", "window", "is_stacked"), [(100, None, True), (100, (10, 20), False), (200, None, False)]
+)
+def test_the_losses_are_below_the_bars_only_if_they_have_the_same_time_axis(
+    seconds: int, window: Any, is_stacked: bool
+) -> None:
+    *panels, losses = ps.plot(simulate(max_seconds=50), simulate(mode="async", max_seconds=seconds), window=window).axes
+    assert losses.get_xlim() == pytest.approx((0, seconds))
+    for axes in panels:
+        assert (axes.get_xlim() == losses.get_xlim()) == is_stacked
+        assert (axes.get_position().x1 < losses.get_position().x0) != is_stacked
+
+
+def test_the_histogram_counts_the_updates_between_pull_and_push() -> None:
+    # No two pushes arrive at the same time, and each is an update.
+    runs, waits = simulate([1, 2**0.5, math.pi], mode="async", steps=8, max_seconds=99), simulate()
+    pushes = [span.end for span in runs.timeline]
+    expected = Counter(sum(span.start < push < span.end for push in pushes) for span in runs.timeline)
+    assert (runs.staleness, waits.staleness) == (expected, {0: 18})
+    for axes, counts in zip(ps.plot_staleness(runs, waits).axes, (expected, {0: 18}), strict=True):
+        assert {round(bar.get_center()[0]): bar.get_height() for bar in axes.patches if bar.get_height()} == counts
+
+
+def test_a_wide_histogram_shows_all_gradients_in_fewer_bars() -> None:
+    result = replace(simulate(), staleness={0: 500, 1: 500, 400: 1})
+    axes, empty = ps.plot_staleness(result, replace(result, staleness={})).axes
+    heights = [bar.get_height() for bar in axes.patches]  # type: ignore[attr-defined]
+    assert (heights[0], heights[-1], axes.get_yscale()) == (1000, 1, "log")
+    assert len(heights) <= 40
+    assert empty.get_xlim() == axes.get_xlim()
+
+
+@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.long)])
+def test_a_real_run_keeps_the_staleness_of_all_gradients(workers: int, tmp_path: Path) -> None:
+    how: dict[str, Any] = {"mode": "async", "shards": 4, "workers": workers, "run": tmp_path}
+    assert sum(ps.train("linear_regression", DATA, steps=10, **how).staleness.values()) == 4 * 10
+    longer = ps.train("linear_regression", DATA, steps=15, **how)
+    assert sum(longer.staleness.values()) == 4 * 15
+    assert ps.train("linear_regression", DATA, steps=15, **how).staleness == longer.staleness
+    assert f"maximum {max(longer.staleness)}" in texts(ps.plot_staleness(tmp_path))
 
 
 def test_the_busy_share_covers_the_time_that_is_shown() -> None:
@@ -204,7 +247,7 @@ def test_a_directory_without_a_readable_run_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_a_long_run_with_many_workers_shows_a_part_of_both() -> None:
-    result = simulate([*[1] * 20, *[2] * 10], shards=30, mode="async", max_seconds=100)
+    result = simulate([*[1] * 20, *[2] * 10], shards=30, mode="async", max_seconds=130, learning_rate=0.01)
     axes = ps.plot(result).axes[0]
     assert axes.get_xlim() == pytest.approx((0, 40))
     names = [label.get_text() for label in axes.get_yticklabels()]
@@ -216,7 +259,7 @@ def test_a_long_run_with_many_workers_shows_a_part_of_both() -> None:
 
 
 def test_the_newest_steps_of_a_very_long_run_are_drawn_where_they_begin() -> None:
-    result = simulate(max_seconds=100)
+    result = simulate(mode="async", max_seconds=130)
     newest = replace(result, timeline=[span for span in result.timeline if span.start >= 80])
     first, second = ps.plot(newest, result).axes[:2]
     assert first.get_xlim()[0] == 80

@@ -1,13 +1,17 @@
-"""Draws trainings with matplotlib: which worker computed when, and the losses over time."""
+"""Draws trainings with matplotlib: which worker computed when, the losses over time, and the staleness."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+import numpy as np
+
 from paramserver.client.progress.words import short_seconds
+from paramserver.server.controller.timeline import Span
 from paramserver.training.results.loss_plot import GREY, colours_of, draw_losses
 from paramserver.training.results.result import Result, read_without_model
 from paramserver.training.results.timeline import begin, busy_shares, mean_seconds, readable_seconds, steps_by_worker
@@ -21,8 +25,15 @@ if TYPE_CHECKING:
 #: Maximum number of workers in a panel.
 _MOST_WORKERS = 16
 
+#: A run is drawn as a whole if at most this many steps fill the axis. Of a longer run, only the first steps are drawn.
+_WHOLE_STEPS, _FIRST_STEPS = 120, 40
+#: Maximum number of histograms in a row, and of bars in a histogram.
+_MOST_COLUMNS, _MOST_BARS = 4, 40
+#: A histogram is logarithmic if one bar is more than this many times as high as another.
+_VISIBLE = 100
+
 #: Sizes in inches.
-_WIDTH, _ROW, _PANEL, _LOSSES = 7.5, 0.18, 0.5, 2.4
+_WIDTH, _BESIDE_WIDTH, _ROW, _PANEL, _LOSSES, _HISTOGRAM = 7.5, 11.0, 0.18, 0.5, 2.4, 2.6
 
 _DEAD: dict[str, Any] = {"color": "black", "linewidth": 1.5, "marker": "X", "markersize": 7, "markeredgewidth": 0}
 
@@ -38,7 +49,8 @@ def plot(
     """Draw which worker computed when, and the losses over time; return the matplotlib figure.
 
     Each bar is a gradient that a worker computed; in the gaps it waited. A cross marks the death of a worker, and a
-    black line shows how long it was dead. Runs without worker processes have no bars, only losses.
+    black line shows how long it was dead. Runs without worker processes have no bars, only losses. If the bars show
+    the whole training, the losses are below them on the same time axis. Otherwise, they are beside them.
 
     This needs matplotlib: `pip install 'paramserver[plot]'`.
 
@@ -55,7 +67,7 @@ def plot(
             result is named after its mode, and a run after its directory. No code is loaded from a directory.
         file: where to write the picture: a name that ends with `.png`, `.svg`, `.pdf` or another matplotlib format.
         window: the time that the bars show, such as `(10, 20)`, in seconds since training began. By default, they show
-            the start of training, and only as much of it as keeps single steps distinguishable.
+            a short training as a whole, and the start of a long one.
 
     Raises:
         RequestError: if matplotlib is missing or does not know the format, an argument is invalid, or a directory has
@@ -64,26 +76,99 @@ def plot(
     named = _named(results)
     if window is not None and not 0 <= window[0] < window[1] < math.inf:
         raise RequestError(f"window is {window!r}; two rising times in seconds are expected, such as (10, 20)")
+    recorded = {name: result for name, result in named.items() if result.timeline}
+    rows = [min(len(steps_by_worker(result.timeline, result.deaths)), _MOST_WORKERS) for result in recorded.values()]
+    heights = [_PANEL + _ROW * count for count in rows]
+    longest = max(map(_duration, named.values()))
+    is_whole = all(window is None and _fits(result.timeline, longest) for result in recorded.values())
+    size = (_WIDTH, sum(heights) + _LOSSES) if is_whole else (_BESIDE_WIDTH, max(_LOSSES, sum(heights)) + 2 * _PANEL)
+    with _figure(size, file) as figure:
+        if is_whole:
+            *panels, losses = figure.subplots(len(rows) + 1, height_ratios=[*heights, _LOSSES], squeeze=False)[:, 0]
+        else:
+            grid = figure.add_gridspec(len(rows), 2, height_ratios=heights, width_ratios=(3, 2), wspace=0.06)
+            *panels, losses = map(figure.add_subplot, [*(grid[row, 0] for row in range(len(rows))), grid[:, 1]])
+        draw_losses(losses, named, columns=5 if is_whole else 2)
+        losses.locator_params(axis="x", nbins=9 if is_whole else 5)
+        if recorded and is_whole:
+            window = 0, longest
+            losses.set_xlim(window)
+        if recorded:
+            _draw_timelines(panels, recorded, colours_of(named), window)
+    return figure
+
+
+def plot_staleness(
+    *results: Drawable | Sequence[Drawable] | Mapping[str, Drawable], file: str | Path | None = None
+) -> Figure:
+    """Draw a histogram of `Result.staleness` for each result, side by side; return the matplotlib figure.
+
+    Example:
+        With three equally fast workers in `async`, nearly every gradient is two updates old.
+
+        >>> import paramserver as ps
+        >>> result = ps.simulate("linear_regression", "builtin:linear", workers=3, mode="async", steps=10)
+        >>> result.staleness
+        {0: 1, 1: 1, 2: 28}
+        >>> figure = ps.plot_staleness(result)
+
+    Args:
+        results, file: as for `plot`.
+
+    Raises:
+        RequestError: as `plot` does.
+    """
+    named = _named(results)
+    rows = math.ceil(len(named) / _MOST_COLUMNS)
+    columns = math.ceil(len(named) / rows)
+    most = max(max(result.staleness, default=0) for result in named.values())
+    width = most // _MOST_BARS + 1
+    edges = np.arange(0, most + width + 1, width) - 0.5
+    with _figure((_HISTOGRAM * max(2, columns), _HISTOGRAM * rows), file) as figure:
+        for number, (name, colour) in enumerate(colours_of(named).items(), start=1):
+            axes, counts = figure.add_subplot(rows, columns, number), named[name].staleness
+            heights = np.histogram([*counts], edges, weights=[*counts.values()])[0]
+            axes.bar(edges[:-1] + width / 2, heights, 0.85 * width, color=colour)
+            mean = np.average([*counts], weights=[*counts.values()]) if counts else math.nan
+            axes.set_title(f"{name}\nmean {mean:.3g}, maximum {max(counts, default=0)}", fontsize=10, loc="left")
+            axes.locator_params(integer=True, min_n_ticks=1, nbins=6)
+            # The few gradients of a slow worker must stay visible.
+            if counts and heights.max() > _VISIBLE * heights[heights > 0].min():
+                axes.set_yscale("log")
+                axes.set_ylim(bottom=0.5)
+            axes.spines[["top", "right"]].set_visible(False)
+        figure.supxlabel("staleness: updates between pull and push", fontsize=10)
+        figure.supylabel("gradients", fontsize=10)
+    return figure
+
+
+@contextmanager
+def _figure(inches: tuple[float, float], file: str | Path | None) -> Iterator[Figure]:
+    """Yield a new figure, and write it to the file afterwards."""
     try:
         from matplotlib import pyplot
     except ImportError:
         raise RequestError("plot() needs matplotlib, which is missing: pip install 'paramserver[plot]'") from None
-    recorded = {name: result for name, result in named.items() if result.timeline}
-    rows = [min(len(steps_by_worker(result.timeline, result.deaths)), _MOST_WORKERS) for result in recorded.values()]
-    heights = [*(_PANEL + _ROW * count for count in rows), _LOSSES]
-    figure = pyplot.figure(figsize=(_WIDTH, sum(heights)), layout="constrained")
+    figure = pyplot.figure(figsize=inches, layout="constrained")
     try:
-        *panels, below = figure.subplots(len(heights), height_ratios=heights, squeeze=False)[:, 0]
-        if recorded:
-            _draw_timelines(panels, recorded, colours_of(named), window)
-        draw_losses(below, named)
+        yield figure
         if file is not None:
             _write(figure, Path(file))
     finally:
         # A notebook shows the returned figure, and would show an open one a second time.
         if file is not None or "inline" in pyplot.get_backend():
             pyplot.close(figure)
-    return figure
+
+
+def _fits(timeline: Sequence[Span], seconds: float) -> bool:
+    """Return whether the steps of each worker can be told apart on an axis of this length."""
+    first = begin(timeline)
+    paces = [(steps[-1].end - first) / len(steps) for steps in steps_by_worker(timeline).values()]
+    return seconds <= _WHOLE_STEPS * min(paces)
+
+
+def _duration(result: Result) -> float:
+    return max([result.seconds, *(span.end for span in result.timeline)])
 
 
 def _named(arguments: Sequence[object]) -> dict[str, Result]:
@@ -143,12 +228,11 @@ def _draw_timelines(
     from matplotlib.lines import Line2D
     from matplotlib.patches import Patch
 
-    seconds = min(readable_seconds(result.timeline) for result in named.values())
+    seconds = min(readable_seconds(result.timeline, _FIRST_STEPS) for result in named.values())
     for axes, (name, result) in zip(panels, named.items(), strict=True):
         first = begin(result.timeline)
         axes.set_xlim(window or ((0, seconds) if first < seconds else (first, first + seconds)))
-        seconds_in_all = max(result.seconds, *(span.end for span in result.timeline))
-        title = f"{name}: {sum(result.gradient_counts.values())} gradients in {short_seconds(seconds_in_all)}"
+        title = f"{name}: {sum(result.gradient_counts.values())} gradients in {short_seconds(_duration(result))}"
         title += f" ({result.optimizer})"
         _draw_workers(axes, result, colours[name], title)
     if len({axes.get_xlim() for axes in panels}) == 1:

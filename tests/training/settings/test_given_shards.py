@@ -80,7 +80,7 @@ def test_all_rows_count_in_any_container(kind: Any) -> None:
     with_ones = np.column_stack([X, np.ones(len(X))])
     expected = with_ones @ np.linalg.lstsq(with_ones, Y)[0]
     assert result.predict(kind(X)) == pytest.approx(expected, abs=1e-4)
-    assert result.metrics["test_mse"] == pytest.approx(np.mean((expected - Y) ** 2))
+    assert result.metrics["test_rmse"] == pytest.approx(np.mean((expected - Y) ** 2) ** 0.5)
 
 
 def test_tables_may_differ_in_their_categories_classes_and_order_of_columns() -> None:

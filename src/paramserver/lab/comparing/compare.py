@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count, islice
@@ -12,17 +13,20 @@ from typing import Any, Unpack
 from paramserver.lab.comparing.comparison import Comparison
 from paramserver.lab.simulation import Duration, Moment, SimulatedWorker
 from paramserver.lab.trials.pool import on_all_cores
+from paramserver.lab.trials.runner import job_of
 from paramserver.lab.trials.trial import Target, Trial
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.training.progress.callbacks import notebook_progress
 from paramserver.training.settings.keywords import Settings
 from paramserver.training.settings.private_calls import refuse_repeats
-from paramserver.wire.errors import RequestError
+from paramserver.wire.errors import ParamserverError, RequestError
 from paramserver.wire.job.schema import MAX_STEPS, Job
 from paramserver.wire.job.watched import Watched
 
 #: Number of runs for each learning rate that is tried. Their seeds differ from those of the comparison.
 TUNING_RUNS = 3
+
+log = logging.getLogger(__name__)
 
 
 def compare(
@@ -45,6 +49,7 @@ def compare(
     """Compare methods by the virtual time that they need to reach a score, over several seeds and on all cores.
 
     Set `max_seconds`, so that all methods get equal time. The table says how many runs did not reach the target.
+    Methods that name no optimizer get the same one. Each run gets new copies of your objects, so they may keep state.
 
     Example:
         >>> import numpy as np
@@ -60,13 +65,14 @@ def compare(
 
     Args:
         methods: maps the name of each method to the arguments of `simulate` that are specific to it.
-        model, data, labels, options, base, settings: as for `train`, for all methods.
+        model, data, labels, options, base, settings: as for `simulate`, for all methods.
         workers, until: as for `simulate`. Each worker has one shard of the data, unless `shards` is set.
         target: a run ends when it reaches this validation score (the loss, or the score that `watch` names). With None,
             all runs train to the end, and their final scores are compared.
         seeds: the number of runs of each method, or their seeds. The seed determines the batches, the initial
             parameters and the workers' speeds.
-        learning_rates: rates to try, on separate seeds, for each method that sets none. The best rate is used.
+        learning_rates: rates to try, on separate seeds, for each method that sets none. The best rate is used, with
+            a warning if it is the smallest or the largest.
         validation: as for `train`. The score is computed every 0.1 epochs, or every `validate_every`. This takes no
             virtual time.
         progress: whether to show how many runs are done; by default on a terminal and in notebooks.
@@ -95,6 +101,7 @@ def compare(
         if not isinstance(arguments["model"], Job) and "max_seconds" in arguments and "epochs" not in arguments:
             # With the default number of epochs, fast methods would end before the time is up.
             arguments.setdefault("steps", MAX_STEPS)
+    _use_one_optimizer(complete)
     tuned = [name for name, arguments in complete.items() if learning_rates and "learning_rate" not in arguments]
     tuning = [
         (name, {**complete[name], "learning_rate": rate, "seed": max(chosen) + 1 + number})
@@ -107,9 +114,30 @@ def compare(
     tried = iter(on_all_cores(tuning, goal, after_run) if tuning else ())
     for name in tuned:
         costs = {rate: _cost([*islice(tried, TUNING_RUNS)], is_higher_better) for rate in learning_rates}
-        complete[name]["learning_rate"] = min(costs, key=costs.__getitem__)
+        best = complete[name]["learning_rate"] = min(costs, key=costs.__getitem__)
+        if len(costs) > 1 and best in (min(costs), max(costs)):
+            edge, further = ("largest", "larger") if best == max(costs) else ("smallest", "smaller")
+            log.warning(
+                "%s: the best learning rate, %g, is the %s that was tried: add %s ones", name, best, edge, further
+            )
     cases = [(name, {**complete[name], "seed": seed}) for name in methods for seed in chosen]
     return Comparison(on_all_cores(cases, goal, after_run), target, watch)
+
+
+def _use_one_optimizer(methods: Mapping[str, dict[str, Any]]) -> None:
+    """Give `sgd` to all methods without an optimizer if some get it by default, for example from a learning rate."""
+    unnamed = {name: arguments for name, arguments in methods.items() if "optimizer" not in arguments}
+    defaults = {}
+    for name, arguments in unnamed.items():
+        try:
+            job = job_of(arguments)
+        except ParamserverError as error:
+            raise type(error)(f"{name}: {error}") from None
+        if not isinstance(model := arguments["model"], Job) or "name" not in model.optimizer.model_fields_set:
+            defaults[name] = job.task.use, job.optimizer.name
+    for name, (use, optimizer) in defaults.items():
+        if optimizer != "sgd" and (use, "sgd") in defaults.values():
+            methods[name]["optimizer"] = "sgd"
 
 
 def _cost(runs: Sequence[Trial], is_higher_better: bool) -> tuple[float, float]:

@@ -11,12 +11,14 @@ from dataclasses import dataclass
 from html import escape
 from pathlib import Path
 from statistics import median
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
+from paramserver.lab.comparing.bands import QUANTITIES, draw_bands
 from paramserver.lab.trials.table import as_cell, as_table
 from paramserver.lab.trials.trial import Trial
-from paramserver.training.results.loss_plot import COLOURS, DASHES
+from paramserver.training.results.loss_plot import COLOURS
 from paramserver.wire.errors import RequestError
+from paramserver.wire.job.watched import Watched
 
 
 class Spread(NamedTuple):
@@ -27,9 +29,12 @@ class Spread(NamedTuple):
     high: float
 
     def __str__(self) -> str:
-        if self.low == math.inf:
-            return "never"
-        return f"{as_cell(self.median)} ({as_cell(self.low)} to {as_cell(self.high)})"
+        return self.text("never")
+
+    def text(self, if_infinite: str) -> str:
+        """Return the median with the extremes in brackets, and a word for infinite values."""
+        middle, low, high = (as_cell(value, if_infinite) for value in self)
+        return middle if low == high == if_infinite else f"{middle} ({low} to {high})"
 
 
 @dataclass(frozen=True, repr=False)
@@ -70,74 +75,77 @@ class Comparison:
             writer.writerow(Trial._fields[:columns])
             writer.writerows(run[:columns] for run in self.runs)
 
-    def plot(self, path: str | Path | None = None) -> Any:
-        """Draw the scores of all runs over time, and the times to the target; return the matplotlib figure.
+    def plot(self, path: str | Path | None = None, x: Literal["seconds", "updates", "bytes"] = "seconds") -> Any:
+        """Draw the scores of each method, and what it needs to reach the target; return the matplotlib figure.
+
+        A line is the median over the seeds, and its band goes from the lowest to the highest score. A run that has
+        ended keeps its last score, and one that has failed counts as the worst.
 
         Args:
             path: a new file for the picture. Its extension determines the format, such as `.pdf`, `.svg` or `.png`.
+            x: the horizontal axis: virtual seconds, updates of the parameters, or the bytes that workers have pushed.
 
         Raises:
-            RequestError: if matplotlib is not installed.
+            RequestError: if `x` is invalid, or matplotlib is not installed.
         """
+        if x not in QUANTITIES:
+            raise RequestError(f"x is {x!r}; one of {', '.join(map(repr, QUANTITIES))} is expected")
         try:
             from matplotlib.figure import Figure
+            from matplotlib.ticker import EngFormatter
         except ImportError:
             raise RequestError("plot() needs matplotlib, which is missing: pip install 'paramserver[plot]'") from None
         has_target = self.target is not None
         figure = Figure(figsize=(9.0 if has_target else 5.0, 3.4), layout="constrained")
         panels = figure.subplots(1, 1 + has_target, squeeze=False)[0]
-        self._draw_curves(panels[0])
+        runs = {method: self.of(method) for method in self.methods}
+        draw_bands(panels[0], runs, x, Watched.parse(self.watch), self.target)
         if has_target:
-            self._draw_times(panels[1])
+            self._draw_costs(panels[1], x)
         for axes in panels:
             axes.spines[["top", "right"]].set_visible(False)
             axes.grid(visible=True, axis="x", alpha=0.3)
+            if x == "bytes":
+                axes.xaxis.set_major_formatter(EngFormatter(unit="B"))
+                axes.locator_params(axis="x", nbins=5)
         if path is not None:
             figure.savefig(path, dpi=200)
         return figure
 
-    def _draw_curves(self, axes: Any) -> None:
-        for number, method in enumerate(self.methods):
-            for place, run in enumerate(self.of(method)):
-                points = [(seconds, score) for seconds, score in run.curve if math.isfinite(score)]
-                colour, label = COLOURS[number % len(COLOURS)], None if place else method
-                times, scores = zip(*points, strict=True) if points else ((), ())
-                axes.plot(times, scores, DASHES[number % len(DASHES)], color=colour, alpha=0.6, lw=0.8, label=label)
-        if self.target is not None:
-            axes.axhline(self.target, color="black", lw=0.8, ls="--")
-        axes.set_xlabel("seconds")
-        axes.set_ylabel(f"validation {self.watch.split()[-1]}")
-        axes.legend(frameon=False, fontsize=8)
+    def _costs(self, method: str, x: str) -> list[float]:
+        """Return the seconds, updates or bytes of each run; infinity if it failed or missed the target."""
+        return [getattr(run, QUANTITIES[x].total) if run.seconds < math.inf else math.inf for run in self.of(method)]
 
-    def _draw_times(self, axes: Any) -> None:
+    def _draw_costs(self, axes: Any, x: str) -> None:
         """Draw a bar up to the median, and a dot for each run that reached the target."""
         for place, method in enumerate(self.methods):
-            times = [run.seconds for run in self.of(method)]
-            reached = [seconds for seconds in times if seconds < math.inf]
-            middle = self.spread(method).median
-            if middle < math.inf:
+            costs = self._costs(method, x)
+            reached = [cost for cost in costs if cost < math.inf]
+            if (middle := median(costs)) < math.inf:
                 axes.barh(place, middle, 0.6, color=COLOURS[place % len(COLOURS)], alpha=0.6)
             axes.plot(reached, [place] * len(reached), "k.", markersize=4)
-            if len(reached) < len(times):
-                text = f"  {len(reached)} of {len(times)} runs reach it"
+            if len(reached) < len(costs):
+                text = f"  {len(reached)} of {len(costs)} runs reach it"
                 axes.text(max(reached, default=0), place, text, va="center", fontsize=8)
         axes.set_yticks(range(len(self.methods)), self.methods)
-        axes.invert_yaxis()
+        axes.set_ylim(len(self.methods) - 0.5, -0.5)
         axes.set_xlim(left=0)
-        axes.set_xlabel(f"seconds to {self.watch.split()[-1]} {self.target:g}: median, and each run")
+        axes.set_xlabel(f"{QUANTITIES[x].label} to {self.watch.split()[-1]} {self.target:g}: median, and each run")
 
     def _table(self) -> list[list[str]]:
-        """Return the cells of the table, line by line."""
+        """Return the cells of the table, line by line. Updates and bytes are medians."""
         name = self.watch.split()[-1]
         has_target = self.target is not None
-        compared = f"seconds to {name} {self.target:g}" if has_target else f"{name} at the end"
-        lines = [["method", "learning rate", compared, *["runs that reach it"] * has_target]]
+        compared = (
+            [f"seconds to {name} {self.target:g}", "runs that reach it"] if has_target else [f"{name} at the end"]
+        )
+        lines = [["method", "optimizer", "learning rate", *compared, "updates", "bytes pushed"]]
         for method in self.methods:
             runs = self.of(method)
-            rate = next((run.learning_rate for run in runs if not math.isnan(run.learning_rate)), math.nan)
-            cells = [method, f"{rate:g}", str(self.spread(method, "seconds" if has_target else "score"))]
-            reached = sum(run.seconds < math.inf for run in runs)
-            lines.append([*cells, *[f"{reached} of {len(runs)}"] * has_target])
+            reached = f"{sum(run.seconds < math.inf for run in runs)} of {len(runs)}"
+            cells = [str(self.spread(method)), reached] if has_target else [self.spread(method, "score").text("failed")]
+            costs = [as_cell(median(self._costs(method, x)), "") for x in ("updates", "bytes")]
+            lines.append([method, runs[0].optimizer, f"{runs[0].learning_rate:g}", *cells, *costs])
         return lines
 
     def __str__(self) -> str:

@@ -21,6 +21,7 @@ from paramserver.lab.trials.runner import in_virtual_time
 from paramserver.lab.trials.trial import Target, Trial
 from paramserver.launch.local.process import ONE_THREAD
 from paramserver.models.loading import session_objects
+from paramserver.models.loading.user_code import forget_files
 from paramserver.system.cores import usable_cores
 from paramserver.system.processes import OWN_SESSION
 from paramserver.system.temporary import TemporaryFolder
@@ -75,8 +76,12 @@ def main(file: str, first: str, count: str) -> None:
     os.dup2(2, 1)
     # Many trials would repeat the same warnings. If a trial fails, its record says why.
     logging.disable(logging.WARNING)
-    cases, target = session_objects.read(Path(file))
-    for method, arguments in cases[int(first) :: int(count)]:
+    cases, _ = session_objects.read(Path(file))
+    for number in range(int(first), len(cases), int(count)):
+        # A model or a method may have state. So each trial gets new objects, and loads the files that it names again.
+        forget_files()
+        cases, target = session_objects.read(Path(file))
+        method, arguments = cases[number]
         try:
             answer: tuple[str, object] = Trial.__name__, in_virtual_time(method, arguments, target)
         except errors.ParamserverError as error:

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from paramserver.client.connection.client import Update
-from paramserver.lab.simulation import Moment, simulate
+from paramserver.lab.simulation import Moment, simulate, simulated_arguments
 from paramserver.lab.trials.trial import Target, Trial
 from paramserver.training.in_process.client import likely_steps
 from paramserver.training.progress.callbacks import asks_to_stop
@@ -35,12 +35,23 @@ def in_virtual_time(method: str, arguments: Mapping[str, Any], target: Target | 
     try:
         result = simulate(**{**arguments, **others})
         recorder.score()
+        job, reason = result.job, result.reason
+        if not recorder.curve:
+            raise JobFailed(f"the training ended before its first update: {reason}")
+        trial = recorder.trial(method, job.train.seed, job.optimizer.learning_rate, reason)
     except JobFailed as error:
         # Most often, the loss is no longer finite.
-        recorder.curve.append((recorder.seconds, recorder.sign * math.inf))
-        trial = recorder.trial(method, arguments["seed"], arguments.get("learning_rate", math.nan), str(error))
-        return trial._replace(seconds=math.inf)
-    return recorder.trial(method, arguments["seed"], result.job.optimizer.learning_rate, result.reason)
+        recorder.record(math.nan)
+        job = job_of(arguments)
+        trial = recorder.trial(method, job.train.seed, job.optimizer.learning_rate, str(error))
+        trial = trial._replace(seconds=math.inf)
+    return trial._replace(counts=recorder.counts, optimizer=job.optimizer.name.rpartition(":")[2])
+
+
+def job_of(arguments: Mapping[str, Any]) -> Job:
+    """Return the job that `simulate` trains with these arguments."""
+    of_job = {key: value for key, value in arguments.items() if key not in ("until", "progress")}
+    return simulated_arguments(**of_job).in_this_process()
 
 
 def in_real_time(method: str, job: Job, target: Target | None, limit_s: float, **where: Any) -> Trial:
@@ -104,6 +115,8 @@ class _ValidationRecorder(_Recorder):
         self._until = arguments.get("until")
         self._intervals = 0
         self._unscored: Moment | None = None
+        #: See `Trial.counts`.
+        self.counts: list[tuple[int, int]] = []
 
     def __call__(self, moment: Moment) -> bool:
         """Score the moment if an interval has ended; return whether to end the training."""
@@ -122,7 +135,13 @@ class _ValidationRecorder(_Recorder):
         scores, self._unscored = self._unscored.scores(), None
         if self.name not in scores:
             raise RequestError(f"watch is {self.name!r}, but the scores are {', '.join(scores)}: watch one of them")
-        self.add((self.seconds, scores[self.name]))
+        self.record(scores[self.name])
+
+    def record(self, score: float) -> None:
+        """Record a score for the last moment. NaN counts as the worst possible score."""
+        updates, _, _, pushed_bytes = self.totals
+        self.counts.append((updates, pushed_bytes))
+        self.add((self.seconds, self.sign * math.inf if math.isnan(score) else score))
 
 
 class _LossRecorder(_Recorder):

@@ -16,8 +16,8 @@ def as_table(lines: Sequence[Sequence[str]]) -> str:
     )
 
 
-def as_cell(value: float) -> str:
-    """Format a number to at least three significant digits. Infinity means that the target was never reached."""
+def as_cell(value: float, if_infinite: str = "never") -> str:
+    """Format a number to at least three significant digits. By default, infinity means a target that was missed."""
     if not math.isfinite(value):
-        return "never"
-    return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
+        return if_infinite
+    return f"{value:,.0f}" if 100 <= abs(value) < 1e12 else f"{value:.3g}"

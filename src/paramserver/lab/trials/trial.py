@@ -20,7 +20,7 @@ class Trial(NamedTuple):
     Attributes:
         method: the name of the method.
         seed: the seed of the training.
-        learning_rate: the learning rate; NaN if the training failed with the default one.
+        learning_rate: the learning rate.
         seconds: time until the target was reached; infinity if it was not, or if the training failed. Without a target:
             the duration.
         updates, epochs, gradients, pushed_bytes: the totals when the trial ended; see `Moment`.
@@ -32,6 +32,8 @@ class Trial(NamedTuple):
         start_s: real time only: seconds spent outside the steps, to start processes, read the data and shut down.
         total_steps: real time only: the steps that the whole training will probably take.
         running: real time only: the share of the time in which this process had a core.
+        counts: virtual time only: the updates and the pushed bytes at each score of the curve.
+        optimizer: virtual time only: the name of the optimizer.
     """
 
     method: str
@@ -49,6 +51,8 @@ class Trial(NamedTuple):
     start_s: float = 0.0
     total_steps: int = 0
     running: float = 1.0
+    counts: Sequence[tuple[int, int]] = ()
+    optimizer: str = ""
 
 
 class Target(NamedTuple):

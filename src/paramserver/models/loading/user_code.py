@@ -189,6 +189,13 @@ def _load_file(name: str, path: Path, attribute: str, access: Access, error: typ
     return call_with(beside(path.parent), _execute, name, str(path), spec, attribute, access, error)
 
 
+def forget_files() -> None:
+    """Make `load_object` execute each `file.py` again when it is next named."""
+    for name, module in [*sys.modules.items()]:
+        if type(module) is ModuleType and isinstance(getattr(module, "__loader__", None), _AsWritten):
+            del sys.modules[name]
+
+
 def load_written(name: str, path: Path, error: type[RequestError]) -> Any:
     """Load an object that `session_objects.write` has written."""
     with _loading() as refused:

@@ -65,19 +65,14 @@ def losses_png(named: Mapping[str, Losses]) -> bytes | None:
     return file.getvalue()
 
 
-def draw_losses(axes: Axes, named: Mapping[str, Losses]) -> None:
-    """Draw the training and validation losses of all results against time."""
+def draw_losses(axes: Axes, named: Mapping[str, Losses], columns: int = 5) -> None:
+    """Draw the training and validation losses of all results against time, with a legend of several `columns`."""
     curves = [(_curve(result.history), _curve(result.validations)) for result in named.values()]
     losses = [loss for pair in curves for _, values in pair for loss in values if math.isfinite(loss)]
     if not losses and any(result.job.privacy for result in named.values()):
         text = "Private training reports no loss. Add validation data to see one."
         axes.text(0.5, 0.5, text, ha="center", transform=axes.transAxes)
-    is_log = bool(losses) and 0 < _LOGARITHMIC_FROM * min(losses) < max(losses)
-    if is_log:
-        axes.set_yscale("log")
-        axes.set_yticks(_log_ticks(min(losses), max(losses)))
-        axes.yaxis.set_major_formatter("{x:g}")
-        axes.minorticks_off()
+    is_log = use_log_scale_if_wide(axes, losses)
     colours = colours_of(named)
     have_same_optimizer = len({result.optimizer for result in named.values()}) == 1
     for number, (name, (training, validation)) in enumerate(zip(named, curves, strict=True)):
@@ -92,14 +87,24 @@ def draw_losses(axes: Axes, named: Mapping[str, Losses]) -> None:
     if any(result.validations for result in named.values()):
         axes.plot([], color=GREY, label="training")
         axes.plot([], color=GREY, label="validation", **_MARKED)
-    # If the bars show the whole training, both axes are the same.
     axes.margins(x=0)
     axes.set_xlim(left=0)
     axes.set_xlabel("seconds")
     axes.set_ylabel("loss")
     axes.grid(visible=True, alpha=0.3)
     axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(loc="lower left", bbox_to_anchor=(0, 1), ncols=5, frameon=False, fontsize=9)
+    axes.legend(loc="lower left", bbox_to_anchor=(0, 1), ncols=columns, frameon=False, fontsize=9)
+
+
+def use_log_scale_if_wide(axes: Axes, losses: Sequence[float]) -> bool:
+    """Make the vertical axis logarithmic if these losses span a wide range; return whether they do."""
+    is_log = bool(losses) and 0 < _LOGARITHMIC_FROM * min(losses) < max(losses)
+    if is_log:
+        axes.set_yscale("log")
+        axes.set_yticks(_log_ticks(min(losses), max(losses)))
+        axes.yaxis.set_major_formatter("{x:g}")
+        axes.minorticks_off()
+    return is_log
 
 
 def _curve(points: Sequence[Point | Validation]) -> tuple[NDArray[Any], NDArray[Any]]:

@@ -59,6 +59,8 @@ class Result:
         run: the run directory; None if the run left no files.
         job: model, data and settings.
         gradient_counts: number of gradients that each worker computed; empty if the run was in this process.
+        staleness: number of applied gradients by their staleness, which is the number of updates between the pull and
+            the push: `{0: 80}` for 80 gradients in `sync`. `plot_staleness` draws it.
         bytes_exchanged: bytes that the servers received and sent during training. Tensors in shared memory do not
             count.
         data: columns, classes and scaling of the data; None if the run ended before the workers had read them.
@@ -89,6 +91,7 @@ class Result:
     seconds: float = 0.0
     theta_sha256: str = ""
     gradient_counts: dict[str, int] = field(default_factory=dict)
+    staleness: dict[int, int] = field(default_factory=dict)
     bytes_exchanged: int = 0
     data: TrainingData | None = None
     model: TrainedModel | None = None
@@ -164,6 +167,7 @@ class Result:
             "loss": self.loss,
             "bytes_exchanged": self.bytes_exchanged,
             "gradient_counts": self.gradient_counts,
+            "staleness": {str(updates): count for updates, count in self.staleness.items()},
             "modes": {str(step): mode for step, mode in self.modes.items()},
             "metrics": self.metrics,
             **({} if self.privacy is None else {"privacy": asdict(self.privacy)}),
@@ -246,6 +250,7 @@ def _recorded(run: Path, job: Job) -> Result:
         history=history,
         validations=validations,
         best=summary["best"] and as_validation(summary["best"]),
+        staleness={int(updates): count for updates, count in summary["staleness"].items()},
         modes={int(step): mode for step, mode in summary["modes"].items()},
         timeline=timeline or (),
         deaths=deaths or (),

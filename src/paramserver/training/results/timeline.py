@@ -11,9 +11,6 @@ from typing import Any
 from paramserver.client.progress.words import natural_order
 from paramserver.server.controller.timeline import Death, Span
 
-#: Maximum number of steps of a worker in a picture. More would be too narrow to tell apart.
-MOST_STEPS = 40
-
 
 def steps_by_worker(timeline: Sequence[Span], deaths: Sequence[Death] = ()) -> dict[str, list[Span]]:
     """Return the steps of each worker that computed or died, in the order of the names, with `w2` before `w10`."""
@@ -41,10 +38,10 @@ def busy_shares(timeline: Sequence[Span], window: tuple[float, float] = (0.0, ma
     }
 
 
-def readable_seconds(timeline: Sequence[Span]) -> float:
-    """Return how many seconds from the start of a timeline can be drawn before its steps get too narrow to see."""
+def readable_seconds(timeline: Sequence[Span], most_steps: int) -> float:
+    """Return how many seconds from the start of a timeline pass until a worker has computed `most_steps`."""
     ends = [span.end for span in timeline]
-    crowded = [spans[MOST_STEPS - 1].end for spans in steps_by_worker(timeline).values() if len(spans) >= MOST_STEPS]
+    crowded = [spans[most_steps - 1].end for spans in steps_by_worker(timeline).values() if len(spans) >= most_steps]
     return min([max(ends), *crowded]) - begin(timeline)
 
 

@@ -312,6 +312,7 @@ class TrainingRun:
                 self._update(history=[], validations=[])
             status, result = update.status, self._result
             self._update(gradient_counts={worker.name: worker.pushes for worker in (*status.workers, *status.left)})
+            self._update(staleness=dict(sorted(status.staleness.items())))
             for worker in status.workers:
                 # If the job fails, its reason says this too.
                 if worker.state == "failed" and worker.name not in self._refusing and not status.failure:
