@@ -74,6 +74,9 @@ def measure(seeds: Sequence[int], tiny: bool) -> list[Row]:
         hostile = [ps.SimulatedWorker(alter=ATTACKS[attack])] * HOSTILE
         workers = [*hostile, *[ps.SimulatedWorker()] * (WORKERS - HOSTILE)]
         methods[method] = {"workers": workers, "label_skew": skew, "aggregate": AGGREGATORS[how]}
+        if skew is None:
+            # Every worker can read all rows, so others take over the shard of a worker that the server has barred.
+            methods[method]["data"] = "builtin:digits/train"
     runs = compare_on_digits(
         methods,
         "softmax_regression",

@@ -30,7 +30,7 @@ def compare_on_digits(
     """Return the runs of `ps.compare`. The key `label_skew` of a method is the concentration for `digits`."""
 
     def with_data(seed: int, label_skew: float | None, **own: Any) -> dict[str, Any]:
-        return own | {"data": digits(shards, label_skew, seed)}
+        return {"data": digits(shards, label_skew, seed)} | own
 
     runs: list[Any] = []
     for seed in seeds:

@@ -14,6 +14,7 @@ from typing import Any
 from paramserver.client.defaults import OPTAX_DEFAULTS
 from paramserver.training.results.result import Result
 from paramserver.training.settings.framework_names import with_canonical_names
+from paramserver.training.settings.given_shards import refuse_shards
 from paramserver.training.settings.private_calls import PrivateCall, check_separate
 from paramserver.training.train_call import train as _train
 from paramserver.wire.errors import RequestError
@@ -82,6 +83,7 @@ def train(
     if isinstance(optimizer := settings.get("optimizer"), str):
         settings = OPTAX_DEFAULTS.get(optimizer, {}) | settings
     check_separate(settings.get("privacy"), data, validation=validation, test=test)
+    refuse_shards(data)
     examples = array_examples(data)
     others: dict[str, Any] = {
         name: each if each is None or isinstance(each, Real) else array_examples(each, names=examples.names)

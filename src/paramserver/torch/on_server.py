@@ -24,6 +24,7 @@ from paramserver.torch.model.module import TorchModule, set_state
 from paramserver.training.results.result import Result
 from paramserver.training.results.trained_model import load as load_trained
 from paramserver.training.settings.framework_names import with_canonical_names
+from paramserver.training.settings.given_shards import refuse_shards
 from paramserver.training.settings.private_calls import PrivateCall, check_separate, remember
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.privacy import REPEATED_ROWS
@@ -53,6 +54,7 @@ def train_module(
         take_untrained(module, earlier.theta)
     check_separate(settings.get("privacy"), data, validation=validation, test=test)
     model = TorchModule(module, loss, device or "", bool(amp), metrics)
+    refuse_shards(data)
     examples = model.examples(data)
     if settings.get("privacy") is not None and examples.has_repeats:
         raise RequestError(REPEATED_ROWS)

@@ -95,7 +95,7 @@ def train(
             docs/pytorch-on-the-server.md.
         data: arrays `(X, y)`, a table such as a DataFrame together with `label`, or a name as in `data.source` of a
             job, such as `"train.csv"`. Not needed if `model` is a `Job`. A list of pairs `(X, y)` gives each shard its
-            own rows, except with PyTorch and JAX, for which a list is a dataset with one example in each element.
+            own rows, except with PyTorch and JAX.
         labels: the labels, if `data` has only the features, or the name of their column.
         validation: data of the same kind, on which the model is scored during training. A number such as 0.2 holds out
             this share of the rows of `data`, if these are in memory. `seed` decides which rows.

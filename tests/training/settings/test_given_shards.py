@@ -104,3 +104,10 @@ def test_tables_may_differ_in_their_categories_classes_and_order_of_columns() ->
 def test_shards_that_do_not_fit_are_refused(second: Any, settings: dict[str, Any], said: str) -> None:
     with pytest.raises(ps.RequestError, match=said):
         ps.simulate("linear_regression", [PAIRS[0], second], workers=2, **settings)
+
+
+@pytest.mark.long
+def test_a_module_does_not_mistake_shards_for_examples() -> None:
+    torch = pytest.importorskip("torch")
+    with pytest.raises(ps.DataError, match=r"looks like 3 shards.* shard_weights=\[30, 3, 67\]"):
+        ps.train(torch.nn.Linear(2, 1), PAIRS, loss=torch.nn.MSELoss(), workers=0)

@@ -116,7 +116,7 @@ class Arguments:
         if not isinstance(source, tuple | Examples) and not self._section("data").get("label"):
             raise JobError(
                 "the data are one table: name the column that the model learns to predict, as in label='price', or "
-                "give (X, y)"
+                "give (X, y), or a list with one (X, y) for each shard"
             )
         if "patience" in settings and not self._section("stop").get("tolerance"):
             raise JobError(

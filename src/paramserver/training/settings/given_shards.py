@@ -21,6 +21,19 @@ def is_list_of_shards(data: Any) -> bool:
     return all(isinstance(each, tuple | list) and len(each) in (2, 3) and all(map(_has_rows, each)) for each in data)
 
 
+def refuse_shards(data: Any) -> None:
+    """Refuse a few pairs with many rows each, which PyTorch and JAX would take for examples or for inputs."""
+    if not is_list_of_shards(data) or not all(getattr(x, "ndim", 0) > 1 and len(x) == len(y) for x, y, *_ in data):
+        return
+    sizes = [len(x) for x, *_ in data]
+    if len(sizes) < max(sizes):
+        raise DataError(
+            f"the data looks like {len(sizes)} shards, which is not supported with PyTorch and JAX. "
+            f"For shards, concatenate the pairs, and set shards={len(sizes)}, shard_weights={sizes} and "
+            "contiguous_shards=True. For examples, stack them into one (X, y), or use a Dataset"
+        )
+
+
 def joined(name: str, shards: Sequence[Sequence[Any]]) -> tuple[tuple[Any, ...], list[int]]:
     """Return the rows of all shards in order as one (X, y), and the number of rows of each shard.
 
@@ -49,7 +62,7 @@ def keys_for(sizes: Sequence[int], settings: Mapping[str, Any]) -> dict[str, Any
     Raises:
         JobError: if the user's settings ask for other shards.
     """
-    keys = {"shards": len(sizes), "shard_weights": [*map(float, sizes)], "contiguous_shards": True}
+    keys: dict[str, Any] = {"shards": len(sizes), "shard_weights": [*map(float, sizes)], "contiguous_shards": True}
     for key, value in keys.items():
         if not np.array_equal(settings.get(key, value), value):
             raise JobError(
@@ -86,4 +99,5 @@ def _concatenated(parts: Sequence[Any]) -> Any:
         from scipy import sparse
 
         return sparse.vstack([*map(sparse.csr_array, parts)], format="csr")
-    return np.ma.concatenate(parts) if any(map(np.ma.isMaskedArray, parts)) else np.concatenate(parts)
+    concatenate: Any = np.ma.concatenate if any(map(np.ma.isMaskedArray, parts)) else np.concatenate
+    return concatenate(parts)
