@@ -156,6 +156,8 @@ def dealt_rows(data: DataSection, seed: int, shard: int, rows: int) -> NDArray[n
     Raises:
         DataError: if the shard would be empty.
     """
+    if data.contiguous_shards:
+        return np.arange(*shard_range(rows, data.shards, shard, data.shard_weights))
     if not data.sites:
         return _sample(seed, shard, data.shards, rows, data.shard_weights)
     training, shards = split_rows(data, seed, rows)["source"], data.shards_per_site

@@ -18,8 +18,8 @@ class Settings(TypedDict, total=False):
     """The settings of `train`, described in docs/job-file.md.
 
     - Section `task`: start.
-    - Section `data`: validate_every, label, shards, shard_weights, sites, batch_size, batch_of, standardize,
-      standardize_label, hash, features, ignore, categories, max_categories, weight, class_weight, missing.
+    - Section `data`: validate_every, label, shards, shard_weights, contiguous_shards, sites, batch_size, batch_of,
+      standardize, standardize_label, hash, features, ignore, categories, max_categories, weight, class_weight, missing.
     - Section `train`: mode, backup_workers, staleness, max_delay, staleness_scaling, reduce, aggregate, refuse_norm,
       local_steps, local_update, local_learning_rate, epochs, steps, seed, dtype.
     - Section `optimizer`: learning_rate, momentum, nesterov, weight_decay, beta1, beta2, epsilon, rho,
@@ -28,7 +28,7 @@ class Settings(TypedDict, total=False):
     - Section `stop`: target_loss, tolerance, patience, max_seconds, early_stopping, watch.
     - Section `server`: partitions, durability, snapshot_every_s, lease_s, stuck_s, absent_s, balance, max_bad_pushes,
       table_max_rows, table_max_age.
-    - Section `wire`: push, pull, exact_every.
+    - Section `wire`: push, pull, error_feedback, exact_every.
     - Options of built-in models: l2, alpha, loss, hidden, activation, output, rank, scale.
     - PyTorch modules: loss, metrics, device, amp.
     - Whole sections, as dicts: task, train, optimizer, stop, wire, privacy.
@@ -39,6 +39,7 @@ class Settings(TypedDict, total=False):
     label: str | int
     shards: int
     shard_weights: Sequence[float]
+    contiguous_shards: bool
     sites: int
     batch_size: int
     batch_of: Literal["shard", "step"]
@@ -105,6 +106,7 @@ class Settings(TypedDict, total=False):
     table_max_age: int
     push: Literal["full", "bf16", "int8", "int4"] | str | Compressor | type[Compressor]
     pull: Literal["full", "bf16", "int8", "int4"]
+    error_feedback: bool | None
     exact_every: int
     alpha: float
     loss: str | Callable[..., Any] | None
