@@ -34,16 +34,22 @@ class Deployment(AbstractContextManager["Deployment"]):
             everywhere = "[::]" if ":" in machine.host else "0.0.0.0"
             words = ["serve", "--listen", f"{everywhere}:{DEFAULT_PORT}", "--partition", f"{number}/{len(servers)}"]
             peers = ["--peers", ",".join(self.addresses[1:])] if number == 0 and len(servers) > 1 else []
-            self._start(f"server{number}", machine, [*words, *peers, *options])
+            self._start(f"server{number}", machine, [*words, "--base", base, *peers, *options])
         self._forwarded = servers[0].forward(DEFAULT_PORT)
         self.client = Client(lambda: self._forwarded, timeout_s=300.0, check=self.check)
 
     def __exit__(self, *_: object) -> None:
         self.client.close()
 
-    def work(self, name: str, machine: Machine, processes: int = 1, options: Sequence[object] = ()) -> Process:
-        """Start a worker with a number of computing processes, and further options of `paramserver work`."""
-        words = ["work", "--server", ",".join(self.addresses), "--name", name]
+    def work(
+        self, name: str, machine: Machine, processes: int = 1, options: Sequence[object] = (), site: Path | None = None
+    ) -> Process:
+        """Start a worker with a number of computing processes, and further options of `paramserver work`.
+
+        `site` is the folder with the worker's own data, if it has any.
+        """
+        folder = ["--site", site] if site else ["--base", self._base]
+        words = ["work", "--server", ",".join(self.addresses), "--name", name, *folder]
         return self._start(name, machine, [*words, *(["--processes", processes] if processes > 1 else []), *options])
 
     def kill(self, name: str) -> None:
@@ -99,7 +105,6 @@ class Deployment(AbstractContextManager["Deployment"]):
 
     def _start(self, name: str, machine: Machine, words: Sequence[object]) -> Process:
         self._commands[name] = machine, words
-        command = ["paramserver", *words, "--base", self._base]
         with (self._folder / f"{name}.log").open("ab") as log:
-            self.processes[name] = machine.start(command, cwd=machine.home, stdout=log, stderr=log)
+            self.processes[name] = machine.start(["paramserver", *words], cwd=machine.home, stdout=log, stderr=log)
         return self.processes[name]

@@ -29,7 +29,7 @@ def test_a_message_may_take_longer_than_a_lease(network: Network, tmp_path: Path
     server, far = network.add(), network.add()
     with Deployment([server], tmp_path, BASE) as deployment:
         for shard, transport in enumerate(("grpc", "stream")):
-            deployment.work(transport, far, options=["--transport", transport, "--shards", f"pinned:{shard}"])
+            deployment.work(transport, far, options=["--transport", transport, "--shards", shard])
         deployment.wait_for_workers()
         # Only uploads are slow, which keeps the test short. The gradients take 1.8 s, side by side.
         far.configure("tc qdisc replace dev eth0 root tbf rate 1800kbit burst 4kb latency 100ms")
