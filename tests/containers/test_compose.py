@@ -11,6 +11,7 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 import paramserver as ps
@@ -145,3 +146,28 @@ def test_the_file_for_two_servers_trains_the_same_model(clone: Shell) -> None:
     clone.environment |= {"COMPOSE_FILE": f"docker-compose.yml:{name}", "JOB": "huber.toml"}
     clone.run(UP)
     only_run(clone, ps.train(ps.Job.from_toml(ROOT / "examples/huber.toml"), workers=0))
+
+
+def test_each_site_sees_only_its_own_rows(clone: Shell) -> None:
+    file = "examples/sites/compose.yml"
+    (up,) = re.findall(rf"docker compose --file {file} up .*", (ROOT / "docs/compose.md").read_text(encoding="utf-8"))
+    clone.environment["COMPOSE_FILE"] = file
+    clone.run(up)
+    lines = {
+        site: (ROOT / "examples/sites" / site / "rows.csv").read_text(encoding="utf-8").split()[1:]
+        for site in ("north", "south")
+    }
+    (result,) = clone.folder.glob("runs/*/result.json")
+    # A fifth of the rows is test data.
+    assert json.loads(result.read_bytes())["sites"] == {site: 0.8 * len(rows) for site, rows in lines.items()}
+    line = np.polyfit(*np.loadtxt([*lines["north"], *lines["south"]], delimiter=",", unpack=True), deg=1)
+    assert ps.load(result.parent).coefficients.to_numpy() == pytest.approx(line, abs=0.02)
+
+    # Root searches all files of each container, including those of the image, for the first row of each site.
+    patterns = " ".join(f"-e {rows[0]}" for rows in lines.values())
+    search = f"grep -rsoaF {patterns} --exclude-dir=proc --exclude-dir=sys --exclude-dir=dev / || true"
+    for service in ("north", "south", "server", "client"):
+        found = clone.run(f"docker compose --progress quiet run --rm --no-deps --entrypoint sh {service} -c '{search}'")
+        assert found.split() == ([f"/job/folder/rows.csv:{lines[service][0]}"] if service in lines else [])
+    for site in lines:
+        assert "Read-only" in clone.run(f"docker compose run --rm --no-deps {site} touch folder/rows.csv", status=1)
