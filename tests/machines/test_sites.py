@@ -85,17 +85,6 @@ def scikit_learn(train: pd.DataFrame, test: pd.DataFrame) -> tuple[dict[str, flo
     }
 
 
-def without_constant(coefficients: dict[str, float]) -> dict[str, float]:
-    """Add the intercept to the coefficient of each product.
-
-    Every row has one product, so a constant can move between them and the intercept without changing any prediction.
-    Only the penalty decides it, and L-BFGS stops before it is exact.
-    """
-    others = dict(coefficients)
-    intercept = others.pop("intercept")
-    return {name: value + intercept * (name not in NUMBERS) for name, value in others.items()}
-
-
 def shell(machine: Machine, command: str) -> str:
     """Return the output of a command, which runs in the folder of the network."""
     process = machine.start(["sh", "-ec", command], stdout=subprocess.PIPE, text=True)
@@ -195,8 +184,7 @@ def test_sites_match_scikit_learn_and_a_power_cut_keeps_the_bits(network: Networ
     assert found == pytest.approx(together.coefficients.to_dict(), rel=1e-10)
 
     coefficients, scores = scikit_learn(train, test)
-    assert found == pytest.approx(coefficients, abs=0.005)
-    assert without_constant(found) == pytest.approx(without_constant(coefficients), rel=5e-4)
+    assert found == pytest.approx(coefficients, rel=5e-4)
     assert calm["metrics"]["test_accuracy"] == scores["test_accuracy"]
     assert calm["metrics"]["test_log_loss"] == pytest.approx(scores["test_log_loss"], abs=1e-6)
     # The AUC of sites comes from histograms.

@@ -119,6 +119,12 @@ class Encoding:
         """The number of values that a row of dense data takes in memory."""
         return int(self.stats.features) if self._is_sparse else self.features
 
+    @property
+    def one_hot_ranges(self) -> list[slice]:
+        """The features of each text column. In every training row, exactly one of them is 1."""
+        starts = self._starts
+        return [] if starts is None else [slice(*starts[column : column + 2]) for column in self._categories]
+
     def scales(self) -> Standardizer:
         """Return the mean and the deviation by which each feature was scaled: 0 and 1 if it was not."""
         of_features = Standardizer(np.zeros(self.features), np.ones(self.features))
