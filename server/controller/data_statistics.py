@@ -244,6 +244,7 @@ def _dataset_stats(shards: list[pb.ShardStats], max_categories: int) -> pb.Datas
         weight=sum(shard.weight for shard in shards),
         dates=shards[0].dates,
         label_type=common_type([shard.label_type for shard in shards]),
+        label_is_column=any(shard.label_is_column for shard in shards),
         source_version=next((shard.source_version for shard in shards if shard.source_version), ""),
         label_mean=label_mean,
         label_deviation=label_deviation,

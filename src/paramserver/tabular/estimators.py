@@ -429,12 +429,17 @@ class Regressor(RegressorMixin, _Estimator):  # type: ignore[misc]
         # Without its name, the loss of a warm start would be that of the earlier model.
         return None if options is None else options | {"loss": self.loss}
 
+    def _rows_to_learn(self, x: Any, y: Any, weights: Any, reset: bool) -> _Rows:
+        x, labels, weights = super()._rows_to_learn(x, y, weights, reset)
+        # A column stays a column, as in LinearRegression.
+        return x, labels[:, None] if np.asarray(y).ndim == 2 else labels, weights
+
     def partial_fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
         """Train for one more epoch, on these rows. The first call fixes the categories and the scaling."""
         return self._fit(self._rows_of_part(X, y, sample_weight), None, self._trained, 1)
 
     def predict(self, X: Any) -> NDArray[Any]:
-        """Return the value of each row."""
+        """Return the value of each row: shape (n,), or (n, 1) if the labels were a column."""
         check_is_fitted(self)
         return self.model_.predict(self._checked(X, reset=False))
 

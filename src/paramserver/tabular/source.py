@@ -29,6 +29,7 @@ COLUMN_ATTRIBUTES = (
     "dates",
     "label_categories",
     "label_type",
+    "label_is_column",
 )
 
 
@@ -111,6 +112,8 @@ class Source:
     label_categories: Sequence[str] | None = None
     #: The type of numeric labels: "bool", "integer" or "float".
     label_type: str = "float"
+    #: Whether the labels were given with the shape (rows, 1). `read` returns them with the shape (rows,).
+    label_is_column: bool
     #: Returns where a row is, for error messages.
     place: Callable[[int], str]
 
@@ -141,8 +144,8 @@ class Source:
 
     def set_labels(self, y: NDArray[Any], label: str = "") -> None:
         """Replace the labels."""
-        self._given, self.label = y, label
-        self._y = y[:, 0] if y.ndim == 2 and y.shape[1] == 1 else y
+        self.label, self.label_is_column = label, y.shape[1:] == (1,)
+        self._y = y[:, 0] if self.label_is_column else y
         _check_array(self._name, "y", y, "(rows,) or (rows, labels)", y.ndim in (1, 2) and y.size > 0)
         if len(y) != self.rows:
             raise DataError(f"{self._name}: x has {self.rows} rows but there are {len(y)} labels")
@@ -204,7 +207,8 @@ class Source:
         """Features and labels in their own types and shapes; None with sparse data, categories or weights."""
         if not isinstance(self._x, np.ndarray) or self.categories or self.label_categories or self._weights is not None:
             return None
-        return self._x.reshape(self.rows, *self.shape) if self.shape else self._x, self._given
+        x = self._x.reshape(self.rows, *self.shape) if self.shape else self._x
+        return x, self._y[:, None] if self.label_is_column else self._y
 
     def _check_finite(self, x: Features, y: NDArray[Any], rows: range | NDArray[np.int64]) -> None:
         """Refuse infinite values, and missing values unless they are allowed. `rows` are the numbers of the rows."""

@@ -377,7 +377,7 @@ class LoadStateResponse(_message.Message):
     def __init__(self, payload: _Optional[bytes] = ...) -> None: ...
 
 class DatasetStats(_message.Message):
-    __slots__ = ("rows", "features", "classes", "columns", "label", "notes", "left_out_rows", "labels", "sparse", "categories", "names", "weight", "source_version", "dates", "label_type", "label_mean", "label_deviation", "class_sizes")
+    __slots__ = ("rows", "features", "classes", "columns", "label", "notes", "left_out_rows", "labels", "sparse", "categories", "names", "weight", "source_version", "dates", "label_type", "label_is_column", "label_mean", "label_deviation", "class_sizes")
     ROWS_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
     CLASSES_FIELD_NUMBER: _ClassVar[int]
@@ -393,6 +393,7 @@ class DatasetStats(_message.Message):
     SOURCE_VERSION_FIELD_NUMBER: _ClassVar[int]
     DATES_FIELD_NUMBER: _ClassVar[int]
     LABEL_TYPE_FIELD_NUMBER: _ClassVar[int]
+    LABEL_IS_COLUMN_FIELD_NUMBER: _ClassVar[int]
     LABEL_MEAN_FIELD_NUMBER: _ClassVar[int]
     LABEL_DEVIATION_FIELD_NUMBER: _ClassVar[int]
     CLASS_SIZES_FIELD_NUMBER: _ClassVar[int]
@@ -411,10 +412,11 @@ class DatasetStats(_message.Message):
     source_version: str
     dates: _containers.RepeatedScalarFieldContainer[int]
     label_type: str
+    label_is_column: bool
     label_mean: float
     label_deviation: float
     class_sizes: _containers.RepeatedCompositeFieldContainer[ClassSize]
-    def __init__(self, rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., left_out_rows: _Optional[int] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., categories: _Optional[_Iterable[_Union[Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ..., label_mean: _Optional[float] = ..., label_deviation: _Optional[float] = ..., class_sizes: _Optional[_Iterable[_Union[ClassSize, _Mapping]]] = ...) -> None: ...
+    def __init__(self, rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., left_out_rows: _Optional[int] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., categories: _Optional[_Iterable[_Union[Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ..., label_is_column: bool = ..., label_mean: _Optional[float] = ..., label_deviation: _Optional[float] = ..., class_sizes: _Optional[_Iterable[_Union[ClassSize, _Mapping]]] = ...) -> None: ...
 
 class ClassSize(_message.Message):
     __slots__ = ("label", "weight")
@@ -537,7 +539,7 @@ class Assignment(_message.Message):
     def __init__(self, kind: _Optional[_Union[Assignment.Kind, str]] = ..., shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ...) -> None: ...
 
 class ShardStats(_message.Message):
-    __slots__ = ("shard", "term", "rows", "features", "classes", "columns", "label", "notes", "left_out_rows", "labels", "sparse", "source_rows", "categories", "names", "weight", "counts", "source_version", "dates", "label_type", "label_mean", "label_variance", "class_sizes")
+    __slots__ = ("shard", "term", "rows", "features", "classes", "columns", "label", "notes", "left_out_rows", "labels", "sparse", "source_rows", "categories", "names", "weight", "counts", "source_version", "dates", "label_type", "label_is_column", "label_mean", "label_variance", "class_sizes")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
@@ -557,6 +559,7 @@ class ShardStats(_message.Message):
     SOURCE_VERSION_FIELD_NUMBER: _ClassVar[int]
     DATES_FIELD_NUMBER: _ClassVar[int]
     LABEL_TYPE_FIELD_NUMBER: _ClassVar[int]
+    LABEL_IS_COLUMN_FIELD_NUMBER: _ClassVar[int]
     LABEL_MEAN_FIELD_NUMBER: _ClassVar[int]
     LABEL_VARIANCE_FIELD_NUMBER: _ClassVar[int]
     CLASS_SIZES_FIELD_NUMBER: _ClassVar[int]
@@ -579,10 +582,11 @@ class ShardStats(_message.Message):
     source_version: str
     dates: _containers.RepeatedScalarFieldContainer[int]
     label_type: str
+    label_is_column: bool
     label_mean: float
     label_variance: float
     class_sizes: _containers.RepeatedCompositeFieldContainer[ClassSize]
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., left_out_rows: _Optional[int] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., source_rows: _Optional[int] = ..., categories: _Optional[_Iterable[_Union[Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., counts: _Optional[_Iterable[float]] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ..., label_mean: _Optional[float] = ..., label_variance: _Optional[float] = ..., class_sizes: _Optional[_Iterable[_Union[ClassSize, _Mapping]]] = ...) -> None: ...
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., left_out_rows: _Optional[int] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., source_rows: _Optional[int] = ..., categories: _Optional[_Iterable[_Union[Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., counts: _Optional[_Iterable[float]] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ..., label_is_column: bool = ..., label_mean: _Optional[float] = ..., label_variance: _Optional[float] = ..., class_sizes: _Optional[_Iterable[_Union[ClassSize, _Mapping]]] = ...) -> None: ...
 
 class Initial(_message.Message):
     __slots__ = ("shard", "term", "tensors", "offset", "tables", "rows", "table", "count", "has_versions")

@@ -14,7 +14,7 @@ from paramserver.system import disk
 from paramserver.system.temporary import TemporaryFolder
 
 #: Must change when the format of the files or the interpretation of cells changes.
-VERSION = 7
+VERSION = 8
 #: Entries that were not used for this time are removed.
 MAX_AGE_S = 7 * 86400
 #: Maximum number of entries for one file. Another choice of columns creates a new entry, and so does a change of the

@@ -118,12 +118,16 @@ def _add_labels(origin: str, source: Source, y: Any, known: TrainingColumns | No
         several = [numbers(arrow_array(origin, each)) for each in columns if len(columns) > 1]
         y = np.column_stack(several) if several else columns[0]
     array = as_array(origin, y)
+    is_column = len(columns) == 1 or array.shape[1:] == (1,)
+    if array.shape[1:] == (1,):
+        y, array = np.asanyarray(y)[:, 0], array[:, 0]
     if array.ndim > 1:
         source.set_labels(array, name)
         return
     column = Column(origin, "y", "category" if known is not None and known.has_text_label else None)
     is_plain = array.dtype.kind in "biuf" and not isinstance(y, np.ma.MaskedArray)
     source.set_labels(column.read_labels(arrow_array(origin, array if is_plain else y), source.place), name)
+    source.label_is_column = is_column
     describe_labels(source, column)
 
 

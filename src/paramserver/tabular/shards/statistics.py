@@ -73,6 +73,7 @@ def statistics_of(
         categories=_category_stats(job, source, rows),
         dates=source.dates,
         label_type="" if names else label_type,
+        label_is_column=source.label_is_column,
         weight=0.0 if rows.weights is None else float(rows.weights.sum(dtype=np.float64)),
     )
     if job.data.standardize_label and rows.y.ndim == 1 and not names:

@@ -145,11 +145,16 @@ class TrainedModel:
     def predict(self, x: Any) -> NDArray[Any]:
         """Return the predicted label of each row: a class as it was in the training data, or a value.
 
+        The result has the shape of the training labels: (n,), or (n, 1) if they were a column.
+
         Raises:
             DataError: if the data do not fit the model.
             ModelError: if the model has no method `predict`, or it fails.
         """
         found = np.concatenate([*self._call("predict", x)])
+        if self._encoding.stats.label_is_column and found.ndim == 1:
+            # Otherwise, `y - predicted` would compare every label with every prediction.
+            found = found[:, None]
         classes = self.classes
         if not len(classes) or found.dtype.kind not in "biu":
             return found
@@ -199,7 +204,7 @@ class TrainedModel:
             raise DataError(f"{columns[0]!r} has no {user!r} in the training data, so the model knows nothing about it")
         left_out = {*map(_name, [exclude] if isinstance(exclude, str) else exclude)}
         found = np.array([item for item in items.values if item not in left_out])
-        values = self.predict(dict(zip(columns, ([_name(user)] * len(found), found.tolist()), strict=True)))
+        values = self.predict(dict(zip(columns, ([_name(user)] * len(found), found.tolist()), strict=True))).ravel()
         keys = hashed(columns[1], found.tolist(), np.arange(len(found)))
         known = self.theta["factors.keys"]
         places = np.minimum(np.searchsorted(known, keys), len(known) - 1)

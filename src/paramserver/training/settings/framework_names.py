@@ -15,7 +15,10 @@ FAMILIAR_NAMES = {
     **dict.fromkeys(("betas", "b1", "b2"), "use beta1 and beta2"),
     "random_state": "use seed",
     "n_jobs": "use workers, the number of worker processes",
-    "max_iter": "use epochs, the passes over the data, or steps",
+    **dict.fromkeys(
+        ("iterations", "n_iterations", "num_iterations", "n_iter", "max_iter"),
+        "use steps, the number of updates, or epochs, the passes over the data",
+    ),
     "C": "use alpha=0.5 / C, so that C=1 is alpha=0.5",
     "sample_weight": "give the weights of the rows as in train(model, (X, y, weights)), or weight='column'",
     "metrics": "the scores that suit the model are always computed, and your own model can have a method metrics",
