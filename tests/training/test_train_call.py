@@ -226,6 +226,7 @@ def test_settings_are_the_keys_of_a_job_file(tmp_path: Path) -> None:
         ((Line, (X, Y)), {"options": {"slop": 1}}, "'session:Line' has no option 'slop', did you mean 'slope'"),
         ((Line, (X, Y)), {"slop": 1}, "no argument 'slop', did you mean 'slope'"),
         ((Line, (X, Y)), {"options": {"slope": 1}, "slope": 2}, "slope is given twice"),
+        ((Line, (X, Y)), {"iterations": 100}, "no argument 'iterations': use steps"),
         ((Line, (X, Y)), {"lr": 1}, "no argument 'lr': use learning_rate"),
         ((Line, (X, Y)), {"aggregate": "krum", "byzantine": 1}, "'byzantine': copy examples/methods/krum.py"),
         ((Line, (X, Y)), {"num_workers": 4}, "no argument 'num_workers', did you mean 'workers'"),
