@@ -100,6 +100,7 @@ def _rows(name: str, section: type[Section]) -> Iterator[tuple[str, ...]]:
     completed = [getattr(complete(_job(use, name == "privacy"), Access.unrestricted()), name) for use in MODELS]
     for key, field in section.model_fields.items():
         kinds = [kind for kind in _alternatives(field.annotation) if kind is not NoneType]
+        kinds = [get_args(kind)[0] if get_origin(kind) is Annotated else kind for kind in kinds]
         types = " or ".join(TYPES[str if get_origin(kind) is Literal else get_origin(kind) or kind] for kind in kinds)
         choices = [f'`"{value}"`' for kind in kinds if get_origin(kind) is Literal for value in get_args(kind)]
         default = "required" if field.is_required() else _default([getattr(each, key) for each in completed])

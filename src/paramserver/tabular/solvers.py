@@ -79,7 +79,7 @@ def choose_problem(sections: Sections, use: str, base: Path, is_sparse: bool, ea
         use = sections["task"]["use"] = "sparse_logistic_regression"
     if sections.get("privacy") is not None and use in _SPARSE:
         raise JobError(f"{use} cannot be combined with privacy, which must hide the rows that a batch looks up")
-    apply_recipe(sections, use, is_sparse, earlier or _job_at_start(sections["task"].get("start"), base))
+    apply_recipe(sections, use, is_sparse, earlier or _job_at_start(_earlier_model(sections), base))
     if _uses_lbfgs(use, sections, base):
         optimizer["name"] = "lbfgs"
         if use in LINEAR_MODELS:
@@ -136,7 +136,7 @@ def _uses_lbfgs(model: str, sections: Sections, base: Path) -> bool:
         return False
     if prefers_mini_batches(train.get("epochs")):
         return False
-    if sections["task"].get("start"):
+    if _earlier_model(sections):
         # The minimum of the new data does not depend on the start, so the earlier data would be forgotten.
         return False
     keys = (key.split(".") for key in NEEDED_BY_SEARCH)
@@ -151,7 +151,13 @@ def prefers_mini_batches(epochs: Any) -> bool:
     return isinstance(epochs, int | float) and epochs < ENOUGH_ROUNDS
 
 
-def _job_at_start(start: Any, base: Path) -> Job | None:
+def _earlier_model(sections: Sections) -> str:
+    """Return the name of the model that training starts from. Arrays are only initial values, and change no default."""
+    start = sections["task"].get("start")
+    return start if isinstance(start, str) else ""
+
+
+def _job_at_start(start: str, base: Path) -> Job | None:
     """Return the job that trained the model in a file or folder; None if there is none. Workers report that error."""
     with suppress(ParamserverError):
         return open_start_at(start, base / start).job if start else None
@@ -187,7 +193,7 @@ def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
         train["epochs"] = max(few, min(many, NETWORK_STEPS * batch // rows))
         if rows <= FEW_ROWS and _is_wide(sections) and sections["optimizer"].get("name", "adam") == "adam":
             sections["optimizer"].setdefault("learning_rate", FEW_ROWS_RATE)
-    elif not has_layers and rows and sections.get("privacy") is None and not sections["task"].get("start"):
+    elif not has_layers and rows and sections.get("privacy") is None and not _earlier_model(sections):
         # More steps would spend more privacy, or forget the earlier model.
         train["epochs"] = max(EPOCHS[0], LINEAR_STEPS * min(batch or rows, rows) // rows)
 

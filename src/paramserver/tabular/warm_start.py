@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -26,11 +26,13 @@ from paramserver.tabular.saved_model import DATA, JOB, SCALING, THETA, read_desc
 from paramserver.tabular.shards.warm_start_statistics import adopt_categories, adopt_labels, with_earlier_scaling
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, ModelError, RequestError, how_to_set
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import Job, named_arrays
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Keys, Table, ascending, tensor_names, versions_name
 from paramserver.wire.tensors.layout import Array
 
+#: The file in which worker processes on the user's machine get the arrays of `start`.
+START_FILE = "start-arrays.safetensors"
 #: The tensors of built-in models that have a row for each feature.
 _OF_FEATURES = frozenset({"w", "w0"})
 
@@ -38,9 +40,9 @@ _OF_FEATURES = frozenset({"w", "w0"})
 class WarmStart(NamedTuple):
     """What a job starts from."""
 
-    #: The value of `task.start`.
+    #: The value of `task.start`; empty if the user has given the parameters as arrays.
     name: str
-    #: The job that trained the parameters, and the encoding of its data; None for a file that belongs to no run.
+    #: The job that trained the parameters, and the encoding of its data; None for parameters that belong to no run.
     job: Job | None
     encoding: Encoding | None
     #: Reads the parameters. They may be large, so workers keep them only while they need them.
@@ -48,7 +50,7 @@ class WarmStart(NamedTuple):
 
     @property
     def stats(self) -> pb.DatasetStats | None:
-        """The statistics of the earlier data; None for a file that belongs to no run."""
+        """The statistics of the earlier data; None for parameters that belong to no run."""
         return None if self.encoding is None else self.encoding.stats
 
     def add_to(self, now: pb.ShardStats, moments: Moments | None, model: Model) -> Moments | None:
@@ -101,7 +103,9 @@ class WarmStart(NamedTuple):
         if not start:
             # Only the encoding is known.
             return initial
-        # A file that belongs to no run has the parameters for the data of this job.
+        if self.job is None:
+            start = {name: _shaped(values, initial.get(name, values).shape) for name, values in start.items()}
+        # Parameters that belong to no run are those for the data of this job.
         trained_by = (job, encoding) if self.job is None or self.encoding is None else (self.job, self.encoding)
         if has_linear_shapes(start, trained_by[1]):
             start = to_training_units(*trained_by, start)
@@ -154,20 +158,24 @@ class WarmStart(NamedTuple):
         return versions - int(versions.max(initial=0))
 
     def __str__(self) -> str:
+        if not self.name:
+            return "start"
         # The name of an object in memory means nothing to the user.
         return "the earlier model" if self.name.startswith(PREFIX) else f"task.start = {self.name!r}"
 
 
 def open_start(job: Job, access: Access) -> WarmStart:
-    """Open what a job starts from: a saved model, a run directory or a file of parameters.
+    """Open what a job starts from: a saved model, a run directory, a file of parameters, or arrays.
 
     Raises:
         ModelError: if there is no model, it is damaged, or the job scales or hashes its data differently.
     """
     name = job.task.start
-    if name in access.objects:
-        saved = access.objects[name]
-        start = WarmStart(name, saved.job, saved.encoding, lambda: saved.theta)
+    given: Any = name if isinstance(name, dict) else access.objects.get(name)
+    if isinstance(name, dict) or isinstance(given, dict):
+        return WarmStart("", None, None, partial(named_arrays, given))
+    if given is not None:
+        start = WarmStart(name, given.job, given.encoding, lambda: given.theta)
     else:
         try:
             path = access.data_path(name)
@@ -202,7 +210,14 @@ def open_start_at(name: str, path: Path) -> WarmStart:
         raise RequestError(f"no such file or directory: {path}")
     # A file in a run directory comes with the encoding of the run.
     job, encoding = read_description(path.parent) if (path.parent / DATA).exists() else (None, None)
-    return WarmStart(name, job, encoding, partial(read_tensors, path))
+    return WarmStart("" if path.name == START_FILE else name, job, encoding, partial(read_tensors, path))
+
+
+def _shaped(values: Array, shape: tuple[int, ...]) -> Array:
+    """Return a number repeated to a shape, or an array with axes of length 1 added or removed; else the values."""
+    if not values.ndim:
+        return np.full(shape, values)
+    return values.reshape(shape) if values.squeeze().shape == tuple(size for size in shape if size != 1) else values
 
 
 def _with_new_features(start: Mapping[str, Array], initial: Params) -> Mapping[str, Array]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from numbers import Real
 from pathlib import Path
 from typing import Any
@@ -50,7 +50,7 @@ def train_module(
         settings.setdefault("dtype", "float64")
     if (start := settings.get("start")) is not None:
         earlier = read_saved(Path(start)) if isinstance(start, str | Path) else start
-        take_untrained(module, earlier.theta)
+        take_untrained(module, earlier if isinstance(earlier, Mapping) else getattr(earlier, "theta", {}))
     check_separate(settings.get("privacy"), data, validation=validation, test=test)
     model = TorchModule(module, loss, device or "", bool(amp), metrics)
     examples = model.examples(data)

@@ -97,7 +97,7 @@ def take_untrained(module: torch.nn.Module, theta: Mapping[str, Any]) -> None:
     frozen = {name: each for name, each in plain.named_parameters() if not each.requires_grad}
     with torch.no_grad():
         for name, tensor in {**frozen, **dict(plain.named_buffers())}.items():
-            if name in theta and theta[name].shape == tensor.shape:
+            if name in theta and np.shape(theta[name]) == tensor.shape:
                 tensor.copy_(torch.from_numpy(np.array(theta[name])))
 
 

@@ -99,7 +99,7 @@ def differences(before: Identity, now: Identity) -> list[str]:
     objects = {*before.objects, *now.objects}
     for key in sorted(objects):
         if {*before.objects.get(key, ())}.isdisjoint(now.objects.get(key, ())):
-            what = "rows" if key.startswith("data.") else "code or attributes"
+            what = "rows" if key.startswith("data.") else "values" if key == "task.start" else "code or attributes"
             is_both = key in before.objects and key in now.objects
             name = {"task.use": "the model", "data.source": "the data"}.get(key, key)
             lines.append(f"{name} has other {what}" if is_both else f"{name} differs")

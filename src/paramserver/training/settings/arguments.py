@@ -22,8 +22,10 @@ from paramserver.models.loading.file_versions import with_versions
 from paramserver.tabular.readers.formats import column_choice
 from paramserver.tabular.readers.memory import open_table, write_table
 from paramserver.tabular.recipes import Sections
+from paramserver.tabular.saved_model import SavedModel, write_theta
 from paramserver.tabular.solvers import rows_in
 from paramserver.tabular.source import Source
+from paramserver.tabular.warm_start import START_FILE
 from paramserver.training.directory.files import DATA_FOLDER
 from paramserver.training.results.result import Result
 from paramserver.training.results.trained_model import TrainedModel, write_saved
@@ -36,7 +38,7 @@ from paramserver.wire.errors import DataError, JobError, ModelError, did_you_mea
 from paramserver.wire.job.file_names import with_slashes
 from paramserver.wire.job.methods import METHODS
 from paramserver.wire.job.optimizer_section import ALL_OPTIONS
-from paramserver.wire.job.schema import SECTIONS, Job
+from paramserver.wire.job.schema import SECTIONS, Job, named_arrays
 
 #: The keys of a job that `train` takes as separate arguments, not as settings.
 _ARGUMENTS = frozenset({"use", "options", "source", "test", "validation", "name"})
@@ -44,6 +46,8 @@ _ARGUMENTS = frozenset({"use", "options", "source", "test", "validation", "name"
 SECTION_OF = {key: name for name, section in SECTIONS.items() for key in section.model_fields if key not in _ARGUMENTS}
 #: The keys of the section `train` that say how long it trains.
 LENGTH_KEYS = ("epochs", "steps")
+#: The server repeats the job in every status message, so the arrays of `start` in it must be small.
+MAX_START_VALUES = 20_000
 
 
 class Arguments:
@@ -122,7 +126,7 @@ class Arguments:
         rows = rows_of(x) or rows_in(base / self._section("data")["source"])
         use = self._objects.get(("task", "use"), self._section("task")["use"])
         start = self._objects.get(("task", "start"))
-        earlier = None if start is None else start.job
+        earlier = start.job if isinstance(start, SavedModel) else None
         self._fill_in = partial(
             fill_in, model=use, rows=rows, access=self.access, is_sparse=hasattr(x, "tocsr"), earlier=earlier
         )
@@ -160,7 +164,7 @@ class Arguments:
             if isinstance(value, Examples):
                 by_key[f"{section}.{key}"] = examples_digest(value)
             elif key == "start":
-                by_key[f"{section}.{key}"] = object_digest(value.theta)
+                by_key[f"{section}.{key}"] = object_digest(value.theta if isinstance(value, SavedModel) else value)
         return by_key
 
     def code_digests(self) -> dict[str, str]:
@@ -223,6 +227,10 @@ class Arguments:
             if isinstance(value, Examples):
                 data_folder.mkdir(exist_ok=True)
                 names[section, key] = f"{session_objects.write_with_modules(data_folder, key, value)}:{key}"
+            elif key == "start" and isinstance(value, dict):
+                data_folder.mkdir(exist_ok=True)
+                write_theta(data_folder / START_FILE, value)
+                names[section, key] = str(data_folder / START_FILE)
             elif key == "start":
                 (data_folder / key).mkdir(parents=True)
                 write_saved(data_folder / key, value)
@@ -238,7 +246,7 @@ class Arguments:
             DataError: if the data are in the memory of this program.
             ModelError: if the model is not defined in a file below `base`.
         """
-        names: dict[tuple[str, str], str] = {}
+        names: dict[tuple[str, str], Any] = {}
         if any(isinstance(value, Examples) for value in self._objects.values()):
             raise ModelError(
                 "the workers of a server cannot get the model and its data from this program. Write one function that "
@@ -256,10 +264,7 @@ class Arguments:
                     "all of them have, and give the name of the file"
                 )
             elif key == "start":
-                raise ModelError(
-                    "the workers of a server cannot read the model of start= from this program: save it in a folder "
-                    "that all of them have, and give the name of the folder"
-                )
+                names[section, key] = _start_in_job(value)
             else:
                 names[section, key], options = name_for_remote_workers(value, self.base)
                 self._section("task").setdefault("options", options)
@@ -329,16 +334,10 @@ class Arguments:
                 f"optimizer is of type {type(value).__name__}, whose settings cannot be read: give its name and "
                 "settings, such as optimizer='adamw', learning_rate=0.001"
             )
-        value = _plain(value)
-        if key == "start" and not isinstance(value, str):
-            model = value.model if isinstance(value, Result) else value
-            if not isinstance(model, TrainedModel):
-                raise ModelError(
-                    f"start is of type {type(value).__name__}; a result, a trained model or the name of a folder is "
-                    "expected"
-                )
-            self._set("task", "start", model.saved)
+        if key == "start" and not isinstance(value, str | Path):
+            self._set_start(value)
             return
+        value = _plain(value)
         if key in Job.model_fields:
             # The optimizer is usually given by its name.
             keys = {"name": value} if key == "optimizer" and isinstance(value, str) else value
@@ -373,11 +372,47 @@ class Arguments:
             value = [*map(str, value)]
         self._section(SECTION_OF[key])[key] = value
 
-    def _with_names(self, names: Mapping[tuple[str, str], str]) -> Job:
+    def _set_start(self, start: Any) -> None:
+        model = start.model if isinstance(start, Result) else start
+        if isinstance(model, TrainedModel):
+            self._set("task", "start", model.saved)
+            return
+        if not isinstance(start, Mapping):
+            raise ModelError(
+                f"start is of type {type(start).__name__}; a result, a trained model, the name of a folder, or arrays "
+                "by name are expected, such as start={'w': np.zeros(3), 'b': 0}"
+            )
+        try:
+            self._objects["task", "start"] = named_arrays(start)
+        except ValueError as error:
+            raise ModelError(f"start: {error}") from None
+        # The defaults are those of a job without an earlier model.
+        self._section("task")["start"] = ""
+
+    def _with_names(self, names: Mapping[tuple[str, str], Any]) -> Job:
         sections = {section: dict(keys) for section, keys in self._sections.items() if keys is not None}
         for (section, key), name in names.items():
             sections[section][key] = name
         return Job.from_dict(sections, origin="train()").with_all_set()
+
+
+def _start_in_job(start: SavedModel | dict[str, Any]) -> dict[str, Any]:
+    """Return the arrays of `start` for a job that goes to a server.
+
+    Raises:
+        ModelError: if `start` is a model, or has too many values for a job.
+    """
+    if isinstance(start, SavedModel):
+        raise ModelError(
+            "the workers of a server cannot read the model of start= from this program: save it in a folder that all "
+            "of them have, and give the name of the folder"
+        )
+    if (size := sum(values.size for values in start.values())) > MAX_START_VALUES:
+        raise ModelError(
+            f"start has {size:,} values, but a job for a server holds at most {MAX_START_VALUES:,}: save them with "
+            "numpy.savez in a file that all workers have, and give the name of the file"
+        )
+    return start
 
 
 def _copy(sections: Sections) -> Sections:

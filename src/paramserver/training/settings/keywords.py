@@ -34,7 +34,7 @@ class Settings(TypedDict, total=False):
     - Whole sections, as dicts: task, train, optimizer, stop, wire, privacy.
     """
 
-    start: str | Path | Result | TrainedModel
+    start: str | Mapping[Any, Any] | Path | Result | TrainedModel
     validate_every: float
     label: str | int
     shards: int

@@ -13,7 +13,9 @@ import codecs
 import hashlib
 import json
 import math
+import reprlib
 import tomllib
+from collections.abc import Mapping
 from importlib.metadata import version
 from numbers import Real
 from operator import attrgetter
@@ -21,6 +23,8 @@ from os.path import normpath
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
+import numpy as np
+from numpy.typing import NDArray
 from pydantic import Field, PrivateAttr, ValidationError, field_validator, model_validator
 from pydantic_core import PydanticSerializationError, to_json
 
@@ -50,13 +54,23 @@ class TaskSection(Section):
     use: FileName = Field(min_length=1)
     #: The arguments of the model.
     options: dict[str, Any] = Field(default_factory=dict)
-    #: A run directory, a saved model or a file of parameters to start from; empty: the model's initial parameters.
-    start: FileName = ""
+    #: The parameters to start from: a run directory, a saved model, a file of parameters, or their values by name, such
+    #: as `{ w = [0.0], b = 0 }`; empty: the model's initial parameters.
+    start: FileName | dict[str, Any] = ""
 
     @property
     def name(self) -> str:
         """The name of the model without its module or file."""
         return self.use.rpartition(":")[2]
+
+    @field_validator("start", mode="before")
+    @classmethod
+    def _name_or_values(cls, start: Any) -> Any:
+        if isinstance(start, dict):
+            return {name: values.tolist() for name, values in named_arrays(start).items()}
+        if not isinstance(start, str):
+            raise ValueError("the name of a folder or a file is expected, or values by name, such as { w = [0.0] }")
+        return start
 
     @field_validator("options")
     @classmethod
@@ -548,6 +562,26 @@ class Job(Section):
 SECTIONS: dict[str, type[Section]] = {
     name: field.annotation for name, field in Job.model_fields.items() if field.annotation in Section.__subclasses__()
 }
+
+
+def named_arrays(values: Mapping[Any, Any]) -> dict[str, NDArray[Any]]:
+    """Return the values of `task.start` as arrays of float64. Integers become int64, as the keys of a table need.
+
+    Raises:
+        ValueError: if there are none, or one is not a finite number or an array of such numbers.
+    """
+    if not values:
+        raise ValueError("there are no values: give one for each parameter, or leave out start")
+    arrays = {}
+    for name, value in values.items():
+        try:
+            array = np.asarray(value)
+        except (ValueError, TypeError, RuntimeError):
+            array = np.asarray(None)
+        if array.dtype.kind not in "biuf" or not np.isfinite(array).all():
+            raise ValueError(f"{name!r} is {reprlib.repr(value)}; a finite number or an array of them is expected")
+        arrays[str(name)] = array.astype(np.float64 if array.dtype.kind == "f" else np.int64)
+    return arrays
 
 
 def _text(content: bytes) -> str:
