@@ -74,6 +74,19 @@ def test_the_modes_are_drawn(tmp_path: Path) -> None:
     assert "<svg" in (tmp_path / "modes.svg").read_text(encoding="utf-8")
 
 
+@pytest.mark.long
+def test_the_line_is_that_of_least_squares_and_as_documented(tmp_path: Path) -> None:
+    done = subprocess.run(
+        [sys.executable, EXAMPLES / "fit_a_line.py"], cwd=tmp_path, check=True, capture_output=True, text=True
+    )
+    rng = np.random.default_rng(0)
+    x = rng.random(1000)
+    (slope, intercept), (squares,), *_ = np.polyfit(x, 2 * x + 1 + 0.1 * rng.normal(size=1000), 1, full=True)
+    assert done.stdout == f"slope {slope:.3f}, intercept {intercept:.3f}\nmean squared error {squares / 1000:.4f}\n"
+    assert not done.stderr
+    assert done.stdout in (EXAMPLES.parent / "docs/textbook.md").read_text(encoding="utf-8")
+
+
 def trained(job: str, folder: Path, *options: str) -> dict[str, Any]:
     """Train an example from another directory, since the job's paths are relative to its folder."""
     command = [sys.executable, "-m", "paramserver.cli", "train", str(EXAMPLES / job), "--json", *options]
