@@ -12,12 +12,12 @@ def test_tensors_have_the_documented_names_and_shapes():
     assert {name: value.shape for name, value in params.items()} == shapes
 
 
-def test_weights_are_initialised_with_he_and_glorot_variances():
+def test_weights_are_initialised_with_glorot_variances():
     batch = Batch(np.zeros((1, 400)), np.zeros(1), classes=0)
-    for activation, variance in (("relu", 2 / 400), ("tanh", 2 / 700)):
+    for activation in ("relu", "tanh"):
         task = load_model("mlp", {"hidden": [300], "activation": activation})
         params = initial_parameters(task, np.random.default_rng(0), batch)
-        np.testing.assert_allclose(params["w0"].var(), variance, rtol=0.02)
+        np.testing.assert_allclose(params["w0"].var(), 2 / 700, rtol=0.02)
         np.testing.assert_allclose(params["w1"].var(), 2 / 301, rtol=0.3)
         assert not params["b0"].any()
 

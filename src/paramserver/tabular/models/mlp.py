@@ -26,10 +26,9 @@ class Mlp(LossOptions):
     """Fully connected layers: softmax and cross-entropy for class labels, otherwise one output and a regression loss.
 
     Layer i has the tensors `w{i}` (inputs, outputs) and `b{i}` (outputs,). Initial weights are normally distributed
-    with variance 2 / inputs before a relu (He et al. 2015) and 2 / (inputs + outputs) before a tanh and at
-    the output (Glorot and Bengio 2010), initial biases are zero. The bias of a predicted value starts in the middle of
-    the labels of the batch, so that labels far from zero do not make the first steps too long. The loss is a mean over
-    the batch, plus (l2 + alpha / rows) · ‖w‖² of all weights.
+    with variance 2 / (inputs + outputs) (Glorot and Bengio 2010), and initial biases are zero. The bias of a predicted
+    value starts in the middle of the labels of the batch, so that labels far from zero do not make the first steps too
+    long. The loss is a mean over the batch, plus (l2 + alpha / rows) · ‖w‖² of all weights.
     """
 
     hidden: Sequence[int] = (256,)
@@ -68,8 +67,7 @@ class Mlp(LossOptions):
         sizes = [batch.flat.shape[1], *self.hidden, batch.classes if self.classifies(batch) else 1]
         params: Params = {}
         for layer, (inputs, outputs) in enumerate(pairwise(sizes)):
-            before_relu = self.activation == "relu" and layer < len(self.hidden)
-            deviation = (2 / inputs if before_relu else 2 / (inputs + outputs)) ** 0.5
+            deviation = (2 / (inputs + outputs)) ** 0.5
             # Without hidden layers the loss is convex, and random weights would only have to be unlearnt.
             weights = deviation * rng.standard_normal((inputs, outputs)) * bool(self.hidden)
             params[f"w{layer}"] = weights.astype(batch.y.dtype)
