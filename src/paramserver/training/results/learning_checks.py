@@ -2,28 +2,31 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from operator import attrgetter
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.client.connection.client import Point
+from paramserver.client.connection.client import Point, Validation
 from paramserver.client.connection.status import Status
 from paramserver.models.built_in import BUILT_IN
 from paramserver.models.embeddings import with_rows
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.session_objects import PREFIX
 from paramserver.models.model import Model, call
+from paramserver.tabular.linear_units import LINEAR_MODELS
 from paramserver.tabular.readers.formats import open_data
 from paramserver.tabular.shards.conversion import have_missing_values
 from paramserver.tabular.shards.scoring import batch_without_labels
 from paramserver.tabular.sparse import take_rows
-from paramserver.tabular.training_data import encoding_of
+from paramserver.tabular.training_data import encoding_of, predicts_classes
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, how_to_set
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import NEEDED_BY_SEARCH, Job
 
 #: Number of final losses that must all exceed the first to count as a rise. One alone may be due to an unusual batch.
 LAST = 10
@@ -32,6 +35,18 @@ SAMPLE = 1000
 #: Training data with more values are not read again.
 SMALL_VALUES = 1 << 21
 
+#: The words by which the warning of `still_falling` is recognised.
+STILL_FALLING = "the loss is still falling"
+#: A loss below this share of an untrained model's loss leaves little to gain.
+LOW_LOSS = 0.05
+#: A clear fall in the last quarter of a run, as a share of an untrained model's loss: for a linear model, and others.
+CLEAR_FALL = 0.005, 0.01
+#: In a run with fewer steps than this, the loss of a network is compared between the two halves.
+FEW_STEPS = 50
+#: A model also lowers its loss by memorising noise. That explains a fall of features / rows for each `MEMORY_EPOCHS`,
+#: up to these multiples for a linear model and for others. The numbers were chosen on public tables of many sizes.
+MEMORY_EPOCHS, MEMORY = 30, (0.25, 3.0)
+
 
 def not_converged(job: Job, status: Status) -> str:
     """Warn if the search for the minimum ended at its last step."""
@@ -39,9 +54,60 @@ def not_converged(job: Job, status: Status) -> str:
     if not job.optimizer.uses_line_search or status.cause != "steps":
         return ""
     return (
-        f"lbfgs has not found the minimum after {steps} steps: set epochs={10 * steps}, or a higher penalty l2 "
+        f"lbfgs has not found the minimum after {steps} steps: set {_longer(job, steps)}, or a higher penalty l2 "
         "in the options of the model"
     )
+
+
+def still_falling(job: Job, status: Status, history: Sequence[Point], best: Validation | None, features: int) -> str:
+    """Warn if the steps ran out while the loss was falling by more than noise and memorising explain."""
+    if status.cause != "steps" or job.optimizer.uses_line_search or job.privacy is not None or len(history) < 2:
+        return ""
+    end, is_linear = history[-1], job.task.use in LINEAR_MODELS
+    if best is not None and best.step < 0.75 * end.step:
+        # More training has not improved the validation score.
+        return ""
+    untrained = _untrained_loss(job, status.stats) or abs(history[0].loss)
+    before, last, noise = _last_losses(history, is_linear)
+    memorised = features / status.stats.rows * min(end.epoch / MEMORY_EPOCHS, MEMORY[not is_linear])
+    clear = max(2 * noise, (CLEAR_FALL[not is_linear] + memorised) * untrained)
+    if not (before - last > clear and abs(last) > LOW_LOSS * untrained):
+        return ""
+    advice = f"set {_longer(job, end.epoch)}"
+    allows_lbfgs = all(attrgetter(key)(job) == value for key, value in NEEDED_BY_SEARCH.items() if "batch" not in key)
+    if is_linear and allows_lbfgs and not job.task.start:
+        advice += ", or let lbfgs find the minimum: leave out batch_size, epochs, steps and all optimizer settings"
+    return f"{STILL_FALLING} after {end.step} steps (most recently from {before:.4g} to {last:.4g}): {advice}"
+
+
+def _last_losses(history: Sequence[Point], is_linear: bool) -> tuple[float, float, float]:
+    """Return the mean losses of the last two quarters of a run, and the standard error of their difference."""
+    losses, epochs = np.array([point.loss for point in history]), int(history[-1].epoch + 1e-6)
+    if epochs >= 3:
+        # All whole epochs have the same rows, so their mean losses are free of the noise of batches.
+        whole = losses[: round(len(losses) * epochs / history[-1].epoch)]
+        losses = np.array([part.mean() for part in np.array_split(whole, min(len(whole), epochs))])
+    elif len(losses) < FEW_STEPS and not is_linear:
+        # Noise would hide the fall within a quarter, and a network hardly converges so soon.
+        before, last = np.array_split(losses, 2)
+        return before.mean(), last.mean(), 0.0
+    count = max(1, len(losses) // 4)
+    noise = np.diff(losses[-max(4, 2 * count) :]).std() / math.sqrt(count) if epochs < 3 or count > 1 else 0.0
+    return losses[-2 * count : -count].mean(), losses[-count:].mean(), noise
+
+
+def _untrained_loss(job: Job, stats: pb.DatasetStats) -> float:
+    """Return the loss of a built-in model that ignores the features; 0 if it is not known."""
+    if job.task.use in BUILT_IN and predicts_classes(job, stats):
+        return math.log(max(2, stats.classes))
+    return stats.label_deviation**2
+
+
+def _longer(job: Job, epochs: float) -> str:
+    """Return the setting that trains ten times as long as a run of this many epochs."""
+    if job.train.steps is not None:
+        return f"steps={10 * job.train.steps}"
+    return f"epochs={math.ceil(10 * (job.train.epochs or round(epochs)))}"
 
 
 def loss_has_risen(job: Job, stats: pb.DatasetStats, history: Sequence[Point]) -> str:
@@ -90,12 +156,17 @@ def after_training(
     job: Job,
     status: Status,
     history: Sequence[Point],
+    best: Validation | None,
     model: Model,
     theta: Mapping[str, NDArray[Any]],
     access: Access,
 ) -> list[str]:
     """Return all warnings about a training that has ended."""
-    found = [*filter(None, [not_converged(job, status), loss_has_risen(job, status.stats, history)])]
+    # Each key of an embedding table is a feature.
+    keys = sum(values.size for name, values in theta.items() if name.endswith(".keys"))
+    features = keys or encoding_of(job, status).features
+    slow = loss_has_risen(job, status.stats, history) or still_falling(job, status, history, best, features)
+    found = [*filter(None, [not_converged(job, status), slow])]
     # These warnings would also explain poor predictions.
     if not found:
         # The data may exist only on other machines, or be read differently there.

@@ -262,7 +262,8 @@ class TrainingRun:
         scaled = to_training_units(job, encoding, theta)
         metrics = {} if test is None else evaluate(job, scaled, test, self._access, model)
         if (data := self._result.data) is not None:
-            notes = learning_checks.after_training(job, status, self._result.history, model, scaled, self._access)
+            history, best = self._result.history, self._result.best
+            notes = learning_checks.after_training(job, status, history, best, model, scaled, self._access)
             self._set_data(replace(data, notes=(*data.notes, *notes)))
             for note in notes:
                 warn_once(log, note)
