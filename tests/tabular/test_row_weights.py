@@ -66,7 +66,7 @@ def test_rows_without_the_weight_column_count_equally_with_one_warning(
 ) -> None:
     monkeypatch.setattr("paramserver.wire.logs._logged", set())
     data = table()
-    result = ps.train("logistic_regression", data, label="y", weight="w", ignore=["z"], epochs=5, workers=0)
+    result = ps.train("logistic_regression", data, label="y", weight="w", ignore=["z"], workers=0)
     bare = data.drop(columns="w")
     with caplog.at_level(logging.WARNING):
         scores = [result.model.evaluate(bare) for _ in range(2)]
