@@ -153,7 +153,7 @@ def test_the_rounding_of_amp_is_not_taken_for_a_missing_denominator() -> None:
     torch.manual_seed(0)
     data, settings = (torch.randn(64, 6), torch.randint(3, (64,))), STEP | {"amp": True, "steps": 5, "shards": 4}
     result = ps.train(nn.Linear(6, 3), data, loss=lambda scores, _: -functional.logsigmoid(scores).mean(), **settings)
-    assert result.data.notes == ()
+    assert [note for note in result.data.notes if "still falling" not in note] == []
     with pytest.raises(ps.ParamserverError, match=REQUEST):
         ps.train(Tagger(), examples(0), loss=MASKED["selected"][0], **settings)
 
@@ -172,7 +172,7 @@ def test_a_masked_mean_is_noticed_despite_augmentation_and_embedding_tables(is_s
     with pytest.raises(ps.ParamserverError, match=f"two half batches.*{REQUEST}"):
         ps.train(Tagger(is_sparse), Shifted(), loss=MASKED["selected"][0], shards=2, **STEP)
     result = ps.train(Tagger(is_sparse), Shifted(), loss=LOSSES["rows"], shards=2, **STEP | {"steps": 5})
-    assert result.data.notes == ()
+    assert [note for note in result.data.notes if "still falling" not in note] == []
 
 
 def test_embedding_tables_have_the_gradient_of_the_whole_batch() -> None:

@@ -240,7 +240,7 @@ def test_warnings_of_pytorch_reach_the_user(workers: int, caplog: pytest.LogCapt
         torch.nn.Linear(4, 1), data, loss=torch.nn.MSELoss(), workers=workers, steps=3, shards=1, run=False
     )
     assert result.data is not None
-    (note,) = result.data.notes
+    (note,) = (note for note in result.data.notes if "still falling" not in note)
     assert f"Using a target size (torch.Size([{10 + workers}])) that is different to the input size" in note
     assert [record.getMessage() for record in caplog.records].count(note) == 1
 

@@ -300,7 +300,7 @@ def test_a_part_without_gradient_is_named(caplog: pytest.LogCaptureFixture) -> N
 
 @pytest.mark.filterwarnings("default")
 def test_dropout_that_is_off_is_named() -> None:
-    (note,) = ps.train(net().append(nn.Dropout().eval()), (X, Y), loss=LOSS, **FULL_BATCH).data.notes
+    (note,) = ps.train(net().append(nn.Dropout().eval()), (X, Y), loss=LOSS, **FULL_BATCH | {"steps": 1}).data.notes
     assert "the dropout of 3 is off" in note
 
 
