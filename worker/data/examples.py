@@ -47,6 +47,7 @@ class ExampleShard:
             names=names,
             source_rows=0 if self._job.data.sites else len(self._examples),
             label_type="" if names else self._examples.label_type,
+            label_is_column=self._examples.label_is_column,
         ), None
 
     def prepare(self, stats: pb.DatasetStats) -> None:

@@ -57,6 +57,11 @@ class Examples(ABC):
     def label_type(self) -> str:
         """What the targets are: "whole" or "float"."""
 
+    @property
+    def label_is_column(self) -> bool:
+        """Whether predictions of shape (n,) must become (n, 1) to match the targets."""
+        return False
+
 
 def load_unconverted(name: str, access: Access) -> Any:
     """Return the named data without conversion: a dataset or a pair of arrays; None if it is a table.

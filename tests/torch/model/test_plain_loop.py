@@ -298,6 +298,16 @@ def test_a_part_without_gradient_is_named(caplog: pytest.LogCaptureFixture) -> N
     assert "the loss does not depend on b.weight and others" in caplog.text
 
 
+@pytest.mark.parametrize("shape", [(8,), (8, 1)])
+def test_a_module_starts_from_arrays_and_predicts_in_the_shape_of_its_targets(shape: tuple[int, ...]) -> None:
+    x, y = torch.randn(8, 1), torch.randn(shape)
+    module = nn.Sequential(nn.Linear(1, 1), nn.Flatten(len(shape) - 1))
+    start = {"0.weight": torch.zeros(1, 1), "0.bias": 0}
+    result = ps.train(module, (x, y), loss=nn.MSELoss(), start=start, **FULL_BATCH | {"steps": 1})
+    assert result.loss == pytest.approx(float(y.square().mean()))
+    assert result.predict(x).shape == shape
+
+
 @pytest.mark.filterwarnings("default")
 def test_dropout_that_is_off_is_named() -> None:
     (note,) = ps.train(net().append(nn.Dropout().eval()), (X, Y), loss=LOSS, **FULL_BATCH | {"steps": 1}).data.notes

@@ -55,7 +55,7 @@ class TorchExamples(Examples):
         self._source, self._rows, self._collate, self.names = source, rows, collate, names
         #: False if the module returns its own loss.
         self.needs_targets = needs_targets
-        self._label_type = ""
+        self._label_type, self._is_column = "", False
 
     @property
     def are_in_memory(self) -> bool:
@@ -118,7 +118,13 @@ class TorchExamples(Examples):
             target = None if not self.needs_targets and not has_target(first) else split(first)[1]
             is_float = not isinstance(target, torch.Tensor) or target.is_floating_point()
             self._label_type = "float" if is_float else "whole"
+            self._is_column = isinstance(target, torch.Tensor) and target.shape[1:] == (1,)
         return self._label_type
+
+    @property
+    def label_is_column(self) -> bool:
+        """Whether the targets of a batch have the shape (n, 1), judged together with `label_type`."""
+        return bool(self.label_type) and self._is_column
 
 
 def _origins(data: Any) -> NDArray[np.int64]:
