@@ -89,7 +89,6 @@ def test_lbfgs_is_advised_only_where_it_can_be_used() -> None:
 @pytest.mark.parametrize(
     ("model", "data", "how"),
     [
-        pytest.param("linear_regression", (X, Y), {"batch_size": 4, "epochs": 2}, id="noisy batches"),
         pytest.param("linear_regression", (X, X[:, 0]), {"learning_rate": 0.01, "steps": 100}, id="a low loss"),
         pytest.param("mlp", WIDE, {}, id="memorised noise"),
         pytest.param("mlp", CURVED, {"epochs": 10, "validation": (X, -CURVED[1])}, id="a worse validation score"),
@@ -99,6 +98,11 @@ def test_lbfgs_is_advised_only_where_it_can_be_used() -> None:
 )
 def test_a_loss_may_fall_without_a_warning(model: str, data: Any, how: dict[str, Any]) -> None:
     assert not notes(model, data, **how)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_the_noise_of_small_batches_is_not_taken_for_a_fall(seed: int) -> None:
+    assert not notes("linear_regression", (X, Y), batch_size=16, epochs=2, seed=seed)
 
 
 def test_an_estimator_warns_after_fit_but_not_after_partial_fit(caplog: pytest.LogCaptureFixture) -> None:
