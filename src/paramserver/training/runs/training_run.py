@@ -262,7 +262,8 @@ class TrainingRun:
         scaled = to_training_units(job, encoding, theta)
         metrics = scores_of_sites(status) if test is None else evaluate(job, scaled, test, self._access, model)
         if (data := self._result.data) is not None:
-            notes = learning_checks.after_training(job, status, self._result.history, model, scaled, self._access)
+            history, best = self._result.history, self._result.best
+            notes = learning_checks.after_training(job, status, history, best, model, scaled, self._access)
             if job.data.sites and job.data.test and not metrics:
                 notes.append("there are no test scores, because the job was stopped before the sites had computed them")
             self._set_data(replace(data, notes=(*data.notes, *notes)))
