@@ -162,9 +162,9 @@ class GradientComputation:
         """Read the data, and return the digests by which the server recognises this worker's site."""
         return self.data.site_digests
 
-    def read_held_out(self, key: HeldOut) -> None:
-        """Read the validation or the test data now, to find errors in them before hours of training."""
-        self.data.held_out(key)
+    def read_held_out(self, key: HeldOut) -> tuple[str, ...]:
+        """Read the validation or the test data now, to find errors before hours of training. Return notes on them."""
+        return self.data.held_out(key).notes
 
     def shard_stats(self, shard: int) -> tuple[pb.ShardStats, Moments | None]:
         """Read a shard and return its statistics and moments. Also load the model, to find its errors early."""

@@ -299,7 +299,9 @@ class WorkerSession:
         if (computation := self._computation) is not None:
             await self.runner.in_thread(computation.prepare, stats, moments)
             for key in _scored_data(computation.job) if self._identity.site else ():
-                await self.runner.in_thread(computation.read_held_out, key)
+                if notes := await self.runner.in_thread(computation.read_held_out, key):
+                    named = [f"site {self._identity.site}, {note}" for note in notes]
+                    await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(notes=named)))
 
     async def _take_layout(self, layout: pb.Layout) -> None:
         if self._transport == "shm" and not layout.HasField("theta"):

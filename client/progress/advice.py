@@ -31,9 +31,12 @@ def missing_workers(view: View) -> str:
     waits = [wait for wait in view.status.waiting_for if not wait.worker and wait.since_s >= WITHOUT_WORKER_S]
     if not waits or not view.server:
         return ""
+    if view.sites and view.status.HasField("stats"):
+        # The wait itself names the site, and says what to do.
+        return ""
     if view.sites:
-        # The wait itself names the site.
-        return f"to start the worker of a site, run this on its machine: {start_command(view)}"
+        is_reading = len(view.names("ready")) >= view.sites
+        return "" if is_reading else "a site joins with `paramserver work --site DIR --server ADDR`, see docs/sites.md"
     start = f"start one with: {start_command(view)}"
     if not view.rows and view.status.left:
         # The model may have killed them, and would kill the next one too.

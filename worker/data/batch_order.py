@@ -164,7 +164,7 @@ def dealt_rows(data: DataSection, seed: int, shard: int, rows: int) -> NDArray[n
     if len(training) < shards:
         raise DataError(
             f"this site has {len(training)} rows for training, but each of its {shards} shards needs one: set "
-            f"shards={data.sites * len(training)}"
+            f"shards={data.sites * len(training)}, which is {len(training)} for each site"
         )
     return training[_sample(seed, shard % shards, shards, len(training))]
 

@@ -27,7 +27,7 @@ from paramserver.models.loading.file_versions import (
 from paramserver.models.model import Model
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, JobError, ModelError
-from paramserver.wire.job.schema import HeldOut, Job
+from paramserver.wire.job.schema import HELD_OUT, HeldOut, Job
 from paramserver.wire.statistics.moments import Moments
 from paramserver.worker.data.dataset import Dataset, EarlierModel, OpenShard
 from paramserver.worker.data.examples import ExampleDataset, open_examples
@@ -77,8 +77,8 @@ class JobData:
             check_same_version(job, self._version, known)
         if self.site_digest and self._digests_of(dataset).exact != self.site_digest:
             raise DataError(
-                f"{job.data.source} or the validation data has changed since this site joined the job, or gives other "
-                "rows in each process. Restore the files; if a function shuffles or draws rows, give it a seed"
+                f"the data of this site ({job.data.source}) has changed since it joined the job, or has other rows in "
+                "each process. Restore the files; if a function shuffles or draws rows, give it a seed"
             )
         return dataset
 
@@ -89,9 +89,9 @@ class JobData:
 
     def _digests_of(self, dataset: Dataset[Any]) -> Digests:
         rows = dataset.digests()
-        # The validation data decides which θ is the result, so it must not change either.
-        both = rows.exact + data_version(self.job.data.file_of("validation"), self._access)
-        return rows._replace(exact=hashlib.sha256(both.encode()).hexdigest())
+        # All scores of a job must come from the same rows, so these files must not change either.
+        versions = [rows.exact, *(data_version(self.job.data.file_of(key), self._access) for key in HELD_OUT)]
+        return rows._replace(exact=hashlib.sha256(" ".join(versions).encode()).hexdigest())
 
     @cached_property
     def earlier_model(self) -> EarlierModel | None:

@@ -221,8 +221,8 @@ class _RemoteComputation(GradientComputation):
         self._setup = self._setup._replace(site_digest=digests.exact)
         return digests
 
-    def read_held_out(self, key: HeldOut) -> None:
-        self.call(0, f"reading the {key} data", "read_held_out", key)
+    def read_held_out(self, key: HeldOut) -> tuple[str, ...]:
+        return tuple(self.call(0, f"reading the {key} data", "read_held_out", key))
 
     def shard_stats(self, shard: int) -> tuple[pb.ShardStats, Moments | None]:
         stats, moments = self.call(shard, f"reading shard {shard}", "shard_stats", shard)

@@ -42,6 +42,7 @@ class Batch:
             float64 and still has the labels as in the data, see `standardized`.
         examples: data that only the model can read; None for tables. If set, `x` holds the indices of the examples,
             int64, shape (n,), and `y` has no meaning.
+        notes: for rows that are scored: what the user should know about them, such as how many are left out.
     """
 
     x: Any
@@ -54,6 +55,7 @@ class Batch:
     total: float = 0
     examples: Examples | None = None
     label_scaling: tuple[float, float] | None = None
+    notes: tuple[str, ...] = ()
 
     def standardized(self) -> Batch:
         """Return the batch with the labels that a model learns: (y − mean) / deviation, in the job's dtype."""

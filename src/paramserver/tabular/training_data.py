@@ -24,7 +24,7 @@ from paramserver.tabular.shards.shard import Shard
 from paramserver.tabular.sparse import hashed
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
-from paramserver.wire.statistics.labels import MANY_CLASSES, format_labels, kind_of_labels, labels_of
+from paramserver.wire.statistics.labels import FEW_TEXTS, MANY_CLASSES, format_labels, kind_of_labels, labels_of
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.statistics.notes import left_out_note
 
@@ -96,8 +96,8 @@ class TrainingData:
                 "use linear_regression or mlp to predict numbers"
             )
         for each in stats.categories if stats.features else ():
-            # A site explains why it has sent no categories.
-            if each.rest and (each.values or not stats.sites):
+            # With few categories, the rest are those that a site has kept to itself, and it says so.
+            if each.rest and (not stats.sites or len(each.values) >= min(FEW_TEXTS, job.data.max_categories)):
                 name = repr(stats.columns[each.column]) if each.column < len(stats.columns) else str(each.column)
                 known = len(each.values)
                 effect = (

@@ -87,5 +87,5 @@ def test_a_process_refuses_a_file_that_has_changed_since_its_site_joined(tmp_pat
     digests(tmp_path, TABLE[1:])
     later = computation(tmp_path, "rows.csv")
     later.data.site_digest = known
-    with pytest.raises(DataError, match="has changed since this site joined"):
+    with pytest.raises(DataError, match="has changed since it joined the job"):
         later.shard_stats(0)

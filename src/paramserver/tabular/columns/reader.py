@@ -164,8 +164,8 @@ class TableReader:
                 )
             elif column.kind == "category" and rows >= _FEW_ROWS and len(column.categories) > _MOSTLY * rows:
                 yield (
-                    f"{origin}: column {column.name!r} has another text in almost every row, from which nothing can be "
-                    f"learnt: leave it out, with ignore = [{column.name!r}], or make features of it first"
+                    f"{origin}: column {column.name!r} has a different text in almost every row, so nothing can be "
+                    f"learnt from it: leave it out, with ignore = [{column.name!r}], or make features of it first"
                 )
             if column.kind == "number" and NAMING.fullmatch(column.name):
                 yield (

@@ -89,17 +89,19 @@ def read_test(
     stats, dtype = encoding.stats, np.dtype(job.train.dtype)
     with private_advice(job):
         kept = _with_weight(source.select(np.arange(source.rows) if rows is None else rows), name)
+    notes = []
     if kept.weights is None and job.data.weight:
-        missing = f"there is no column {job.data.weight!r} with weights, so all rows count alike"
-        warn_once(log, f"{Path(name).name}: {missing}")
+        notes.append(f"there is no column {job.data.weight!r} with weights, so all rows count alike")
     kept, count = usable_rows(kept, job.data.missing, name)
     x, labels, weights = kept.x.read(), kept.y, kept.weights
     if count:
-        warn_once(log, f"{Path(name).name}: {left_out_note(job.data.missing, count)}")
+        notes.append(left_out_note(job.data.missing, count))
+    for note in (notes := [f"{Path(name).name}: {note}" for note in notes]):
+        warn_once(log, note)
     log_unknown(encoding.unknown(x, source.categories))
     known = () if stats.names else labels_of(stats)
     y, numbers = batch_labels(labels, source, stats, known, dtype)
-    batch = replace(batch_without_labels(x, source, encoding, job, name), y=y, numbers=numbers)
+    batch = replace(batch_without_labels(x, source, encoding, job, name), y=y, numbers=numbers, notes=tuple(notes))
     unseen = y[:0] if numbers is None or not stats.classes else np.flatnonzero(numbers < 0)
     if unseen.size and classifies(model, batch):
         raise _unseen(name, labels, unseen, source, stats)

@@ -53,7 +53,7 @@ class Shard:
 
     def __init__(self, job: Job, shard: int, source: Source) -> None:
         rows = source.select(dealt_rows(job.data, job.train.seed, shard, source.rows))
-        rows, self._left_out = usable_rows(rows, job.data.missing, f"shard {shard}")
+        rows, self._left_out = usable_rows(rows, job.data.missing, _name_of(job, shard))
         self.rows = len(rows.x)
         self._job, self._data, self._source = job, job.data, source
         self._dtype = np.dtype(job.train.dtype)
@@ -136,6 +136,13 @@ class Shard:
 
     def _ready(self, x: Features) -> Features:
         return in_dtype(self._encoding.apply(x, self._categories) if self._encoding else x, self._dtype)
+
+
+def _name_of(job: Job, shard: int) -> str:
+    """Return what the error about a shard without usable rows calls it."""
+    if not job.data.sites:
+        return f"shard {shard}"
+    return f"a shard (with shards={job.data.sites}, each site has only one)"
 
 
 class MappedFile(NamedTuple):

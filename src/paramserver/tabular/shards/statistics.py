@@ -29,8 +29,8 @@ MAX_COLUMNS = 10_000
 SCALE_ROWS = 10_000
 #: A private model starts at zero and takes bounded steps, so it may never reach labels larger than this.
 LARGE_PRIVATE_LABEL = 5.0
-#: A column with at most this many different texts never counts as one that identifies rows.
-FEW_IDENTIFIERS = 20
+#: A column identifies rows if it has more than this many different texts, and more than this share of the rows.
+FEW_IDENTIFIERS, IDENTIFYING_SHARE = 8, 0.75
 
 
 def statistics_of(
@@ -118,16 +118,18 @@ def _category_stats(job: Job, source: Source, rows: SelectedRows) -> list[pb.Cat
 
 def _identifies_rows(job: Job, source: Source, column: int) -> bool:
     """Return whether the texts of a column, such as names or ids, would reveal the rows of a site."""
-    return bool(job.data.sites) and len(source.categories[column]) > max(FEW_IDENTIFIERS, source.rows / 2)
+    is_allowed = not job.data.sites or not {*source.columns[column : column + 1]}.isdisjoint(job.data.categories)
+    return not is_allowed and len(source.categories[column]) > max(FEW_IDENTIFIERS, IDENTIFYING_SHARE * source.rows)
 
 
 def _withheld(job: Job, source: Source, rows: SelectedRows) -> list[str]:
-    """Return a note on each column that has no effect at this site, because its texts stay there."""
+    """Return a note on each column whose texts stay at this site, unless the source has noticed that it is useless."""
+    columns = [column for column in sorted(source.categories) if _identifies_rows(job, source, column)]
     return [
-        f"{source.describe_column(column)} has a different text in most rows of a site. Such texts could identify the "
-        "rows, so they stay there, and the model cannot learn from them"
-        for column in sorted(source.categories)
-        if rows.x.is_dense and _identifies_rows(job, source, column)
+        f"column {name!r} has a different text in most rows of a site, so its texts stay there and get no features. If "
+        f"they are names or ids, set ignore = [{name!r}]. If they may leave the site, set categories = [{name!r}]"
+        for name in (source.columns[column] for column in columns if rows.x.is_dense)
+        if not any(f"ignore = [{name!r}]" in note for note in source.notes)
     ]
 
 

@@ -116,7 +116,7 @@ class DataSection(Section):
     batch_size: int = Field(default=256, ge=0)
     #: What `batch_size` counts: the rows of each shard, or those of a step over all shards.
     batch_of: Literal["shard", "step"] = "shard"
-    #: Scale every feature to (x − mean) / deviation, over all shards. Sparse data is not centred.
+    #: Scale every numeric column to (x − mean) / deviation, over all shards. Sparse data is not centred.
     standardize: bool = False
     #: `linear_regression` and `mlp` learn values as (y − mean) / deviation. Results keep the unit of the labels.
     standardize_label: bool = False
