@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import time
-from collections.abc import Callable, Sequence
 
 import numpy as np
 
@@ -18,30 +17,30 @@ from paramserver.server.partition.worker_session import Session
 from paramserver.server.rpc.status import describe
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
-from paramserver.wire.transport.features import PROTOCOL
+from paramserver.wire.transport.features import FEATURES, PROTOCOL
 from paramserver.wire.transport.framing import decode_server_message, whole
 
 GRADIENT = np.ones(2, "<f4").tobytes()
+SUMS = pb.ScoreSums(weight=8, loss=8, denominator=8)
 
 
 class Crowd:
-    """A server with one simulated worker for each site, all in this event loop.
+    """A server with simulated workers, all in this event loop.
 
-    Args:
-        sites: the shards that only one worker can read, for each worker; None for shards that all can read.
+    With `has_sites`, each worker is a site with two shards, and θ is validated after every step. Otherwise there is a
+    shard for each worker, which all of them can read.
     """
 
-    def __init__(self, workers: int, sites: Callable[[int], Sequence[int]] | None = None) -> None:
-        self._sites = sites
-        shards = workers if sites is None else 1 + max(sites(workers - 1))
-        data = {"source": "simulated", "shards": shards}
+    def __init__(self, workers: int, has_sites: bool = False, mode: str = "sync") -> None:
+        data: dict[str, object] = {"source": "simulated", "shards": workers}
+        if has_sites:
+            data |= {"sites": workers, "shards": 2 * workers, "validation": "simulated"}
         server = {"durability": "none"}
         self._job = Job.from_dict(
-            {"task": {"use": "simulated"}, "data": data, "train": {"steps": 1000}, "server": server}
+            {"task": {"use": "simulated"}, "data": data, "train": {"steps": 1000, "mode": mode}, "server": server}
         )
         self.jobs = JobManager()
         self.sessions: list[Session] = []
-        self._workers = workers
 
     async def submit(self) -> None:
         """Start the job, which waits for workers."""
@@ -49,15 +48,16 @@ class Crowd:
 
     def join(self) -> None:
         """Let the next worker join and ask for work."""
-        number = len(self.sessions)
-        pinned = () if self._sites is None else self._sites(number)
-        session = Session(pb.Join(protocol=PROTOCOL, worker=f"w{number}", accepts=pinned))
-        self.sessions.append(session)
+        name = f"w{len(self.sessions)}"
+        join, pull = pb.Join(protocol=PROTOCOL, worker=name, features=FEATURES), pb.PullWork(job_id="crowd")
+        if self._job.data.sites:
+            join.site = pull.site.exact = pull.site.unordered = name
+        self.sessions.append(session := Session(join))
         self.jobs.join(session)
-        self._send(session, pb.TrainRequest(pull=pb.PullWork(job_id="crowd")))
+        self._send(session, pb.TrainRequest(pull=pull))
 
     def begin_training(self) -> None:
-        """Let the workers shard statistics the shards and compute the first θ."""
+        """Let the workers send the statistics of the shards and the first θ."""
         run = self.jobs.run
         assert run is not None
         while run.engine.phase != "train":
@@ -65,9 +65,13 @@ class Crowd:
                 self.work(session)
 
     def round(self) -> None:
-        """Let every worker push a gradient and pull."""
-        for session in self.sessions:
-            self.work(session)
+        """Let the workers complete a step, with its validation."""
+        assert self.jobs.run is not None
+        engine = self.jobs.run.engine
+        step = min(engine.clocks) + 1
+        while (engine.validation.state.step if self._job.data.sites else min(engine.clocks)) < step:
+            for session in self.sessions:
+                self.work(session)
 
     def work(self, session: Session) -> None:
         """Let a worker do what it was assigned."""
@@ -83,6 +87,9 @@ class Crowd:
                     case pb.Assignment.KIND_INITIAL:
                         first = pb.Initial(shard=shard, term=term, tensors=[pb.Tensor(name="w", shape=[2])])
                         self._send(session, pb.TrainRequest(initial=first), GRADIENT)
+                    case pb.Assignment.KIND_VALIDATION:
+                        scores = pb.Scores(shard=shard, term=term, step=step, version=work.version, validation=SUMS)
+                        self._send(session, pb.TrainRequest(scores=scores))
                     case pb.Assignment.KIND_GRADIENT:
                         push = pb.Push(shard=shard, term=term, step=step, version=work.version, samples=8, loss=1.0)
                         self._send(session, pb.TrainRequest(push=push), GRADIENT)
@@ -98,14 +105,9 @@ def _answers(session: Session) -> list[pb.TrainResponse]:
     return found
 
 
-def uneven(worker: int) -> Sequence[int]:
-    """Return the shards of a site: three for the first, and one for each of the others."""
-    return (0, 1, 2) if worker == 0 else (worker + 2,)
-
-
-async def measure(workers: int, sites: Callable[[int], Sequence[int]] | None = None) -> tuple[float, float, float]:
-    """Return the milliseconds for one worker to join, for one push with the next pull, and for one status."""
-    crowd = Crowd(workers, sites)
+async def measure(workers: int, has_sites: bool) -> tuple[float, float, float]:
+    """Return the milliseconds for one worker to join, for its part of a step, and for one status."""
+    crowd = Crowd(workers, has_sites)
     await crowd.submit()
     began = time.process_time()
     for _ in range(workers):
@@ -125,10 +127,10 @@ def main() -> None:
     """Print a line for each number of workers."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.many_workers", description=__doc__)
     parser.add_argument("--workers", type=int, nargs="+", default=[100, 500, 1000])
-    print("workers  shards       join, ms  push, ms  status, ms")
+    print("workers  data         join, ms  step, ms  status, ms")
     for workers in parser.parse_args().workers:
-        for name, sites in (("for all", None), ("pinned", uneven)):
-            times = asyncio.run(measure(workers, sites))
+        for name, has_sites in (("shared", False), ("sites", True)):
+            times = asyncio.run(measure(workers, has_sites))
             print(f"{workers:7}  {name:8} {times[0]:12.3f} {times[1]:9.3f} {times[2]:11.2f}", flush=True)
 
 

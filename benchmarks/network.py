@@ -48,7 +48,7 @@ class Setup:
     codec: str = "full"
     slow_mbit: float = 0.0
     steps: int = 12
-    unpinned: bool = False
+    any_shards: bool = False
 
     @property
     def all_shards(self) -> int:
@@ -70,9 +70,9 @@ HELP = {
     "size": "number of float32 parameters",
     "compute": "seconds for the gradient of one shard",
     "codec": "full or bf16, in both directions",
-    "slow_mbit": "add a machine with one worker on a link of this rate; implies --unpinned",
+    "slow_mbit": "add a machine with one worker on a link of this rate; implies --any-shards",
     "steps": "number of timed steps",
-    "unpinned": "let the server deal out the shards; otherwise each machine has an equal range",
+    "any_shards": "let the server deal out the shards; otherwise each machine has an equal range",
 }
 
 
@@ -106,9 +106,9 @@ def ours(setup: Setup, options: Sequence[str] = ()) -> Measured:
         with Deployment(machines[: setup.servers], folder, ROOT / "benchmarks") as deployment:
             for index, machine in enumerate(machines):
                 first, end = (setup.all_shards * each // setup.machines for each in (index, index + 1))
-                pinned = ["--shards", ",".join(map(str, range(first, end)))]
-                is_free = setup.unpinned or setup.slow_mbit
-                deployment.work(machine.name, machine, setup.workers, [*([] if is_free else pinned), *options])
+                own = ["--shards", ",".join(map(str, range(first, end)))]
+                is_free = setup.any_shards or setup.slow_mbit
+                deployment.work(machine.name, machine, setup.workers, [*([] if is_free else own), *options])
             if setup.slow_mbit:
                 deployment.work("slow", network.add(setup.slow_mbit), 1, options)
             deployment.wait_for_workers()
@@ -127,7 +127,7 @@ def ours(setup: Setup, options: Sequence[str] = ()) -> Measured:
 
 def gloo(setup: Setup) -> Measured | None:
     """Measure gloo with one rank for each computing process, in float32; None if PyTorch is not installed."""
-    return _gloo(replace(setup, shards=setup.all_shards, servers=1, codec="full", slow_mbit=0.0, unpinned=False))
+    return _gloo(replace(setup, shards=setup.all_shards, servers=1, codec="full", slow_mbit=0.0, any_shards=False))
 
 
 @cache
@@ -181,7 +181,7 @@ def one_server(base: Setup) -> list[str]:
 
 def slow_machine(base: Setup) -> list[str]:
     """Return the table of a job of about a minute, without and with a machine on a link that is 100 times slower."""
-    setup = replace(base, machines=2, shards=4, unpinned=True)
+    setup = replace(base, machines=2, shards=4, any_shards=True)
     setup = replace(setup, steps=round(60 / ours(setup).step_s))
     without, added = ours(setup), ours(replace(setup, slow_mbit=setup.mbit / 100))
     cells = [str(WARM_UP + setup.steps), number(without.job_s), number(added.job_s)]

@@ -13,7 +13,7 @@ import os
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -78,22 +78,21 @@ def make_job(seed: int, mode: str, source: Path) -> Job:
 
 @contextmanager
 def cluster() -> Iterator[Client]:
-    """Start a server, three workers and a slow one, which has the last shard. Yield a client."""
-    with tempfile.TemporaryDirectory() as folder, LocalCluster(FAST_WORKERS, Path(folder), HERE) as fast:
-        os.environ[SLOWNESS] = str(TIMES_SLOWER)
-        try:
-            arguments = ("--server", fast.address, "--base", str(HERE), "--shards", f"pinned:{FAST_WORKERS}")
-            slow = LocalProcess("slow", Path(folder), "paramserver.worker", "--unrestricted", *arguments, key=fast.key)
-        finally:
-            del os.environ[SLOWNESS]
-        try:
-            with Client(fast.address, 30.0, fast.check) as client:
-                while len(client.status().workers) <= FAST_WORKERS:
-                    time.sleep(LOOK_S)
-                yield client
-        finally:
-            slow.process.kill()
-            slow.process.wait()
+    """Start a server and a worker for each shard. The last worker is slow. Yield a client."""
+    with tempfile.TemporaryDirectory() as folder, LocalCluster(0, Path(folder), HERE) as server, ExitStack() as stack:
+        for shard in range(FAST_WORKERS + 1):
+            arguments = "--unrestricted", "--server", server.address, "--base", str(HERE), "--shards", str(shard)
+            os.environ[SLOWNESS] = str(TIMES_SLOWER if shard == FAST_WORKERS else 1)
+            try:
+                worker = LocalProcess(f"worker-{shard}", Path(folder), "paramserver.worker", *arguments, key=server.key)
+            finally:
+                del os.environ[SLOWNESS]
+            stack.callback(worker.process.wait)
+            stack.callback(worker.process.kill)
+        with Client(server.address, 30.0, server.check) as client:
+            while len(client.status().workers) <= FAST_WORKERS:
+                time.sleep(LOOK_S)
+            yield client
 
 
 def seconds_to_target(

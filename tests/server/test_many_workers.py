@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from types import FrameType, SimpleNamespace
 from typing import Any
 
 import pytest
 
-from benchmarks.many_workers import Crowd, uneven
+from benchmarks.many_workers import Crowd
 from paramserver.server.controller.controller import Controller
 from paramserver.server.engine.events import GradientHeader
 from paramserver.server.engine.waiting import MAX_WAITS
@@ -48,9 +48,9 @@ def instructions(action: Callable[[], object]) -> int:
     return count
 
 
-async def costs(workers: int, sites: Callable[[int], Sequence[int]] | None) -> tuple[float, float, float]:
-    """Return the instructions for a join, for a push with its pull, and for a status."""
-    crowd = Crowd(workers, sites)
+async def costs(workers: int, has_sites: bool, mode: str) -> tuple[float, float, float]:
+    """Return the instructions for a join, for a step of one worker, and for a status."""
+    crowd = Crowd(workers, has_sites, mode)
     await crowd.submit()
     join = instructions(lambda: [crowd.join() for _ in range(workers)]) / workers
     crowd.begin_training()
@@ -63,11 +63,9 @@ async def costs(workers: int, sites: Callable[[int], Sequence[int]] | None) -> t
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("sites", [None, uneven], ids=["for all", "pinned"])
-def test_four_times_as_many_workers_join_and_push_at_about_the_same_cost(
-    sites: Callable[[int], Sequence[int]] | None,
-) -> None:
-    few, many = asyncio.run(costs(FEW, sites)), asyncio.run(costs(MANY, sites))
+@pytest.mark.parametrize(("has_sites", "mode"), [(False, "sync"), (True, "sync"), (True, "async")])
+def test_four_times_as_many_workers_join_and_push_at_about_the_same_cost(has_sites: bool, mode: str) -> None:
+    few, many = (asyncio.run(costs(workers, has_sites, mode)) for workers in (FEW, MANY))
     join, push, status = (after / before for before, after in zip(few, many, strict=True))
     assert join < 4, "a join looks at each worker a few times"
     assert push < 1.5

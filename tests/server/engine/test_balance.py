@@ -132,11 +132,11 @@ def test_a_worker_that_starts_slowly_and_compiles_its_model_is_not_left_out() ->
     assert cluster.counts == {"w0": 4, "w1": 4, "new": 4}
 
 
-def test_pinned_shards_stay_on_a_slow_machine() -> None:
-    cluster = VirtualCluster(Machine("site", transfer_s=3.0, pinned=frozenset({5})), *equal(2))
+def test_a_slow_machine_keeps_the_only_shard_that_it_can_read() -> None:
+    cluster = VirtualCluster(Machine("slow", transfer_s=3.0, accepts=frozenset({5})), *equal(2))
     assert cluster.run(2 * MINUTE_S) > 15
-    assert cluster.engine.workers["site"].shards == {5}
-    assert not [revoke for revoke in cluster.revoked if revoke.worker == "site"]
+    assert cluster.engine.workers["slow"].shards == {5}
+    assert not [revoke for revoke in cluster.revoked if revoke.worker == "slow"]
 
 
 def test_the_slow_machine_continues_when_the_fast_ones_have_died() -> None:

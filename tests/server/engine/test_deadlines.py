@@ -287,7 +287,7 @@ def test_a_late_push_updates_the_step_time_so_a_slow_worker_is_not_replaced_fore
 
 
 def test_a_shard_that_only_failed_workers_may_read_ends_the_job_with_the_reason() -> None:
-    cluster = Cluster(ev.Joined("a", frozenset({0})), ev.Joined("p", frozenset({1}), frozenset({1})))
+    cluster = Cluster(ev.Joined("a", frozenset({0})), ev.Joined("p", frozenset({1})))
     cluster.feed(ev.Failed("p", "its disk is gone"))
     end = cluster.ended()
     assert end is not None
@@ -306,7 +306,7 @@ def test_a_shard_does_not_fail_the_job_while_a_worker_that_can_read_it_is_away()
 
 
 def test_with_a_backup_worker_rounds_continue_without_an_unreadable_shard() -> None:
-    cluster = Cluster(ev.Joined("a", frozenset({0})), ev.Joined("p", frozenset({1}), frozenset({1})), backup_workers=1)
+    cluster = Cluster(ev.Joined("a", frozenset({0})), ev.Joined("p", frozenset({1})), backup_workers=1)
     cluster.feed(ev.Failed("p", "its disk is gone"))
     assert cluster.ended() is None
     cluster.turn("a", 0.1)
@@ -318,7 +318,7 @@ def test_a_shard_without_a_worker_fails_the_job_at_the_announced_time(workers: i
     cluster = Cluster(*[ev.Joined("a", frozenset({0}))][:workers])
     assert cluster.engine.phase == "statistics"
     wait = cluster.engine.waits(cluster.now)[-1]
-    assert (wait.shard, wait.worker, wait.then) == (1, "", "the job fails if none does")
+    assert (wait.shard, wait.worker, wait.then) == (1, "", "the job fails if that does not happen")
     assert wait.due_s == ABSENT_S
     while cluster.ended() is None:
         cluster.wait_until_deadline("a")

@@ -301,30 +301,17 @@ def test_unread_shards_go_to_a_worker_that_joins_while_others_are_read() -> None
     assert sorted(shard for _, shard in read) == [0, 1, 2, 3]
 
 
-def test_shards_go_to_workers_that_can_read_them_and_pinned_shards_wait_for_their_worker() -> None:
+def test_shards_go_to_workers_that_can_read_them() -> None:
     cluster = Cluster(shards=3)
     cluster.join("a", accepts=frozenset({0, 1}))
     assert cluster.shards_of("a") == {0, 1}
     assert cluster.engine.shards[2].holder is None
     (wait,) = [w for w in cluster.engine.waits(cluster.now) if w.shard == 2]
     assert "waits for a worker to join" in wait.reason
-    cluster.join("p", accepts=frozenset({2}), pinned=frozenset({2}))
-    assert cluster.shards_of("p") == {2}
-    cluster.feed(ev.Left("p", "killed"))
-    cluster.join("b")
+    cluster.join("b", accepts=frozenset({2}))
+    assert cluster.shards_of("b") == {2}
+    cluster.feed(ev.Left("b", "killed"))
     assert cluster.engine.shards[2].holder is None
-    (wait,) = [w for w in cluster.engine.waits(cluster.now) if w.shard == 2]
-    assert "worker p, to which it is pinned" in wait.reason
-    cluster.join("p", accepts=frozenset({2}), pinned=frozenset({2}))
-    assert cluster.shards_of("p") == {2}
-
-
-def test_pinning_takes_a_shard_from_a_worker_that_cannot_read_it() -> None:
-    cluster = Cluster(shards=2)
-    cluster.join("a")
-    cluster.join("p", accepts=frozenset({1}), pinned=frozenset({1}))
-    assert cluster.shards_of("a") == {0}
-    assert cluster.shards_of("p") == {1}
 
 
 def test_ssp_lets_a_shard_run_ahead_by_the_bound_and_no_further() -> None:

@@ -95,7 +95,7 @@ class Naive:
         self.rows: dict[int, int] = {}
         self.initialised = False
         self.over = ""
-        self.connected: dict[str, tuple[frozenset[int] | None, frozenset[int]]] = {}
+        self.connected: dict[str, frozenset[int] | None] = {}
         self.last_heard: dict[str, float] = {}
         self.silent: set[str] = set()
         #: The heartbeat interval that each worker was given.
@@ -108,7 +108,6 @@ class Naive:
         self.failed: set[str] = set()
         self.invalid: dict[str, int] = defaultdict(int)
         self.asked: set[str] = set()
-        self.pins: dict[int, str] = {}
         self.last_lease: dict[int, tuple[int, str]] = {}
         self.revoked: set[tuple[int, int]] = set()
 
@@ -123,11 +122,7 @@ class Naive:
         """Can too many shards be read only by workers that have failed?"""
         lost = 0
         for shard in range(self.shards):
-            may = [
-                w
-                for w, accepts in self.readers.items()
-                if (accepts is None or shard in accepts) and self.pins.get(shard, w) == w
-            ]
+            may = [w for w, accepts in self.readers.items() if accepts is None or shard in accepts]
             lost += bool(may) and all(w in self.failed for w in may)
         return self.shards - lost < self.shards - (self.policy.backup_workers if self.policy.mode == "sync" else 0)
 
@@ -143,8 +138,8 @@ class Naive:
         return mode == "async" or lead <= (0 if mode == "sync" else self.policy.staleness)
 
     def may_read(self, worker: str, shard: int) -> bool:
-        accepts, _ = self.connected[worker]
-        return (accepts is None or shard in accepts) and self.pins.get(shard, worker) == worker
+        accepts = self.connected[worker]
+        return accepts is None or shard in accepts
 
     @property
     def allows_sums(self) -> bool:
@@ -239,7 +234,7 @@ class EngineMachine(RuleBasedStateMachine):
         self.first_term = first_term
         self.model = Naive(policy, shards, total)
         for name in NAMES[:workers]:
-            self.join(name, None, frozenset(), processes)
+            self.join(name, None, processes)
         # Half of the runs skip ahead to training.
         if started and workers:
             self.bring_to_training()
@@ -363,7 +358,7 @@ class EngineMachine(RuleBasedStateMachine):
                     assert isinstance(event, ev.Tick)
                     assert model.allows_sums
                     assert worker not in model.asked
-                    assert shard not in model.pins
+                    assert model.connected[worker] is None
                     assert self.now - model.owes_since[worker] > 1
                     model.stuck.add(worker)
                 model.revoked.add((shard, term))
@@ -418,17 +413,12 @@ class EngineMachine(RuleBasedStateMachine):
     @rule(
         worker=st.sampled_from(NAMES),
         accepts=st.none() | st.none() | st.frozensets(st.integers(0, 4), min_size=1),
-        pinned=st.just(frozenset()) | st.just(frozenset()) | st.frozensets(st.integers(0, 5), max_size=1),
         processes=st.sampled_from([1, 1, 2, 3]),
     )
-    def join(self, worker: str, accepts: frozenset[int] | None, pinned: frozenset[int], processes: int = 1) -> None:
+    def join(self, worker: str, accepts: frozenset[int] | None, processes: int = 1) -> None:
         model = self.model
         if not model.over:
-            if accepts is not None:
-                accepts |= pinned
-            for shard in pinned:
-                model.pins[shard] = worker
-            model.connected[worker] = (accepts, pinned)
+            model.connected[worker] = accepts
             model.last_heard[worker] = self.now
             model.heartbeat_s[worker] = LEASE_S / HEARTBEATS_PER_LEASE
             model.owes_since[worker] = self.now
@@ -441,7 +431,7 @@ class EngineMachine(RuleBasedStateMachine):
             model.invalid[worker] = 0
         # The previous stream is closed, and its open assignments are dropped.
         self.in_hand[worker].clear()
-        self.feed(ev.Joined(worker, accepts, pinned, processes=processes))
+        self.feed(ev.Joined(worker, accepts, processes=processes))
 
     @precondition(lambda self: self.model.connected)
     @rule(acts=st.lists(st.tuples(st.integers(0, len(NAMES) - 1), st.sampled_from(ACTIONS)), min_size=1, max_size=6))
@@ -729,7 +719,7 @@ class EngineMachine(RuleBasedStateMachine):
     def work_is_spread_evenly(self) -> None:
         model = self.model
         usable = model.usable()
-        free_choice = not model.pins and all(model.connected[w][0] is None for w in usable)
+        free_choice = all(model.connected[w] is None for w in usable)
         if usable and free_choice and not model.open and not model.over:
             loads = [(len(self.engine.workers[w].shards), model.processes[w]) for w in usable]
             assert sum(count for count, _ in loads) == model.shards
@@ -793,10 +783,7 @@ class EngineMachine(RuleBasedStateMachine):
             return
         for worker in list(self.model.connected):
             self.leave(worker)
-        for worker in sorted({self.model.pins[s] for s in self.model.pins if s < self.model.shards}) or ["w0"]:
-            self.join(worker, None, frozenset())
-        if not all(self.model.may_read(self.model.usable()[0], s) for s in range(self.model.shards)):
-            assert len(self.model.usable()) > 0
+        self.join("w0", None)
         for _ in range(2 * self.model.shards * self.model.total + 2 * self.model.shards + 20):
             if self.model.over:
                 break

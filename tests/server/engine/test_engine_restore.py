@@ -196,10 +196,10 @@ def test_a_push_under_a_lease_from_before_a_restart_is_refused() -> None:
     assert refusal.code is ev.Code.FENCED
 
 
-def test_after_a_restore_the_clock_continues_and_pinned_shards_wait_for_their_worker() -> None:
+def test_after_a_restore_the_clock_continues() -> None:
     job = make_job("async", max_seconds=1000)
     world = World(job, Engine(job, BUILT_IN))
-    world.feed(ev.Joined("a", None, frozenset({1})))
+    world.feed(ev.Joined("a"))
     world.feed(ev.Pulled("a"))
     while save(world) is None:
         assert world.act("a")
@@ -207,7 +207,6 @@ def test_after_a_restore_the_clock_continues_and_pinned_shards_wait_for_their_wo
     again = restore(world, save(world))
     assert again.now - again.engine.train_started == elapsed
     again.feed(ev.Joined("b"))
-    assert [shard.holder for shard in again.engine.shards] == ["b", None, "b"]
     again.now = again.engine.train_started + 990
     again.feed(ev.Tick())
     assert again.engine.phase == "train"

@@ -31,7 +31,7 @@ class Machine:
     compute_s: float = 0.1
     transfer_s: float = 0.01
     processes: int = 1
-    pinned: frozenset[int] = frozenset()
+    accepts: frozenset[int] | None = None
     #: Seconds from joining to its first pull, and further seconds for its first gradient.
     start_s: float = 0.001
     compile_s: float = 0.0
@@ -89,7 +89,7 @@ class VirtualCluster:
         """Start a worker."""
         self.machines[m.name] = m
         processes = m.processes if m.claimed_processes is None else m.claimed_processes
-        self._feed(ev.Joined(m.name, m.pinned or None, m.pinned, "", processes, m.bytes_per_s))
+        self._feed(ev.Joined(m.name, m.accepts, processes=processes, bytes_per_s=m.bytes_per_s))
         self._start(m.name, self._begin(m))
 
     def kill(self, name: str) -> None:

@@ -39,8 +39,8 @@ def snapshot(version: int = 7, job_id: str = "j", job: Job = JOB, scale: float =
         reason="",
         version=version,
         shards=(
-            ShardRecord(clock=version, rows=10, pinned_to="w0", loss=0.1, samples=4, missed=0),
-            ShardRecord(clock=version, rows=11, pinned_to=None, loss=math.nan, samples=0, missed=2),
+            ShardRecord(clock=version, rows=10, loss=0.1, samples=4, missed=0),
+            ShardRecord(clock=version, rows=11, loss=math.nan, samples=0, missed=2),
         ),
         total_steps=100,
         finished_steps=version,

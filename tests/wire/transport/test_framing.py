@@ -73,9 +73,9 @@ def test_a_tensor_arrives_bit_for_bit_without_a_copy(values: list[float], versio
 GOLDEN: list[tuple[str, Any, bytes, str]] = [
     (
         "join",
-        pb.TrainRequest(join=pb.Join(protocol=1, worker="w0", host="h", pid=300, accepts=[0, 5], pinned=[5])),
+        pb.TrainRequest(join=pb.Join(protocol=1, worker="w0", host="h", pid=300, accepts=[0, 5], site="s")),
         b"",
-        "0a13080112027730" + "1a0168" + "20ac02" + "2a020005" + "320105",
+        "0a13080112027730" + "1a0168" + "20ac02" + "2a020005" + "5a0173",
     ),
     ("pull held 0", pb.TrainRequest(pull=pb.PullWork(held=0)), b"", "12020800"),
     ("pull", pb.TrainRequest(pull=pb.PullWork()), b"", "1200"),
