@@ -104,7 +104,9 @@ def test_a_job_without_workers_says_at_which_step_the_last_ones_died() -> None:
     fleet.feed(ev.Left("w3", "it was stopped", died=False))
     for worker in ("w1", "w2"):
         fleet.feed(ev.Left(worker, "its connection broke", died=True))
-    assert "waits for a worker to join (w1 and w2 were lost at step 1); the job fails if that does not happen" in reason()
+    assert (
+        "waits for a worker to join (w1 and w2 were lost at step 1); the job fails if that does not happen" in reason()
+    )
     # A worker that comes back is no longer lost.
     fleet.feed(ev.Joined("w2"))
     fleet.feed(ev.Left("w2", "it was stopped", died=False))
