@@ -133,7 +133,8 @@ class Sites:
         return present
 
     def _why_barred(self, site: Site) -> str:
-        others = self.chosen or [each for worker, each in self._offers.items() if self._leases.workers[worker].usable]
+        # A silent worker counts too, because it may return.
+        others = self.chosen or [each for name, each in self._offers.items() if not self._leases.workers[name].failure]
         if any(other.exact == site.exact for other in others):
             return ""
         if twin := next((other for other in others if other.unordered == site.unordered and other.exact), None):

@@ -198,6 +198,18 @@ def test_a_further_worker_of_a_site_gets_one_of_its_shards_during_training() -> 
     assert sorted(sites.to_step(3).holders) == ["a", "a", "b", "b2", "c", "c"]
 
 
+@pytest.mark.parametrize("first_is", ["waiting", "silent", "training"])
+def test_the_same_rows_in_another_order_never_count_twice(first_is: str) -> None:
+    sites = Federation(make_job(2), *("ac" if first_is == "training" else "a")).to_step(1)
+    sites.wait(20 * (first_is == "silent"), silent="a")
+    sites.join("b", rows="a", order="reversed")
+    sites.wait(1)
+    (barred,) = sites.all(ev.Bar)
+    assert barred.worker == "b"
+    assert "the same rows as site a, but in another order" in barred.reason
+    assert "b" not in sites.holders
+
+
 @pytest.mark.parametrize("order", list(permutations("abc")), ids="".join)
 def test_too_many_sites_fail_the_job_whichever_reads_fastest(order: tuple[str, ...]) -> None:
     engine = Federation(make_job(2), *order).engine
