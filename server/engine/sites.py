@@ -41,7 +41,7 @@ class Sites:
         self._wanted, self._size, self._leases = job.data.sites, job.data.shards_per_site, leases
         #: The sites in the order of their shards; empty until all are present.
         self.chosen = tuple(chosen)
-        #: What each connected worker has, unless it has no data of its own or was barred because of its data.
+        #: What each connected worker has, unless it has no data of its own. A barred worker has no digests.
         self._offers: dict[str, Site] = {}
         #: The kind of each failure among these workers, see `states.FailureKind`.
         self._failures: dict[str, str] = {}
@@ -54,6 +54,10 @@ class Sites:
     def name_of(self, shard: int) -> str:
         """Return the name of a shard's site; empty if it has none."""
         return self.chosen[shard // self._size].name if self.chosen else ""
+
+    def has_name_of(self, worker: str, shard: int) -> bool:
+        """Return whether a worker has the name of a shard's site. It may still have other rows."""
+        return worker in self._offers and self._offers[worker].name == self.name_of(shard)
 
     def join(self, event: ev.Joined) -> None:
         """Note a worker that has joined. It has yet to say which data it has."""
@@ -74,11 +78,10 @@ class Sites:
     def identify(self, event: ev.Identified, effects: list[Effect]) -> None:
         """Take the digests of a worker's data. Bar the worker if its rows must not take part."""
         offer = self._offers.get(event.worker)
-        if offer is None or offer.exact or not event.exact:
+        if offer is None or offer.exact or not event.exact or self._leases.workers[event.worker].failure:
             return
         site = Site(offer.name, event.exact, event.unordered)
         if reason := self._why_barred(site):
-            self.leave(event.worker)
             self._leases.workers[event.worker].failure = reason
             effects += ev.Bar(event.worker, reason), ev.Warn(f"the data of {site.name} takes no part: {reason}")
             return
@@ -120,8 +123,9 @@ class Sites:
         facts[0] += f": {self._names(sites)}" if sites else ""
         if shared := next((workers for workers in present.values() if len(workers) > 1), None):
             facts.append(f"the workers {' and '.join(sorted(shared)[:2])} have the same rows, so they are one site")
-        for worker in sorted(self._failures)[:1]:
-            facts.append(f"{self._offers[worker].name} failed: {self._leases.workers[worker].failure}")
+        if failed := min((name for name, worker in self._leases.workers.items() if worker.failure), default=""):
+            who = self._offers[failed].name if failed in self._offers else f"worker {failed}"
+            facts.append(f"{who} failed: {self._leases.workers[failed].failure}")
         return f"{missing} more site{'s' * (missing > 1)} ({'; '.join(facts)})"
 
     def _present(self) -> dict[str, list[str]]:

@@ -129,9 +129,9 @@ def missing_worker(leases: Leases, sites: Sites, shard: int) -> str:
     if sites.are_incomplete:
         return sites.describe_incomplete()
     missing = f"site {sites.name_of(shard)} to come back" if sites.chosen else "a worker to join"
-    failed = [f"{n} failed: {w.failure}" for n, w in leases.workers.items() if w.failure and leases.may_read(n, shard)]
-    if failed:
-        return f"{missing} (worker {failed[0]})"
+    for name, worker in leases.workers.items():
+        if worker.failure and (leases.may_read(name, shard) or sites.has_name_of(name, shard)):
+            return f"{missing} (worker {name} failed: {worker.failure})"
     # Deaths at earlier steps do not matter, because other workers completed those steps.
     lost = _lost(leases) if leases.shards[shard].deaths and not sites.chosen else ""
     return f"{missing} ({lost})" if lost else missing

@@ -210,6 +210,15 @@ def test_the_same_rows_in_another_order_never_count_twice(first_is: str) -> None
     assert "b" not in sites.holders
 
 
+def test_a_job_that_waits_for_sites_says_why_a_worker_is_not_one() -> None:
+    sites = Federation(make_job(2), "a")
+    sites.join("b", rows="a", order="reversed")
+    assert "1 of 2 has joined: a; b failed: it has the same rows as site a" in sites.waits
+    sites.kill("b")
+    sites.feed(ev.Joined("plain", failure="start it with --site"))
+    assert "worker plain failed: start it with --site" in sites.waits
+
+
 @pytest.mark.parametrize("order", list(permutations("abc")), ids="".join)
 def test_too_many_sites_fail_the_job_whichever_reads_fastest(order: tuple[str, ...]) -> None:
     engine = Federation(make_job(2), *order).engine
@@ -224,6 +233,17 @@ def test_a_site_that_fails_at_the_start_ends_the_job_once_no_other_site_is_expec
     sites.join("c")
     assert (sites.engine.phase, sites.engine.failure) == ("failed", "data")
     assert sites.engine.reason == "site b: no such file"
+
+
+def test_a_site_that_returns_without_its_rows_is_told_so_and_can_try_again() -> None:
+    sites = Federation(make_job(), *"abc").to_step(2)
+    sites.kill("b")
+    sites.join_without_files("b")
+    assert "waits for site b to come back (worker b failed: no such file)" in sites.run().waits
+    sites.join("b", rows="other")
+    assert "worker b failed: its rows are not those with which site b began the job" in sites.waits
+    sites.join("b")
+    assert sites.run().engine.phase == "done"
 
 
 def test_a_restarted_server_recognises_each_site_without_waiting_for_the_others() -> None:
