@@ -604,7 +604,9 @@ class Engine:
             self.sites.note_failure(worker, kind)
             return
         unreadable = self.leases.unreadable()
-        is_stalled = len(self.shards) - len(unreadable) < (self.policy.enough or len(self.shards))
+        # Backup workers do not help before training: the statistics of all shards are needed.
+        enough = 0 if self.phase == "statistics" else self.policy.enough
+        is_stalled = len(self.shards) - len(unreadable) < (enough or len(self.shards))
         if not is_stalled and any(w.usable for w in self.workers.values()):
             return
         if self.sites.chosen and state.accepts:

@@ -106,10 +106,14 @@ class Sites:
                 min(map(self._offers.__getitem__, present[key])) for key in sorted(present)
             )
             self._assign(self._offers)
-        elif self._failures and len(present) + len(self._failures) >= self._wanted:
-            worker = min(self._failures)
-            reason = f"site {self._offers[worker].name}: {self._leases.workers[worker].failure}"
-            return ev.Broken(reason, self._failures[worker])
+        elif self._failures:
+            names = {self._offers[worker].name for workers in present.values() for worker in workers}
+            failed = {
+                name: worker for worker in sorted(self._failures) if (name := self._offers[worker].name) not in names
+            }
+            if len(present) + len(failed) >= self._wanted:
+                name, worker = min(failed.items())
+                return ev.Broken(f"site {name}: {self._leases.workers[worker].failure}", self._failures[worker])
         return None
 
     def describe_incomplete(self) -> str:

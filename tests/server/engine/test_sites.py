@@ -235,6 +235,24 @@ def test_a_site_that_fails_at_the_start_ends_the_job_once_no_other_site_is_expec
     assert sites.engine.reason == "site b: no such file"
 
 
+def test_a_failed_worker_of_a_site_that_has_another_does_not_count_as_a_site() -> None:
+    sites = Federation(make_job(2), "a1")
+    sites.join_without_files("a2")
+    sites.join("b")
+    assert sites.run().engine.phase == "done"
+
+
+@pytest.mark.parametrize(("backups", "step"), [(0, 2), (1, None)], ids=["in training", "in the statistics"])
+def test_a_site_whose_last_worker_fails_ends_the_job_that_needs_it(backups: int, step: int | None) -> None:
+    sites = Federation(make_job(backup_workers=backups), "a", "b1", "b2", "c")
+    if step:
+        sites.to_step(step)
+    sites.feed(ev.Failed("b1", "no memory"))
+    assert not sites.engine.ended
+    sites.feed(ev.Failed("b2", "a bad row", "data"))
+    assert (sites.engine.phase, sites.engine.reason) == ("failed", "site b, worker b2: a bad row")
+
+
 def test_a_site_that_returns_without_its_rows_is_told_so_and_can_try_again() -> None:
     sites = Federation(make_job(), *"abc").to_step(2)
     sites.kill("b")
