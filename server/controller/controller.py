@@ -131,6 +131,8 @@ class Controller:
         if start.parameters is not None:
             self.partition.store = start.parameters.to_store(job, methods, 0, self.engine.total_steps, start.version)
         self.stats, self.moments = start.stats, start.moments
+        #: Notes of the engine that wait for `stats`, which holds all notes.
+        self._early_notes = pb.DatasetStats()
         self.history = History.of(start.history, start.validations) if start.history else History()
         self.timeline = Timeline()
         #: Where the job was computed, also before a restart.
@@ -644,8 +646,11 @@ class Controller:
             case ev.Bar(worker, reason):
                 if (session := self.sessions.get(worker)) is not None:
                     self._refuse_worker(session, reason)
-            case ev.Warn(text):
-                self.add_warnings([text])
+            case ev.Warn(text) if self.stats is None:
+                self._early_notes = with_warnings(self._early_notes, [text], str)
+            case ev.Warn(text) if self.stats is not None:
+                # Numbers count, because sites often differ only in one.
+                self.stats = with_warnings(self.stats, [text], str)
             case ev.SwitchPolicy(train):
                 for partition in self._partitions:
                     partition.switch_policy(train)
@@ -712,6 +717,7 @@ class Controller:
             self.stats, self.moments = self._collected.combine(data.needs_moments, data.max_categories, sites)
         except DataError as error:
             return ev.Broken(str(error), failure_kind(error))
+        self.stats = with_warnings(self.stats, self._early_notes.notes, str)
         # Send the statistics before any work, so that all workers encode their shards at the same time.
         for name, session in self.sessions.items():
             if name in self.engine.workers and not self.engine.workers[name].failure:

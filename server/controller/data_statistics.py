@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import groupby
 from operator import attrgetter
@@ -100,13 +100,15 @@ class CollectedStats:
         return stats, moments
 
 
-def with_warnings(stats: pb.DatasetStats, warnings: Sequence[str]) -> pb.DatasetStats:
-    """Return the statistics with a worker's warnings added; the same object if none is new or there is no room."""
+def with_warnings(
+    stats: pb.DatasetStats, warnings: Sequence[str], key: Callable[[str], str] = warning_pattern
+) -> pb.DatasetStats:
+    """Return the statistics with warnings added; the same object if none has a new `key`, or there is no room."""
     notes = [*stats.notes]
-    known = {warning_pattern(note) for note in notes}
+    known = {key(note) for note in notes}
     for warning in (each[:MAX_WARNING] for each in warnings[:MAX_WARNINGS]):
-        if warning_pattern(warning) not in known and len(notes) < MAX_NOTES + MAX_WARNINGS:
-            known.add(warning_pattern(warning))
+        if key(warning) not in known and len(notes) < MAX_NOTES + MAX_WARNINGS:
+            known.add(key(warning))
             notes.append(warning)
     if len(notes) == len(stats.notes):
         return stats

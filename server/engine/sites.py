@@ -83,7 +83,7 @@ class Sites:
         site = Site(offer.name, event.exact, event.unordered)
         if reason := self._why_barred(site):
             self._leases.workers[event.worker].failure = reason
-            effects += ev.Bar(event.worker, reason), ev.Warn(f"the data of {site.name} takes no part: {reason}")
+            effects += ev.Bar(event.worker, reason), ev.Warn(f"a worker of site {site.name} was refused: {reason}")
             return
         self._offers[event.worker] = site
         if self.chosen:

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from benchmarks.many_workers import Crowd
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.partition.worker_session import Session
@@ -139,3 +140,18 @@ def test_a_reconnecting_worker_is_told_how_its_job_ended() -> None:
     assert (mine.job_id, mine.status, mine.reason) == ("mine", pb.JOB_STATE_STOPPED, "enough")
     assert (another.job_id, another.status) == ("another", pb.JOB_STATE_FAILED)
     assert another.reason == "it is unknown how job another ended: the server has another job now"
+
+
+def test_the_notes_name_each_site_that_came_too_late_even_before_the_statistics_were_complete() -> None:
+    async def notes() -> list[str]:
+        crowd = Crowd(2, has_sites=True)
+        await crowd.submit()
+        for _ in range(4):
+            crowd.join()
+        crowd.begin_training()
+        crowd.join()
+        assert crowd.jobs.run is not None
+        assert crowd.jobs.run.stats is not None
+        return [note.partition(":")[0] for note in crowd.jobs.run.stats.notes]
+
+    assert asyncio.run(notes()) == [f"a worker of site w{number} was refused" for number in (2, 3, 4)]

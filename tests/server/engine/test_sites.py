@@ -226,6 +226,14 @@ def test_too_many_sites_fail_the_job_whichever_reads_fastest(order: tuple[str, .
     assert "sites = 2, but 3 sites with different data have joined: a, b, c. Set sites=3" in engine.reason
 
 
+def test_a_further_site_that_comes_late_is_refused_with_a_note_in_the_result() -> None:
+    sites = Federation(make_job(2), "b", "c").to_step(1)
+    sites.join("a")
+    assert "train a new job with sites=3" in sites.all(ev.Bar)[0].reason
+    assert "site a" in sites.all(ev.Warn)[0].text
+    assert (sites.run().engine.phase, sites.holders) == ("done", [*"bbcc"])
+
+
 def test_a_site_that_fails_at_the_start_ends_the_job_once_no_other_site_is_expected() -> None:
     sites = Federation(make_job(), "a")
     sites.join_without_files("b")
