@@ -27,7 +27,7 @@ from paramserver.server.engine.balance import Balance
 from paramserver.server.engine.deadlines import CHECK_EVERY_S, Deadlines
 from paramserver.server.engine.events import Assignment, Code, Effect, GradientHeader, Kind
 from paramserver.server.engine.leases import Leases, ShardState, WorkerState
-from paramserver.server.engine.no_progress import MAX_DEATHS, can_skip, explain_deaths, why_give_up
+from paramserver.server.engine.no_progress import MAX_DEATHS, explain_deaths, stalled_s, waited_s, why_give_up
 from paramserver.server.engine.sites import Sites, how_to_continue
 from paramserver.server.engine.state import EngineState, ShardRecord
 from paramserver.server.engine.stopping import (
@@ -356,12 +356,19 @@ class Engine:
         return late_shards(self.phase, self.shards, self.clocks)
 
     def _outlook(self, now: float, is_running: bool = True) -> Outlook:
+        leases, deadlines, shards = self.leases, self._deadlines, range(len(self.shards))
         # Without sites, the last validation has only one shard, which cannot be left out.
-        has_backups = self.phase == "train" and (not self.is_finishing or self._job.data.sites)
-        skips = can_skip(self.leases, self._deadlines, self.policy.enough if has_backups else 0, now)
-        gone = {self.sites.name_of(s) for s, shard in enumerate(self.shards) if shard.holder is None}
-        way = how_to_continue(self._job, len(gone), is_running and self.phase == "train") if self.sites.chosen else ""
-        return Outlook(self._job.server.absent_s, skips, way)
+        has_backups = self.phase == "train" and (not self.is_finishing or self._job.data.sites > 0)
+        # After a switch to sync, shards that are ahead cannot stand in for the others.
+        slowest = min(self.clocks)
+        in_round = [s for s in shards if self.clocks[s] - (s in self._round) == slowest]
+        needed = shards if self.is_finishing or self._sites_score else in_round
+        stalled = stalled_s(leases, deadlines, needed, self.policy.enough if has_backups else 0, now)
+        way = ""
+        if self.sites.chosen:
+            gone = {self.sites.name_of(s) for s in shards if waited_s(leases, deadlines, s, now) >= 0}
+            way = how_to_continue(self._job, len(gone), is_running and has_backups and len(in_round) == len(shards))
+        return Outlook(self._job.server.absent_s, stalled, way)
 
     def _handle_after_end(self, event: ev.Event) -> list[Effect]:
         if isinstance(event, ev.Pushed):

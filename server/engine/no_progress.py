@@ -12,7 +12,8 @@ This module imports no grpc, no threading, no time and no random.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import math
+from collections.abc import Iterable, Sequence
 
 from paramserver.server.engine.deadlines import Deadlines
 from paramserver.server.engine.leases import Leases
@@ -32,19 +33,20 @@ def explain_deaths(what: str, shard: int, worker: str, reason: str) -> str:
     )
 
 
-def can_skip(leases: Leases, deadlines: Deadlines, enough: int, now: float) -> bool:
-    """Return whether at least `enough` shards have a worker that is on time; False if `enough` is 0."""
-    holders = [leases.workers[shard.holder] for shard in leases.shards if enough and shard.holder is not None]
-    return 0 < enough <= sum(not deadlines.is_overdue(holder, now) for holder in holders)
+def stalled_s(leases: Leases, deadlines: Deadlines, shards: Sequence[int], enough: int, now: float) -> float:
+    """Return how long fewer than `enough` of these shards have had a worker that is on time; see `Outlook`."""
+    if not enough:
+        return math.inf
+    return sorted(waited_s(leases, deadlines, shard, now) for shard in shards)[:enough][-1]
 
 
 def why_give_up(
     leases: Leases, sites: Sites, deadlines: Deadlines, needed: Iterable[int], outlook: Outlook, now: float
 ) -> str:
     """Return why a job fails because one of the `needed` shards has waited too long; empty if it may continue."""
-    if not (absent_s := outlook.absent_s) or outlook.can_skip:
+    if not (absent_s := outlook.absent_s) or outlook.stalled_s < absent_s:
         return ""
-    waited = [_waited_s(leases, deadlines, shard, now) for shard in range(len(leases.shards))]
+    waited = [waited_s(leases, deadlines, shard, now) for shard in range(len(leases.shards))]
     shard = next((shard for shard in needed if waited[shard] >= absent_s), None)
     if shard is None:
         return ""
@@ -61,7 +63,7 @@ def why_give_up(
     )
 
 
-def _waited_s(leases: Leases, deadlines: Deadlines, shard: int, now: float) -> float:
-    """Return how long a shard has had no worker, or how late its worker is; at most 0 if the worker is on time."""
+def waited_s(leases: Leases, deadlines: Deadlines, shard: int, now: float) -> float:
+    """Return how long a shard has had no worker, or how late its worker is; negative if the worker is on time."""
     state = leases.shards[shard]
     return now - state.since if state.holder is None else deadlines.late_s(leases.workers[state.holder], now)

@@ -175,14 +175,17 @@ class Sites:
         return _listed([min(self._offers[worker].name for worker in workers) for workers in sites])
 
 
-def how_to_continue(job: Job, gone: int, is_training: bool) -> str:
-    """Return how a job can do without `gone` of its sites; empty if no site would be left."""
+def how_to_continue(job: Job, gone: int, has_full_rounds: bool) -> str:
+    """Return how a job can do without `gone` of its sites; empty if no site would be left.
+
+    Backup workers help only if the job `has_full_rounds`: it is training, and all shards are at the same step.
+    """
     left = job.data.sites - gone
     if left < 1:
         return ""
     anew = f"train a new job with sites={left}"
     takes_backups = job.train.mode == "sync" and not job.optimizer.uses_line_search and job.privacy is None
-    return f"run `paramserver set --backup-workers {gone}`, or {anew}" if is_training and takes_backups else anew
+    return f"run `paramserver set --backup-workers {gone}`, or {anew}" if has_full_rounds and takes_backups else anew
 
 
 def _with_unique_names(sites: Iterable[Site]) -> tuple[Site, ...]:

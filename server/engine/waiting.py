@@ -66,23 +66,24 @@ class Outlook(NamedTuple):
 
     #: It fails after this long; 0: never.
     absent_s: float
-    #: It does not fail, because the other shards are enough.
-    can_skip: bool = False
+    #: How long it has had too few shards to continue. Negative if it has enough, and infinite if it needs all of them.
+    stalled_s: float
     #: How the user can do without the sites that are gone, see `sites.how_to_continue`.
-    without_site: str = ""
+    without_site: str
 
 
 def explain_wait(
     leases: Leases, sites: Sites, deadlines: Deadlines, shard: int, what: str, outlook: Outlook, now: float
 ) -> Wait:
     """Explain why a shard has not delivered `what`."""
-    state, absent_s = leases.shards[shard], 0.0 if outlook.can_skip else outlook.absent_s
+    can_skip = outlook.stalled_s < 0
+    state, absent_s = leases.shards[shard], 0.0 if can_skip else outlook.absent_s
     since_s = now - state.since if state.since else 0.0
     if state.holder is None:
-        due_s = max(0.0, absent_s - since_s) if absent_s else None
+        due_s = max(0.0, absent_s - min(since_s, outlook.stalled_s)) if absent_s else None
         then = "the job fails if that does not happen" if absent_s else "there is no time limit"
         missing = missing_worker(leases, sites, shard)
-        if outlook.can_skip:
+        if can_skip:
             then = "the job continues without it"
             reason = f"{_name_of(sites, shard)} has no worker; {then}"
         elif sites.are_incomplete:
@@ -102,7 +103,10 @@ def explain_wait(
         then = "another worker takes the shard over if it pushes nothing"
         due_s = None if worker.parked else max(0.0, left_s)
     elif absent_s and not worker.parked:
-        then, due_s = f"{then}, and the job fails if it does not finish", max(0.0, left_s + absent_s)
+        then, due_s = (
+            f"{then}, and the job fails if it does not finish",
+            max(0.0, absent_s - min(-left_s, outlook.stalled_s)),
+        )
     reason = f"{what} of {_name_of(sites, shard)} waits for worker {state.holder}"
     if heard_s > worker.heartbeat_s:
         reason += f", which has been silent for {heard_s:.1f} s"

@@ -337,6 +337,23 @@ def test_a_job_whose_sites_never_join_fails_at_the_announced_time() -> None:
     assert "2 more sites (1 of 3 has joined: a)" in sites.engine.reason
 
 
+def test_a_job_that_has_long_done_without_one_site_gives_a_second_the_full_time_to_return() -> None:
+    sites = Federation(make_job(backup_workers=1), *"abc").to_step(1)
+    sites.kill("a")
+    sites.now += 2 * ABSENT_S
+    sites.to_step(3).kill("b")
+    assert "--backup-workers 2" in sites.run().waits
+    assert_fails_when_announced(sites, ABSENT_S)
+
+
+def test_backup_workers_do_not_promise_to_skip_a_site_that_is_behind_the_others() -> None:
+    sites = Federation(make_job(mode="async"), *"abc").to_step(1)
+    sites.kill("b")
+    sites.run().switch(mode="sync", backup_workers=1)
+    assert "backup-workers" not in sites.run().waits
+    assert_fails_when_announced(sites, ABSENT_S)
+
+
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("seed", range(10))
 def test_all_sites_score_the_same_theta_once_in_each_epoch_and_training_resumes(mode: str, seed: int) -> None:
