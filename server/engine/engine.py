@@ -10,7 +10,7 @@ This module imports no grpc, no threading, no time and no random. The rules them
 `admission` (what is accepted), `policies` (when a round closes, which shard may proceed), `deadlines` (when a worker is
 dead or stuck), `validation` (when θ is scored, and which θ is the best), `stopping` (when training ends), `no_progress`
 (when a job fails because no worker completes its steps), `balance` (which worker should have which shards), `sites`
-(which worker has which data).
+(which worker has which data), `site_scoring` (how all sites score the same θ).
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from paramserver.server.engine.deadlines import CHECK_EVERY_S, Deadlines
 from paramserver.server.engine.events import Assignment, Code, Effect, GradientHeader, Kind
 from paramserver.server.engine.leases import Leases, ShardState, WorkerState
 from paramserver.server.engine.no_progress import MAX_DEATHS, explain_deaths, stalled_s, waited_s, why_give_up
+from paramserver.server.engine.site_scoring import SiteScoring
 from paramserver.server.engine.sites import Sites, how_to_continue
 from paramserver.server.engine.state import EngineState, ShardRecord
 from paramserver.server.engine.stopping import (
@@ -50,7 +51,7 @@ from paramserver.wire.tensors.sum_tree import sum_tree
 _ENDED = frozenset({"done", "failed", "stopped"})
 
 #: Events that can unblock only the worker that sent them, unless the policy then lets more shards proceed.
-_OF_ONE_WORKER = (ev.Pushed, ev.Pulled, ev.Heartbeat, ev.Transferred)
+_OF_ONE_WORKER = (ev.Pushed, ev.Pulled, ev.Heartbeat, ev.Transferred, ev.Scored)
 
 #: Events after which all sites may be present.
 _OF_SITES = (ev.Identified, ev.Failed, ev.Left, ev.Tick)
@@ -110,7 +111,8 @@ class Engine:
         self.shards: list[ShardState] = self.leases.shards
         self.workers: dict[str, WorkerState] = self.leases.workers
         self.sites = Sites(job, self.leases)
-        self._site_scores = SiteScores()
+        #: Set while training pauses, or is over, until the sites have scored θ.
+        self._scoring: SiteScoring | None = None
         self._balance = Balance(job, self.leases)
         self._tree = sum_tree(job.data.shards)
         self.total_steps = 0
@@ -205,13 +207,6 @@ class Engine:
             return state.best_test
         return state.test if state.version == self.version else {}
 
-    @property
-    def _sites_score(self) -> bool:
-        """Whether training pauses, or is over, until the sites have scored θ."""
-        if not self._job.data.sites or self.phase != "train" or not self.validation.is_unscored(self.version):
-            return False
-        return self.is_finishing or self.validation.is_due(self._slowest)
-
     def handle(self, event: ev.Event, now: float) -> list[Effect]:
         """Handle one event at time `now` (seconds, monotonic) and return the effects in order."""
         effects: list[Effect] = []
@@ -251,8 +246,8 @@ class Engine:
                     self._count_rows(shard, event.rows, effects, now)
                 elif isinstance(event, ev.Initialised) and self.phase == "initialise":
                     self._start_training(now)
-            case ev.Scored():
-                self.leases.mark_seen(event.worker, now)
+            case ev.Scored(worker):
+                self.leases.mark_seen(worker, now)
                 self._score(event, effects, now)
             case ev.Replayed(header):
                 self._count(header, effects, now)
@@ -280,22 +275,25 @@ class Engine:
         gathers = self.phase == "statistics" and self.sites.are_incomplete and isinstance(event, _OF_SITES)
         if gathers and (broken := self.sites.gather()) is not None:
             self._end("failed", broken.reason, effects, now, broken.kind)
-        if self.phase not in _ENDED:
-            before, self._slowest = self._slowest, min(self.clocks)
-            pulling: Iterable[str] = self.workers
-            term, was_unbalanced = self.leases.term, self.leases.unbalanced
-            if was_unbalanced:
-                self.leases.distribute(effects, now)
-            # Not at every join: workers often join together.
-            may_trade = self.leases.term != self._balance.traded_at and self.policy.sums
-            if may_trade and self.phase != "initialise" and not isinstance(event, ev.Joined):
-                self._balance.trade(effects, now)
-            is_same = self._slowest == before and self.leases.term == term and not was_unbalanced
-            if is_same and not self.policy.compares_all and isinstance(event, _OF_ONE_WORKER) and not self._sites_score:
-                # This event cannot have unblocked any other worker.
-                pulling = (worker,)
-            for name in pulling:
-                self._answer_pull(name, effects, now)
+        if self.phase in _ENDED:
+            return effects
+        before, self._slowest = self._slowest, min(self.clocks)
+        term, was_unbalanced = self.leases.term, self.leases.unbalanced
+        if was_unbalanced:
+            self.leases.distribute(effects, now)
+        # Not at every join: workers often join together.
+        may_trade = self.leases.term != self._balance.traded_at and self.policy.sums
+        if may_trade and self.phase != "initialise" and not isinstance(event, ev.Joined):
+            self._balance.trade(effects, now)
+        is_same = self._slowest == before and self.leases.term == term and not was_unbalanced
+        if self._job.data.sites and self._advance_scoring(effects, now):
+            is_same = False
+        pulling: Iterable[str] = () if self.phase in _ENDED else self.workers
+        if is_same and not self.policy.compares_all and isinstance(event, _OF_ONE_WORKER):
+            # This event cannot have unblocked any other worker.
+            pulling = (worker,)
+        for name in pulling:
+            self._answer_pull(name, effects, now)
         return effects
 
     def check(self, worker: str, shard: int, term: int, step: int) -> ev.Refuse | None:
@@ -342,8 +340,8 @@ class Engine:
         """Describe at most `MAX_WAITS` shards that hold the job up: since when, and what happens next."""
         if self.ended:
             return []
-        what = name_of_work(self.phase, min(self.clocks), self.is_finishing, self._sites_score)
-        if self.phase == "train" and self.policy.enough and not (self.is_finishing or self._sites_score):
+        what = name_of_work(self.phase, min(self.clocks), self.is_finishing, self._scoring is not None)
+        if self.phase == "train" and self.policy.enough and not (self.is_finishing or self._scoring):
             what += f" ({len(self._round)} gradients have arrived, {self.policy.enough} close the round)"
         leases, sites, outlook = self.leases, self.sites, self._outlook(now)
         chosen = longest_waits(leases, sites, self.late_shards())
@@ -351,9 +349,9 @@ class Engine:
 
     def late_shards(self) -> list[int]:
         """Return the shards that hold the job up."""
-        if self.is_finishing or self._sites_score:
-            return [shard for shard in self.validation.shards if not self._site_scores.has(shard, self.version)]
-        return late_shards(self.phase, self.shards, self.clocks)
+        if self._scoring is not None:
+            return self._scoring.late_shards()
+        return [*self.validation.shards] if self.is_finishing else late_shards(self.phase, self.shards, self.clocks)
 
     def _outlook(self, now: float, is_running: bool = True) -> Outlook:
         leases, deadlines, shards = self.leases, self._deadlines, range(len(self.shards))
@@ -362,7 +360,7 @@ class Engine:
         # After a switch to sync, shards that are ahead cannot stand in for the others.
         slowest = min(self.clocks)
         in_round = [s for s in shards if self.clocks[s] - (s in self._round) == slowest]
-        needed = shards if self.is_finishing or self._sites_score else in_round
+        needed = shards if self.is_finishing or self._scoring else in_round
         stalled = stalled_s(leases, deadlines, needed, self.policy.enough if has_backups else 0, now)
         way = ""
         if self.sites.chosen:
@@ -527,40 +525,33 @@ class Engine:
         """Take the scores of θ, unless they are late or duplicates."""
         if self.check(*scored[:4]) is not None:
             return
-        if self._job.data.sites:
-            if self._sites_score and scored.version == self.version and scored.shard in self.validation.shards:
-                self.shards[scored.shard].deaths = 0
-                self._site_scores.add(scored)
-                self._combine_scores(effects, now)
-        elif self.validation.expects(scored, self.version, self.is_finishing):
+        if self._scoring is not None:
+            self.shards[scored.shard].deaths = 0
+            self._scoring.add(scored)
+        elif not self._job.data.sites and self.validation.expects(scored, self.version, self.is_finishing):
             self.shards[scored.shard].deaths = 0
             self._record_scores(scored, effects, now)
 
-    def _combine_scores(self, effects: list[Effect], now: float) -> None:
-        """Record the scores of the sites once all have sent them, except those that backup workers let stay away."""
-        absent = self.late_shards()
-        if len(absent) > (self._job.train.backup_workers if self.policy.enough else 0):
-            return
-        holders = [self.workers[name] for shard in absent if (name := self.shards[shard].holder) is not None]
-        if not all(self._deadlines.is_overdue(holder, now) for holder in holders):
-            return
-        scored, test, left_out = self._site_scores.combine(self._slowest)
-        for name in map(self.sites.name_of, absent):
-            effects.append(ev.Warn(f"site {name} was away when the model was scored, so some scores lack its rows"))
-        if left_out:
-            why = "the model computes them itself, so it is not known how to combine those of several sites"
-            effects.append(ev.Warn(f"the scores {', '.join(left_out)} are left out: {why}"))
-        self._record_scores(scored, effects, now, test, tuple(absent))
+    def _advance_scoring(self, effects: list[Effect], now: float) -> bool:
+        """Begin or end the pause in which sites score θ. Return whether workers that wait may now have work."""
+        if self._scoring is None:
+            is_due = self.phase == "train" and (self.is_finishing or self.validation.is_due(self._slowest))
+            if not (is_due and self.validation.is_unscored(self.version)):
+                return False
+            self._scoring = SiteScoring(self.validation.shards, self.leases)
+        if self._scoring.begin(self.version, may_change=not (self.policy.rounds or self.is_finishing)):
+            return True
+        if not self._scoring.is_complete(self.policy.enough and self._job.train.backup_workers, self._deadlines, now):
+            return False
+        scored, of_sites = self._scoring.combine(self._slowest, self.sites, effects)
+        self._scoring = None
+        self._record_scores(scored, effects, now, of_sites)
+        return True
 
     def _record_scores(
-        self,
-        scored: ev.Scored,
-        effects: list[Effect],
-        now: float,
-        test: dict[str, float] | None = None,
-        absent: tuple[int, ...] = (),
+        self, scored: ev.Scored, effects: list[Effect], now: float, of_sites: SiteScores | None = None
     ) -> None:
-        """Record the scores of θ, and end the job if they were the last. See `ValidationState` for sites."""
+        """Record the scores of θ, and end the job if they were the last."""
         if self.is_finishing and self._job.optimizer.uses_line_search and scored.version != self.version:
             # The search ended after these scores were asked for. A job that continues at this step never has them.
             return
@@ -570,7 +561,7 @@ class Engine:
         # A longer search would score its next trial at this step, not the settled θ.
         is_regular = self.validation.is_due(scored.step) and not self._job.optimizer.uses_line_search
         is_extra = self.is_finishing and scored.version == self.version and not is_regular
-        if self.validation.record(scored, is_extra, test, absent):
+        if self.validation.record(scored, is_extra, of_sites):
             effects.append(ev.Keep(scored.version, is_extra))
         if self._job.data.validation:
             effects.append(ev.Validated(scored, self.validation.epochs(scored.step), now - self.train_started))
@@ -647,8 +638,6 @@ class Engine:
         if self.policy.sums and self.phase == "train" and not self.is_finishing:
             self._balance.overtake(self.version, effects, now)
             self._balance.plan(effects, now)
-        if self._sites_score:
-            self._combine_scores(effects, now)
         for shard in self.shards:
             # The first tick starts the timeout for shards without a worker.
             shard.since = shard.since or now
@@ -657,7 +646,7 @@ class Engine:
 
     def _why_give_up(self, now: float) -> str:
         needed = list(range(len(self.shards)))
-        if self.is_finishing or self._sites_score:
+        if self.is_finishing or self._scoring:
             needed = self.late_shards()
         elif self.phase == "train":
             needed = [s for s in needed if self.clocks[s] < self.total_steps]
@@ -705,7 +694,7 @@ class Engine:
         worker = self.workers.get(name)
         if worker is None or not (worker.parked and worker.usable):
             return
-        assignments = [] if self._sites_score else self._next_work(worker)
+        assignments = [] if self._scoring else self._next_work(worker)
         worker.validates = (shard := self._validating_shard(worker, assignments)) is not None
         if shard is not None:
             assignments.insert(0, Assignment(Kind.VALIDATION, shard, self.shards[shard].term, self.clocks[shard]))
@@ -746,20 +735,12 @@ class Engine:
     def _validating_shard(self, worker: WorkerState, assignments: list[Assignment]) -> int | None:
         """Return the shard for which a worker scores θ before these assignments; None if it does not score θ."""
         if self._job.data.sites:
-            owed = (s for s in worker.shards if s in self.validation.shards) if self._sites_score else ()
-            shard = next((s for s in owed if not self._site_scores.has(s, self.version)), None)
-            return None if shard is None or self._may_change() else shard
+            return None if self._scoring is None else self._scoring.shard_of(worker)
         if self.is_finishing:
             return 0 if 0 in worker.shards else None
         # Validate only once the shard may proceed. In rounds, θ is then the version that this step uses.
         has_shard = any((a.kind, a.shard) == (Kind.GRADIENT, 0) for a in assignments)
         return 0 if has_shard and self.validation.is_due(self.clocks[0]) else None
-
-    def _may_change(self) -> bool:
-        """Return whether θ may still change while training pauses, because gradients are on their way."""
-        if self.policy.rounds or self.is_finishing:
-            return False
-        return any(shard.busy and shard.holder and not self.workers[shard.holder].validates for shard in self.shards)
 
     def _may_start(self, shard: int) -> bool:
         is_left = not self.is_finishing and self.clocks[shard] < self.total_steps

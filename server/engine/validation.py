@@ -3,8 +3,7 @@
 The worker that holds shard 0 scores θ before it computes its step. In rounds, θ does not change meanwhile, so the
 scores are reproducible bit for bit. The last θ is scored before the job ends.
 
-With sites, training pauses in every mode, so that all of them score the same θ. The holder of each site's first shard
-sends sums over the site's validation and test data, and `SiteScores` combines them.
+With sites, all of them score θ, see `site_scoring`.
 
 This module imports no grpc, no threading, no time and no random.
 """
@@ -12,17 +11,21 @@ This module imports no grpc, no threading, no time and no random.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from typing import Self
+from typing import NamedTuple, Self
 
 from pydantic import BaseModel, ConfigDict
 
 from paramserver.server.engine.events import Scored
-from paramserver.v1.paramserver_pb2 import ScoreSums
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import Ending
 from paramserver.wire.job.watched import Watched
-from paramserver.wire.statistics.score_sums import combined_scores
+
+
+class SiteScores(NamedTuple):
+    """What sites have found about a θ, besides its validation scores."""
+
+    test: dict[str, float]
+    absent: tuple[int, ...]
 
 
 class ValidationState(BaseModel):
@@ -90,11 +93,10 @@ class Validation:
         names = ", ".join(["loss", *dict(scored.metrics)])
         return f"stop.watch = {self._watched.name!r}, but the validation has no such score. Allowed: {names}"
 
-    def record(
-        self, scored: Scored, is_extra: bool, test: dict[str, float] | None = None, absent: tuple[int, ...] = ()
-    ) -> bool:
-        """Record scores; return whether they are the best so far. For the arguments, see `ValidationState`."""
-        step, version, before, test = scored.step, scored.version, self.state, test or {}
+    def record(self, scored: Scored, is_extra: bool, of_sites: SiteScores | None = None) -> bool:
+        """Record scores; return whether they are the best so far. For `is_extra`, see `ValidationState.before_extra`."""
+        step, version, before = scored.step, scored.version, self.state
+        test, absent = of_sites or SiteScores({}, ())
         changes = {"step": step, "version": version, "test": test, "absent": absent, "worse": before.worse + 1}
         value = self._watched.value(scored.loss, dict(scored.metrics))
         # Scores over different sites cannot be compared.
@@ -124,38 +126,3 @@ class Validation:
     def _intervals(self, step: int) -> int:
         # Allow for rounding: in floating point, an interval of 0.07 · 100 steps is slightly longer than 7.
         return math.floor(step / self._interval + 1e-9)
-
-
-class SiteScores:
-    """The sums that sites have sent for one version of θ, by their first shard."""
-
-    def __init__(self) -> None:
-        self._version = -1
-        self._sent: dict[int, Scored] = {}
-
-    def add(self, scored: Scored) -> None:
-        """Hold the sums of a site, and drop those of other versions."""
-        if scored.version != self._version:
-            self._version, self._sent = scored.version, {}
-        self._sent[scored.shard] = scored
-
-    def has(self, shard: int, version: int) -> bool:
-        """Return whether the site of this shard has scored a version."""
-        return version == self._version and shard in self._sent
-
-    def combine(self, step: int) -> tuple[Scored, dict[str, float], list[str]]:
-        """Return the validation scores and the test scores over these sites, and the scores that are left out."""
-        sent = [self._sent[shard] for shard in sorted(self._sent)]
-        validation, test = [each.validation for each in sent], [each.test for each in sent]
-        scores = _scores(validation)
-        loss = scores.pop("loss", math.nan)
-        left_out = sorted({name for sums in (*validation, *test) if sums for name in sums.left_out})
-        return Scored("", 0, 0, step, self._version, loss, tuple(scores.items())), _scores(test), left_out
-
-
-def _scores(sites: Sequence[ScoreSums | None]) -> dict[str, float]:
-    """Return the loss and the other scores by name; nothing if the job has no such data."""
-    if not (given := [sums for sums in sites if sums is not None]):
-        return {}
-    loss, scores = combined_scores(given)
-    return {"loss": loss} | scores

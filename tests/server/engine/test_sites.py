@@ -373,6 +373,17 @@ def test_all_sites_score_the_same_theta_once_in_each_epoch_and_training_resumes(
     assert sites.engine.test_scores == {"loss": sites.engine.version}
 
 
+def test_before_a_validation_the_job_waits_for_the_worker_whose_gradient_is_on_its_way() -> None:
+    sites = Federation(make_job(data=SCORED, mode="async"), *"abc").to_step(0)
+    while sites.engine.clocks[0] < 3:
+        sites.act("a")
+    sites.hanging = {"a"}
+    assert [wait.worker for wait in sites.run().engine.waits(sites.now)] == ["a"]
+    assert not sites.scored
+    sites.hanging = set()
+    assert sites.run().engine.phase == "done"
+
+
 @pytest.mark.parametrize(("before", "after"), list(permutations(MODES, 2)))
 def test_a_validation_survives_a_switch_of_the_policy(before: str, after: str) -> None:
     sites = Federation(make_job(data=SCORED, mode=before), *"abc")
@@ -411,6 +422,15 @@ def test_with_a_backup_worker_a_validation_waits_for_a_slow_site_but_not_for_one
     sites.wait(1)
     assert sites.run().engine.phase == "done"
     assert "site b was away" in sites.all(ev.Warn)[0].text
+
+
+def test_a_site_is_not_left_out_of_a_validation_while_it_has_another_worker() -> None:
+    sites = Federation(make_job(data=SCORED, backup_workers=1), "a", "b1", "b2", "c").to_step(2)
+    sites.hanging = {"b1"}
+    sites.run().wait(11, silent="b1")
+    sites.run()
+    assert ("b", 2) in sites.scored
+    assert not sites.all(ev.Warn)
 
 
 @pytest.mark.parametrize("mode", MODES)

@@ -1,0 +1,91 @@
+"""One validation over all sites. Training pauses in every mode, so that all of them score the same θ.
+
+First, the gradients that are still being computed arrive. Then the holder of each site's first shard sends sums over
+the site's validation and test data. An event costs the same however many sites there are.
+
+This module imports no grpc, no threading, no time and no random.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from paramserver.server.engine import events as ev
+from paramserver.server.engine.deadlines import Deadlines
+from paramserver.server.engine.leases import Leases, WorkerState
+from paramserver.server.engine.sites import Sites
+from paramserver.server.engine.validation import SiteScores
+from paramserver.v1.paramserver_pb2 import ScoreSums
+from paramserver.wire.statistics.score_sums import combined_scores
+
+
+class SiteScoring:
+    """A pause in which the holders of `shards`, one for each site, score θ. No gradient is assigned during it."""
+
+    def __init__(self, shards: range, leases: Leases) -> None:
+        self._shards, self._leases = shards, leases
+        #: Shards whose gradient may still be on its way.
+        self._computing = list(range(len(leases.shards)))
+        #: The version that is scored; None while θ may still change.
+        self._version: int | None = None
+        self._owed: set[int] = set()
+        self._sent: dict[int, ev.Scored] = {}
+
+    def begin(self, version: int, may_change: bool) -> bool:
+        """Ask for the scores of a new version, unless a gradient `may_change` it. Return whether they were asked for."""
+        while self._computing and not (may_change and self._is_computing(self._computing[-1])):
+            self._computing.pop()
+        if self._computing or version == self._version:
+            return False
+        self._version, self._owed, self._sent = version, set(self._shards), {}
+        return True
+
+    def late_shards(self) -> list[int]:
+        """Return the shards whose gradients or sums are missing."""
+        return list(filter(self._is_computing, self._computing)) or sorted(self._owed)
+
+    def shard_of(self, worker: WorkerState) -> int | None:
+        """Return the shard for which a worker has to score θ now; None if it has to wait."""
+        return min(worker.shards & self._owed, default=None)
+
+    def add(self, scored: ev.Scored) -> None:
+        """Hold the sums of a site, unless they are of another θ or a duplicate."""
+        if scored.version == self._version and scored.shard in self._owed:
+            self._owed.remove(scored.shard)
+            self._sent[scored.shard] = scored
+
+    def is_complete(self, backups: int, deadlines: Deadlines, now: float) -> bool:
+        """Return whether all sites have sent their sums, except at most `backups` that are gone or hang."""
+        if self._version is None or len(self._owed) > backups:
+            return False
+        holders = (self._leases.shards[shard].holder for shard in self._owed)
+        return all(name is None or deadlines.is_overdue(self._leases.workers[name], now) for name in holders)
+
+    def combine(self, step: int, sites: Sites, effects: list[ev.Effect]) -> tuple[ev.Scored, SiteScores]:
+        """Return the validation scores over the sites, and what else they have found. Warn of what is missing."""
+        assert self._version is not None
+        sent = [self._sent[shard] for shard in sorted(self._sent)]
+        validation = {each.shard: each.validation for each in sent if each.validation is not None}
+        test = [each.test for each in sent if each.test is not None]
+        for name in map(sites.name_of, sorted(self._owed)):
+            effects.append(ev.Warn(f"site {name} was away when the model was scored, so some scores lack its rows"))
+        if left_out := sorted({name for sums in (*validation.values(), *test) for name in sums.left_out}):
+            why = "the model computes them itself, so it is not known how to combine those of several sites"
+            effects.append(ev.Warn(f"the scores {', '.join(left_out)} are left out: {why}"))
+        scores = _scores([*validation.values()])
+        loss = scores.pop("loss", math.nan)
+        found = SiteScores(_scores(test), tuple(sorted(self._owed)))
+        return ev.Scored("", 0, 0, step, self._version, loss, tuple(scores.items())), found
+
+    def _is_computing(self, shard: int) -> bool:
+        state = self._leases.shards[shard]
+        return state.busy and state.holder is not None and not self._leases.workers[state.holder].validates
+
+
+def _scores(sites: Sequence[ScoreSums]) -> dict[str, float]:
+    """Return the loss and the other scores by name; nothing if the job has no such data."""
+    if not sites:
+        return {}
+    loss, scores = combined_scores(sites)
+    return {"loss": loss} | scores
