@@ -75,7 +75,7 @@ class SiteScoring:
             effects.append(ev.Warn(f"the scores {', '.join(left_out)} are left out: {why}"))
         scores = _scores([*validation.values()])
         loss = scores.pop("loss", math.nan)
-        found = SiteScores(_scores(test), tuple(sorted(self._owed)))
+        found = SiteScores(_scores(test), {shard: sums.loss for shard, sums in validation.items()})
         return ev.Scored("", 0, 0, step, self._version, loss, tuple(scores.items())), found
 
     def _is_computing(self, shard: int) -> bool:

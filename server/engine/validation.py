@@ -25,7 +25,8 @@ class SiteScores(NamedTuple):
     """What sites have found about a θ, besides its validation scores."""
 
     test: dict[str, float]
-    absent: tuple[int, ...]
+    #: The summed validation loss of each site that took part, by its first shard.
+    losses: dict[int, float]
 
 
 class ValidationState(BaseModel):
@@ -48,12 +49,12 @@ class ValidationState(BaseModel):
     #: With sites: the test scores of the last θ that was scored, and of the best one.
     test: dict[str, float] = {}
     best_test: dict[str, float] = {}
-    #: With sites: the first shards of those that the last validation lacks.
-    absent: tuple[int, ...] = ()
+    #: With sites: `SiteScores.losses` of the best θ.
+    best_losses: dict[int, float] = {}
 
     def without_best(self) -> Self:
         """Return the state without the best validation, so that the next one becomes the best."""
-        return type(self)(step=self.step, version=self.version, test=self.test, absent=self.absent)
+        return type(self)(step=self.step, version=self.version, test=self.test)
 
 
 class Validation:
@@ -96,14 +97,17 @@ class Validation:
     def record(self, scored: Scored, is_extra: bool, of_sites: SiteScores | None = None) -> bool:
         """Record scores; return whether they are the best so far. For `is_extra`, see `ValidationState.before_extra`."""
         step, version, before = scored.step, scored.version, self.state
-        test, absent = of_sites or SiteScores({}, ())
-        changes = {"step": step, "version": version, "test": test, "absent": absent, "worse": before.worse + 1}
+        test, losses = of_sites or SiteScores({}, {})
+        changes = {"step": step, "version": version, "test": test, "worse": before.worse + 1}
         value = self._watched.value(scored.loss, dict(scored.metrics))
-        # Scores over different sites cannot be compared.
-        best_loss = before.best_loss if absent == before.absent else math.inf
-        if is_best := value is not None and value < best_loss:
+        is_best = value is not None and value < before.best_loss
+        if before.best_version and losses.keys() != before.best_losses.keys():
+            # Scores over different sites cannot be compared, but the losses of the sites that both have can.
+            gains = [before.best_losses[site] - losses[site] for site in sorted(losses.keys() & before.best_losses)]
+            is_best = value is not None and value < math.inf and (not gains or sum(gains) > 0)
+        if is_best:
             changes |= {"best_version": version, "best_epoch": self.epochs(step), "best_loss": value}
-            changes |= {"best_test": test, "worse": 0}
+            changes |= {"best_test": test, "best_losses": losses, "worse": 0}
         self.state = before.model_copy(update=changes | {"before_extra": before if is_extra else None})
         return is_best
 

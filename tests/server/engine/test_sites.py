@@ -433,6 +433,21 @@ def test_a_site_is_not_left_out_of_a_validation_while_it_has_another_worker() ->
     assert not sites.all(ev.Warn)
 
 
+@pytest.mark.parametrize(("change", "best"), [(1, 2), (-1, 6)], ids=["worse", "better"])
+@pytest.mark.parametrize("away", ["a", "c"], ids=["easy site", "hard site"])
+def test_a_validation_without_a_site_is_compared_on_the_other_sites(change: int, best: int, away: str) -> None:
+    def loss(site: str, version: int) -> float:
+        return 100 * HELD_OUT[site] + change * version
+
+    sites = Federation(make_job(data=SCORED, backup_workers=1), *"abc", loss=loss).to_step(3)
+    sites.kill(away)
+    sites.run().wait(1)
+    sites.to_step(5).restart(*"abc")
+    assert sites.run().engine.phase == "done"
+    assert (away, 4) not in sites.scored
+    assert [each.version for each in sites.all(ev.Keep)] == list(range(2, best + 1, 2))
+
+
 @pytest.mark.parametrize("mode", MODES)
 def test_test_data_alone_is_scored_once_at_the_end(mode: str) -> None:
     sites = Federation(make_job(data={"test": 0.2}, mode=mode), *"abc").run(rng=Random(0))
