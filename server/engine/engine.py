@@ -43,7 +43,7 @@ from paramserver.server.engine.validation import SiteScores, Validation
 from paramserver.server.engine.waiting import Outlook, explain_wait, late_shards, longest_waits, name_of_work
 from paramserver.v1.paramserver_pb2 import Wait
 from paramserver.wire.job.methods import Methods
-from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.job.schema import HELD_OUT, Job, TrainSection
 from paramserver.wire.job.states import Cause, Ending
 from paramserver.wire.tensors.sum_tree import sum_tree
 
@@ -525,10 +525,16 @@ class Engine:
         """Take the scores of θ, unless they are late or duplicates."""
         if self.check(*scored[:4]) is not None:
             return
-        if self._scoring is not None:
+        data = self._job.data
+        if data.sites and (missing := [key for key in HELD_OUT if getattr(data, key) and getattr(scored, key) is None]):
+            reason = f"the scores of a site lack the sums over its {missing[0]} data"
+            self._refuse(
+                ev.Refuse(scored.worker, scored.shard, scored.step, Code.INVALID, reason, "numbers"), effects, now
+            )
+        elif self._scoring is not None:
             self.shards[scored.shard].deaths = 0
             self._scoring.add(scored)
-        elif not self._job.data.sites and self.validation.expects(scored, self.version, self.is_finishing):
+        elif not data.sites and self.validation.expects(scored, self.version, self.is_finishing):
             self.shards[scored.shard].deaths = 0
             self._record_scores(scored, effects, now)
 

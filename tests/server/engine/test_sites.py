@@ -448,6 +448,15 @@ def test_a_validation_without_a_site_is_compared_on_the_other_sites(change: int,
     assert [each.version for each in sites.all(ev.Keep)] == list(range(2, best + 1, 2))
 
 
+def test_scores_without_the_sums_of_a_site_are_refused() -> None:
+    sites = Federation(make_job(data=SCORED), *"abc").to_step(2)
+    sites.hanging = {"b"}
+    version, ((_, *name),) = sites.run(lambda: "b" in sites.work and len(sites.scored) == 2).work["b"]
+    sites.feed(ev.Scored("b", *name, version, 0.5))
+    assert not sites.validations
+    assert sites.all(ev.Refuse)[-1].code is ev.Code.INVALID
+
+
 @pytest.mark.parametrize("mode", MODES)
 def test_test_data_alone_is_scored_once_at_the_end(mode: str) -> None:
     sites = Federation(make_job(data={"test": 0.2}, mode=mode), *"abc").run(rng=Random(0))
