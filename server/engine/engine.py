@@ -608,8 +608,8 @@ class Engine:
             self.sites.note_failure(worker, kind)
             return
         unreadable = self.leases.unreadable()
-        # Backup workers do not help before training: the statistics of all shards are needed.
-        enough = 0 if self.phase == "statistics" else self.policy.enough
+        # Backup workers do not help before training.
+        enough = self.policy.enough if self.phase == "train" else 0
         is_stalled = len(self.shards) - len(unreadable) < (enough or len(self.shards))
         if not is_stalled and any(w.usable for w in self.workers.values()):
             return

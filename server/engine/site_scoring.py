@@ -33,7 +33,7 @@ class SiteScoring:
         self._sent: dict[int, ev.Scored] = {}
 
     def begin(self, version: int, may_change: bool) -> bool:
-        """Ask for the scores of a new version, unless a gradient `may_change` it. Return whether they were asked for."""
+        """Ask for the scores of a new version, unless a gradient `may_change` it. Return whether it has asked."""
         while self._computing and not (may_change and self._is_computing(self._computing[-1])):
             self._computing.pop()
         if self._computing or version == self._version:

@@ -95,7 +95,7 @@ class Validation:
         return f"stop.watch = {self._watched.name!r}, but the validation has no such score. Allowed: {names}"
 
     def record(self, scored: Scored, is_extra: bool, of_sites: SiteScores | None = None) -> bool:
-        """Record scores; return whether they are the best so far. For `is_extra`, see `ValidationState.before_extra`."""
+        """Record scores; return whether they are the best so far. For `is_extra`, see `before_extra`."""
         step, version, before = scored.step, scored.version, self.state
         test, losses = of_sites or SiteScores({}, {})
         changes = {"step": step, "version": version, "test": test, "worse": before.worse + 1}

@@ -124,7 +124,7 @@ class Naive:
         for shard in range(self.shards):
             may = [w for w, accepts in self.readers.items() if accepts is None or shard in accepts]
             lost += bool(may) and all(w in self.failed for w in may)
-        return self.shards - lost < self.shards - (self.policy.backup_workers if self.policy.mode == "sync" else 0)
+        return lost > (self.policy.backup_workers if self.policy.mode == "sync" and self.initialised else 0)
 
     def clock(self, shard: int) -> int:
         return sum(1 for settled_shard, _ in [*self.counted, *self.missed] if settled_shard == shard)
