@@ -392,7 +392,7 @@ class Engine:
             self._measure_turn(state, timing, now)
         if state.stuck:
             state.stuck = False
-            self.leases.offer(worker)
+            self.leases.unbalanced = True
         if not state.parked:
             state.parked, state.parked_at = True, now
         for shard in state.shards:

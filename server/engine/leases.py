@@ -157,10 +157,6 @@ class Leases:
         self._joined = 0
         #: `distribute` may have something to do: shards or workers have changed, or a busy shard has to move.
         self.unbalanced = True
-        #: Shards that became free, and workers that became available, since `distribute` last ran. It tries only pairs
-        #: with one of these, because it has already ruled out the rest.
-        self._freed = set(range(shards))
-        self._arrived: set[str] = set()
 
     def join(self, event: ev.Joined, heartbeat_s: float, effects: list[Effect], now: float) -> None:
         """Add a worker. A returning worker keeps its counters."""
@@ -178,7 +174,7 @@ class Leases:
         if before is not None:
             state.pushes, state.rejected = before.pushes, before.rejected
         self.workers[name] = state
-        self.offer(name)
+        self.unbalanced = True
 
     def mark_seen(self, name: str, now: float) -> None:
         """Note that a worker has sent a message."""
@@ -188,18 +184,13 @@ class Leases:
             if not state.alive:
                 # A worker that returns from silence has lost its shards, and may get new ones.
                 state.alive = True
-                self.offer(name)
+                self.unbalanced = True
 
     def mark_transfer(self, name: str, until: float) -> None:
         """Postpone the deadlines of a worker whose tensors were in transit. Only a message revives a silent worker."""
         state = self.workers.get(name)
         if state is not None and state.alive:
             state.last_seen, state.transferred_at = max(state.last_seen, until), max(state.transferred_at, until)
-
-    def offer(self, name: str) -> None:
-        """Mark a worker as available, so that `distribute` can give it shards."""
-        self._arrived.add(name)
-        self.unbalanced = True
 
     def leave(self, name: str, reason: str, effects: list[Effect], now: float, died: bool = False) -> None:
         """Remove a worker, and end its leases."""
@@ -218,28 +209,22 @@ class Leases:
     def unreadable(self) -> list[int]:
         """Return the shards whose possible readers, present or departed, have all failed."""
         known = {**self.left, **self.workers}
-        shards = []
-        for shard in range(len(self.shards)):
-            readers = [worker for name, worker in known.items() if self.may_read(name, shard)]
-            if readers and all(worker.failure for worker in readers):
-                shards.append(shard)
-        return shards
+        of_any, of_shard = _readers(known)
+        if not all(known[name].failure for name in of_any):
+            return []
+        readable = [shard for shard in range(len(self.shards)) if of_any or shard in of_shard]
+        return [shard for shard in readable if all(known[name].failure for name in of_shard.get(shard, ()))]
 
     def distribute(self, effects: list[Effect], now: float) -> None:
         """Lease free shards to the least loaded workers, then rebalance. A busy shard moves only after its push."""
-        if not any(w.usable for w in self.workers.values()):
+        usable = {name: worker for name, worker in self.workers.items() if worker.usable}
+        if not usable:
             return
-        everything, offered = range(len(self.shards)), set(self._freed)
-        for worker in map(self.workers.get, self._arrived):
-            offered.update(everything if worker is None or worker.accepts is None else worker.accepts)
-        for shard in sorted(offered.intersection(everything)):
-            if self.shards[shard].holder is None:
-                names = self.workers if shard in self._freed else self._arrived
-                taker = min(self.candidates(shard, names), key=self._load, default=None)
-                if taker is not None:
-                    self._lease(shard, taker, now)
-        self._freed.clear()
-        self._arrived.clear()
+        if free := [shard for shard, state in enumerate(self.shards) if state.holder is None]:
+            of_any, of_shard = _readers(usable)
+            for shard in free:
+                if readers := of_any + of_shard.get(shard, []):
+                    self._lease(shard, min(readers, key=self._load), now)
         while (move := self._next_move(busy=False)) is not None:
             self.move(*move, "which has fewer shards", effects, now)
         self.unbalanced = self._next_move(busy=True) is not None
@@ -248,7 +233,6 @@ class Leases:
         """Lease a shard to another worker; `why` completes the reason, as in "which has fewer shards"."""
         self.revoke(shard, f"shard {shard} moves to worker {taker}, {why}", effects, now)
         self._lease(shard, taker, now)
-        self._freed.discard(shard)
 
     def revoke(self, shard: int, reason: str, effects: list[Effect], now: float) -> None:
         """End the lease on a shard, if there is one."""
@@ -257,7 +241,6 @@ class Leases:
             self.workers[state.holder].shards.discard(shard)
             effects.append(ev.Revoke(state.holder, shard, state.term, reason))
         state.holder, state.busy, state.is_reserved, state.since = None, False, False, now
-        self._freed.add(shard)
         self.unbalanced = True
 
     def mean_loss(self) -> float:
@@ -303,17 +286,15 @@ class Leases:
         # Loads are usually about equal, and sorting takes ten times as long as this check.
         if min((len(worker.shards) + 1) / worker.weight for worker in usable.values()) >= max(loads.values()):
             return None
-        # The least loaded reader of each shard. Trying all pairs would take too long with a thousand sites.
-        takers = sorted((self._load(name), name) for name in usable)
-        of_any = [taker for taker in takers if usable[taker[1]].accepts is None][:1]
-        of_shard = {shard: [taker] for taker in reversed(takers) for shard in usable[taker[1]].accepts or ()}
+        takers = sorted(usable, key=self._load)
+        of_any, of_shard = _readers({name: usable[name] for name in takers})
         for holder in sorted(usable, key=lambda name: (loads[name], usable[name].order), reverse=True):
-            if takers[0][0][0] >= loads[holder]:
+            if self._load(takers[0])[0] >= loads[holder]:
                 break
             for shard in sorted(usable[holder].shards, reverse=True):
                 state = self.shards[shard]
-                (load, _), taker = min(of_any + of_shard.get(shard, []))
-                if (state.busy or state.is_reserved) == busy and load < loads[holder]:
+                taker = min(of_any[:1] + of_shard.get(shard, [])[:1], key=self._load)
+                if (state.busy or state.is_reserved) == busy and self._load(taker)[0] < loads[holder]:
                     return shard, taker
         return None
 
@@ -327,3 +308,15 @@ class Leases:
         state = self.shards[shard]
         state.holder, state.term, state.busy, state.is_loaded, state.since = worker, self.term, False, False, now
         self.workers[worker].shards.add(shard)
+
+
+def _readers(workers: dict[str, WorkerState]) -> tuple[list[str], dict[int, list[str]]]:
+    """Return the workers that can read any shard, and the others by shard, each in the given order.
+
+    Trying all pairs of a shard and a worker would take seconds with a thousand sites.
+    """
+    of_shard: dict[int, list[str]] = {}
+    for name, worker in workers.items():
+        for shard in worker.accepts or ():
+            of_shard.setdefault(shard, []).append(name)
+    return [name for name, worker in workers.items() if worker.accepts is None], of_shard

@@ -168,7 +168,7 @@ class Sites:
         for worker in workers:
             if (first := firsts.get(self._offers[worker].exact)) is not None:
                 self._leases.workers[worker].accepts = frozenset(range(first, first + self._size))
-                self._leases.offer(worker)
+                self._leases.unbalanced = True
 
     def _names(self, sites: Iterable[Sequence[str]]) -> str:
         """List some sites, each of which is given by its workers."""

@@ -16,7 +16,7 @@ import pytest
 
 from benchmarks.many_workers import Crowd
 from paramserver.server.controller.controller import Controller
-from paramserver.server.engine.events import GradientHeader
+from paramserver.server.engine.events import Failed, GradientHeader
 from paramserver.server.engine.waiting import MAX_WAITS
 from paramserver.server.partition.intake import Received
 from paramserver.server.partition.round_sum import Held
@@ -70,6 +70,20 @@ def test_four_times_as_many_workers_join_and_push_at_about_the_same_cost(has_sit
     assert join < 4, "a join looks at each worker a few times"
     assert push < 1.5
     assert status < 5, "a status describes each worker once"
+
+
+def test_the_last_site_to_join_and_a_site_that_fails_cost_in_proportion_to_the_number_of_sites() -> None:
+    async def cost(sites: int) -> tuple[int, int]:
+        crowd = Crowd(sites, has_sites=True)
+        await crowd.submit()
+        for _ in range(sites - 1):
+            crowd.join()
+        run = crowd.jobs.run
+        assert run is not None
+        return instructions(crowd.join), instructions(lambda: run.engine.handle(Failed("w0", "no memory"), 0.0))
+
+    for few, many in zip(asyncio.run(cost(FEW)), asyncio.run(cost(MANY)), strict=True):
+        assert many < 5 * few
 
 
 def test_all_clients_that_watch_share_one_status() -> None:
