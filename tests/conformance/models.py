@@ -86,3 +86,10 @@ def pretrained_model() -> SavedModel:
 PRETRAINED = "session:yesterday"
 #: What the jobs in the feature table may access.
 ACCESS = Access.unrestricted(objects={PRETRAINED: pretrained_model()})
+
+OWN_POINTS = "session:own_points"
+#: What the workers of each site may access: 56 of the points, or the other 40.
+SITES = {
+    name: Access.unrestricted(objects={OWN_POINTS: tuple(each[rows] for each in points())})
+    for name, rows in (("north", slice(56)), ("south", slice(56, None)))
+}

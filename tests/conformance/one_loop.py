@@ -34,7 +34,7 @@ from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.identity import Identity
 from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
-from tests.conformance.models import ACCESS
+from tests.conformance.models import ACCESS, SITES
 from tests.processes.cluster import reserve_port
 
 #: Nothing in these tests takes this long unless it hangs.
@@ -143,8 +143,6 @@ class OneLoop:
         self.sharing: set[tuple[bool, ...]] = set()
         self._before = before
         self._workers: dict[str, asyncio.Task[None]] = {}
-        #: Which shards each worker computed, by its name.
-        self.computed: dict[str, set[int]] = {}
         self.deaths = 0
         #: The earliest step that a worker has computed.
         self.first_step = math.inf
@@ -197,7 +195,7 @@ class OneLoop:
         return Outcome(*numbers, staleness, theta_sha256(last), validations, (best_version, theta_sha256(best)))
 
     def _start(self, identity: Identity) -> None:
-        worker_session = WorkerSession(identity, ACCESS, transport=self._transport)
+        worker_session = WorkerSession(identity, SITES.get(identity.site, ACCESS), transport=self._transport)
         worker_session._compute = partial(self._compute, worker_session)
         addresses = [server.address for server in self.servers]
         worker = asyncio.create_task(work(lambda: addresses, worker_session, DEADLINE_S))
@@ -207,7 +205,7 @@ class OneLoop:
     def _replace(self, identity: Identity, worker: asyncio.Task[None]) -> None:
         if not worker.cancelled() and isinstance(worker.exception(), Killed):
             self.deaths += 1
-            self._start(Identity(identity.name, identity.accepts, identity.pinned))
+            self._start(Identity(identity.name, identity.accepts, identity.site))
 
     async def _compute(
         self,
@@ -218,7 +216,6 @@ class OneLoop:
         step: int,
         out: dict[str, Array],
     ) -> Gradient:
-        self.computed.setdefault(worker_session._identity.name, set()).add(shard)
         self.first_step = min(self.first_step, step)
         await self._before(self, shard, step)
         self.sharing.add(tuple(server.shares_memory for server in worker_session.servers))

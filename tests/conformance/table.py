@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from paramserver.wire.job.schema import Job
 from tests.compressors import SIGN, TOP_K
-from tests.conformance.models import PRETRAINED
+from tests.conformance.models import OWN_POINTS, PRETRAINED
 
 SHARDS, STEPS = 4, 6
 
@@ -24,14 +24,13 @@ class Feature(NamedTuple):
     """A part of a job.
 
     `workers` is the number of workers that can share the work without changing the bits. With `turns`, each shard has a
-    worker, and they always push in this order. `pinned` are shards that only the last worker can read.
+    worker, and they always push in this order. In a job with sites, worker n belongs to site n modulo `sites`.
     """
 
     name: str
     job: dict[str, dict[str, Any]]
     workers: int = 2
     turns: tuple[int, ...] = ()
-    pinned: tuple[int, ...] = ()
     #: The (shard, step) before which the policy is switched, and the new policy.
     switches: tuple[tuple[tuple[int, int], dict[str, str | int]], ...] = ()
     #: Whether the bits stay the same if a process is killed.
@@ -154,7 +153,6 @@ FEATURES = [
         optimizer={"name": "lbfgs", "curvature": True},
         data={"batch_size": 0},
     ),
-    rounds("pinned", optimizer={"momentum": 0.5})._replace(pinned=(1,)),
     rounds("tolerance", stop={"tolerance": 10.0, "patience": 5}, train={"dtype": "float64"}),
     rounds("wide", **WIDE, optimizer={"momentum": 0.9, "clip_norm": 9.0}),
     # Robust aggregation.
@@ -264,6 +262,12 @@ FEATURES = [
         data={**WORDS["data"], **VALIDATED, "validation": WORDS["data"]["source"]},
         optimizer={"name": "adam"},
     ),
+    # Sites of unequal size. The first has two workers.
+    rounds(
+        "sites",
+        data={"source": OWN_POINTS, "sites": 2, "standardize": True, **VALIDATED, "validation": 0.25},
+        optimizer={"learning_rate": 8.0},
+    )._replace(workers=3),
     # Sums: three workers hold unequal subtrees, and servers share buckets of the codec.
     rounds(
         "odd-int8",

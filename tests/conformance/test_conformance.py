@@ -31,6 +31,7 @@ from paramserver.server.engine.engine import Engine
 from paramserver.server.storage.repartition import repartition
 from paramserver.server.storage.snapshot import theta_by_name
 from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.training.in_process.client import LocalStream
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, ProtocolError
 from paramserver.wire.tensors.codecs import codec_named
@@ -41,7 +42,8 @@ from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.exchange import servers
 from paramserver.worker.exchange.stream import read_server_probe
 from paramserver.worker.identity import Identity
-from tests.conformance.models import ACCESS, Odd
+from paramserver.worker.session import WorkerSession
+from tests.conformance.models import ACCESS, SITES, Odd
 from tests.conformance.one_loop import Killed, OneLoop, Outcome
 from tests.conformance.table import FEATURES, REFUSED, SHARDS, STEPS, Feature, make_job
 from tests.in_process import Training, at_once, read_snapshots
@@ -93,9 +95,14 @@ class Turns:
         return self._order[self._taken % len(self._order)]
 
 
+def workers_of(feature: Feature) -> list[Identity]:
+    sites = cycle(SITES if make_job(feature, 1).data.sites else [""])
+    return [Identity(f"w{n}", (n,) if feature.turns else (), next(sites)) for n in range(feature.workers)]
+
+
 @functools.cache
 def reference(number: int) -> Outcome:
-    """Train with one worker, or in turns, without sockets, files, partitions or kills."""
+    """Train with one worker, one for each site, or in turns, without sockets, files, partitions or kills."""
     feature = FEATURES[number]
     training = Training(make_job(feature, 1), ACCESS)
     turns, switches = Turns(feature.turns, lambda: training.run.engine), dict(feature.switches)
@@ -107,7 +114,15 @@ def reference(number: int) -> Outcome:
             training.run.set_policy(changes)
         return await at_once(computation, theta, shard, step, out)
 
-    training.finish(*[compute] * (feature.workers if feature.turns else 1))
+    async def train_at_sites() -> None:
+        # They join in another order than those of `workers_of`.
+        sessions = [WorkerSession(Identity(site, site=site), SITES[site], compute) for site in reversed(SITES)]
+        await training.wait([asyncio.create_task(each.follow(LocalStream(training))) for each in sessions])
+
+    if training.run.job.data.sites:
+        asyncio.run(train_at_sites())
+    else:
+        training.finish(*[compute] * (feature.workers if feature.turns else 1))
     assert not switches
     run, engine = training.run, training.run.engine
     assert run.store is not None
@@ -180,19 +195,13 @@ def test_every_cell_gives_the_bits_of_the_reference(
         return
     if feature.turns:
         faults.turns = Turns(feature.turns, lambda: loop.engine)
-    workers = [Identity(f"w{n}", (n,) if feature.turns else ()) for n in range(feature.workers)]
-    if feature.pinned:
-        workers[-1] = Identity(workers[-1].name, pinned=feature.pinned)
     job = make_job(feature, partitions)
-    outcome, expected = asyncio.run(loop.train(job, workers)), reference(number)
+    outcome, expected = asyncio.run(loop.train(job, workers_of(feature))), reference(number)
     if feature.delays_vary:
         assert sum(count for _, count in outcome.staleness) == SHARDS * STEPS
         outcome = outcome._replace(staleness=expected.staleness)
     assert outcome == expected
     assert outcome.state == "done", outcome.reason
-    if feature.pinned:
-        assert loop.computed[workers[-1].name] == set(feature.pinned)
-        assert not loop.computed[workers[0].name] & set(feature.pinned)
     assert not faults.switches
     if recovery != "undisturbed":
         assert faults.done == {SAVED_AT, KILLED_AT}
@@ -216,7 +225,7 @@ def test_a_worker_that_shares_memory_with_one_of_three_servers_gives_the_same_bi
         return read_server_probe(welcome, address)
 
     monkeypatch.setattr(servers, "read_server_probe", prove_if_near)
-    workers = [Identity(f"w{n}") for n in range(feature.workers)]
+    workers = workers_of(feature)
     assert asyncio.run(loop.train(make_job(feature, 3), workers)) == reference(number)
     assert loop.sharing == {tuple(server == near for server in range(3))}
     assert loop.deaths == 1
@@ -234,7 +243,7 @@ def moves() -> Iterator[pytest.param]:
     usual = {"adam", "lbfgs", "tables-forgetting", "validated-overshooting", "validated-tables", "switched", "wide"}
     pairs = cycle([(1, 3), (3, 2), (2, 1), (2, 3), (1, 2), (3, 1), (2, 7)])
     for number, feature in enumerate(FEATURES):
-        if feature.recovers and feature.name not in REFUSED and not (feature.pinned or feature.delays_vary):
+        if feature.recovers and feature.name not in REFUSED and not feature.delays_vary:
             before, after = next(pairs)
             marks = () if feature.name in usual else pytest.mark.long
             yield pytest.param(number, before, after, id=f"{feature.name}-{before}-{after}", marks=marks)
@@ -247,7 +256,7 @@ def test_a_snapshot_continues_on_another_number_of_servers_with_the_same_bits(
 ) -> None:
     feature, saved = FEATURES[number], []
     faults = Faults(feature, "undisturbed", 0)
-    workers = [Identity(f"w{n}") for n in range(feature.workers)]
+    workers = workers_of(feature)
 
     async def save(loop: OneLoop, shard: int, step: int) -> None:
         await faults(loop, shard, step)
