@@ -15,15 +15,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from paramserver.models.loading.access import Access
 from paramserver.server.partition.embeddings.tablestore import TableStore
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.methods import BUILT_IN
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.tensors.embeddings import Keys, Table
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.tensors.partitions import partition_of
@@ -85,9 +85,9 @@ def samples(shard: int, step: int) -> int:
     return 1 << (shard + step) % 3
 
 
-def rows(shard: int) -> int:
-    """Return how many examples a shard has: about as many as the others, so that shards move by speed."""
-    return 4 + shard % 3
+def rows(shard: int, site: int) -> int:
+    """Return how many examples a shard has: about as many as the others of its site, so that shards move by speed."""
+    return 4 + shard % 3 + 10 * site
 
 
 def header(shape: Shape, theta: Array, version: int, shard: int, step: int, by: int) -> Array:
@@ -159,8 +159,10 @@ def reference(shape: Shape) -> tuple[list[list[Array]], list[float]]:
 class GradientComputation:
     """The computation of a simulated worker. Imitates `paramserver.worker.compute.GradientComputation`."""
 
-    def __init__(self, job: Job, _base: Path | None = None) -> None:
+    def __init__(self, job: Job, access: Access) -> None:
         self.job = job
+        #: The number of the worker's site; 0 without sites.
+        self.site: int = access.objects["site"]
         self.shape = Shape(job)
         self.methods = BUILT_IN
         self.platform = pb.Platform(arithmetic="simulated")
@@ -178,19 +180,28 @@ class GradientComputation:
         """Return the key of a gradient, and that of the shard's last one."""
         return {"rows": key_of(self.shape, shard, np.array([step, max(step - 1, 0)]))}
 
-    def validation_keys(self) -> dict[str, Keys]:
+    def held_out_keys(self, _key: HeldOut) -> dict[str, Keys]:
         """Return the keys of the first shard."""
         return {"rows": key_of(self.shape, 0, np.arange(self.shape.steps))}
+
+    def site_digests(self) -> tuple[str, str]:
+        """Return digests that put the sites in the order of their numbers."""
+        return str(self.site), str(self.site)
+
+    def read_held_out(self, key: HeldOut) -> None:
+        """Do nothing, because there is no data."""
 
     def forget(self, shard: int) -> None:
         """Do nothing, because no data is cached."""
 
     def shard_stats(self, shard: int) -> tuple[pb.ShardStats, None]:
-        return pb.ShardStats(shard=shard, rows=rows(shard), features=2, classes=3), None
+        return pb.ShardStats(shard=shard, rows=rows(shard, self.site), features=2, classes=3), None
 
-    def scores(self, theta: dict[str, Array]) -> tuple[float, dict[str, float]]:
-        """Score θ without real validation data."""
-        return validation_loss(self.shape, self.shape.cut(self.shape.flat(theta))), {}
+    def scores(self, theta: dict[str, Array], key: HeldOut) -> bytes:
+        """Score θ without real data. Site i has one row, whose loss is higher by 2 ** i."""
+        loss = validation_loss(self.shape, self.shape.cut(self.shape.flat(theta)))
+        sums = pb.ScoreSums(weight=1, denominator=1, loss=loss + 2**self.site)
+        return (pb.Scores(**{key: sums}) if self.job.data.sites else pb.Scores(loss=loss)).SerializeToString()
 
     def initial(self, shard: int) -> dict[str, Array]:
         assert shard == 0

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from tests.simulation.scenario import ALL, SUMS, Focus
+from tests.simulation.scenario import ALL, SITES, SUMS, Focus
 
 _CRASHES = ("kill server", *("kill server while it writes",) * 4)
 _POWER_CUTS = ("cut power", "cut power while it writes", "cut power while it writes")
@@ -263,8 +263,18 @@ FAULTLESS_SUMS = replace(SUMS, fault_counts=(0,), workers=(2, 3), shards=(8,), u
 SUM_SWITCHES = replace(
     FAULTLESS_SUMS, faults=("switch",), fault_counts=(8,), steps=(8,), momenta=(0.0,), partitions=(1,)
 )
-#: Pinned workers take single shards out of sums, which several servers receive at different times.
-PINS = replace(FAULTLESS_SUMS, faults=("pin",), fault_counts=(8,), workers=(1,), compute_s=(0.005,), partitions=(2, 3))
+#: The only worker of a site dies, and so does the server.
+SITES_COME_AND_GO = replace(
+    SITES,
+    durabilities=("snapshot",),
+    faults=("kill worker", "kill worker", "kill server"),
+    fault_counts=(3, 5),
+    workers=(1,),
+    steps=(5,),
+    snapshot_every_s=(0.05,),
+    unreliable=0.0,
+    validates=1.0,
+)
 #: Shards move while sums are lost, duplicated and reordered.
 UNRELIABLE_SUMS = replace(
     FAULTLESS_SUMS,
@@ -649,9 +659,26 @@ MUTATIONS = (
     Mutation(
         "keep gradients that closed rounds left out",
         "server.controller.controller:Controller.take_report",
-        "held.step >= self.engine.clocks[held.shard] or self._arrivals.is_here(name)",
-        "True",
+        "held.step < self.engine.clocks[held.shard]",
+        "False",
         BACKUPS,
+    ),
+    Mutation(
+        "keep gradients that were refused as too old",
+        "server.controller.controller:Controller.take_report",
+        "is_stale or ",
+        "",
+        Focus(
+            ("async",),
+            ("snapshot",),
+            fault_counts=(0,),
+            workers=(5,),
+            shards=(6,),
+            steps=(5,),
+            unreliable=0.0,
+            partitions=(3,),
+        ),
+        seed=5,
     ),
     Mutation(
         "accept the answer to an earlier request",
@@ -762,12 +789,32 @@ MUTATIONS = (
         seed=7,
     ),
     Mutation(
-        "take only the pinned shard from a worker that adds it to others",
-        "server.engine.leases:Leases.join",
-        "sorted(busy) if shard in busy else [shard]",
-        "[shard]",
-        PINS,
-        seed=44,
+        "forget the sites in a restart",
+        "server.engine.engine:Engine.restored",
+        "engine.leases, state.sites",
+        "engine.leases",
+        SITES_COME_AND_GO,
+    ),
+    Mutation(
+        "close a round with parts of too many sites",
+        "server.engine.policies:closes_round",
+        "policy.group == 1",
+        "True",
+        replace(SITES, modes=("backup_workers",)),
+    ),
+    Mutation(
+        "end a validation without a site that is away",
+        "server.engine.site_scoring:SiteScoring.is_complete",
+        "> backups",
+        "> backups + 1",
+        SITES_COME_AND_GO,
+    ),
+    Mutation(
+        "accept the scores of a site while gradients still change θ",
+        "server.engine.site_scoring:SiteScoring.begin",
+        "if self._computing or version == self._version:",
+        "if self._version is not None:",
+        replace(SITES, modes=("async",), validates=1.0),
     ),
     Mutation(
         "mistake a sum on a follower for another that begins at the same shard",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import combinations
 from typing import NamedTuple
 
 import numpy as np
@@ -106,6 +107,7 @@ class Oracle:
         self._reference, self._losses = reference(self.shape) if self.undisturbed else ([], [])
         #: Has any round closed without a shard?
         self._missed = False
+        self._most_backups = job.train.backup_workers
         self.submitted = False
         self.promised_version = 0
         #: The last version that did not come from a round. Rounds are recomputed instead of logged.
@@ -160,6 +162,7 @@ class Oracle:
     def switching(self, train: TrainSection, now: float) -> None:
         """Record that a policy switch was requested."""
         self.undisturbed = False
+        self._most_backups = max(self._most_backups, train.backup_workers if train.mode == "sync" else 0)
         self._switches.append(Switch(train, now))
 
     def switched(self, train: TrainSection, now: float) -> None:
@@ -255,8 +258,12 @@ class Oracle:
         if is_in_rounds:
             slowest = min(clocks)
             expected = [(s, slowest) for s, clock in enumerate(clocks) if clock == slowest]
-            enough = min(len(clocks) - train.backup_workers, len(expected))
-            if not set(named) <= set(expected) or len(named) != enough:
+            # Backup workers count sites. A site that is late may have some of its shards in the round.
+            size = self.job.data.shards_per_site if self.job.data.sites else 1
+            enough = min(len(clocks) - size * train.backup_workers, len(expected))
+            late = {shard // size for shard, _ in {*expected} - {*named}}
+            is_complete = len(late) <= train.backup_workers and enough <= len(named) <= enough + (size - 1) * len(late)
+            if not set(named) <= set(expected) or not is_complete:
                 raise self._broken(
                     f"a round of {expected} with backup_workers {train.backup_workers} was made of {named}"
                 )
@@ -376,6 +383,25 @@ class Oracle:
             raise self._broken(f"version {best} is the best, kept are the versions {[version for version, _ in found]}")
         if not set.intersection(*(origins for _, origins in found)):
             raise self._broken(f"parts of the best version {best} are kept that were never one: {found}")
+
+    def validated_by_sites(
+        self, validations: Sequence[tuple[int, float]], best: int, kept: Sequence[Array], test_loss: float
+    ) -> None:
+        """Check that in each validation all sites scored the same θ, and that the result is the best of these."""
+        sites, versions = self.job.data.sites, [version for version, _ in validations]
+        # What the sites add to the loss, if no more of them are away than backup workers allow.
+        counts = range(sites - self._most_backups, sites + 1)
+        extras = [sum(some) / n for n in counts for some in combinations([2**site for site in range(sites)], n)]
+        losses = {v: validation_loss(self.shape, [part.thetas[v] for part in self.parts]) for v in (*versions, best)}
+        for version, loss in (*validations, (best, test_loss)):
+            if not any(math.isclose(loss, losses[version] + extra) for extra in extras):
+                raise self._broken(f"version {version} has the loss {losses[version]}, and the sites found {loss}")
+        if versions[-1] != self.parts[0].version or (self.undisturbed and len(versions) != self.shape.steps):
+            raise self._broken(f"the versions {versions} were validated, of {self.parts[0].version}")
+        if not self._most_backups and best != min(versions, key=losses.__getitem__):
+            raise self._broken(f"version {best} is taken for the best of {losses}")
+        if any(theta.tobytes() != part.thetas[best].tobytes() for part, theta in zip(self.parts, kept, strict=True)):
+            raise self._broken(f"version {best} is the best, and another θ is kept")
 
     def ended(self, status: str, steps: Sequence[int], losses: Sequence[float]) -> None:
         """Check a finished job and its history."""

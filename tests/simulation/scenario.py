@@ -76,6 +76,8 @@ class Focus:
     has_rows: float = 0.4
     #: How often a worker sends all its gradients in one message, as it does after short steps.
     together: float = 0.0
+    #: The possible numbers of sites, if workers have their own data. `shards` and `workers` are then those of a site.
+    sites: tuple[int, ...] = ()
 
 
 #: All scenarios.
@@ -84,7 +86,7 @@ ALL = Focus()
 #: Workers have several shards each, and push sums. Most faults hit workers.
 SUMS = Focus(
     modes=("sync",),
-    faults=(*FAULTS, *("pin", "join", "slow worker", "stop worker", "kill worker", "reset", "switch") * 6),
+    faults=(*FAULTS, *("join", "slow worker", "stop worker", "kill worker", "reset", "switch") * 6),
     fault_counts=(2, 3, 5, 8, 12),
     spread=(0.7, 1.5),
     workers=(1, 2, 2, 3),
@@ -100,7 +102,7 @@ SUMS = Focus(
 #: Jobs are long enough for the server to measure the speed of its workers.
 SPEEDS = replace(
     SUMS,
-    faults=(*("slow worker",) * 4, "kill worker", "stop worker", "join", "pin", "kill server", "switch"),
+    faults=(*("slow worker",) * 4, "kill worker", "stop worker", "join", "kill server", "switch"),
     fault_counts=(2, 3, 5),
     lasting=0.1,
     workers=(2, 3),
@@ -112,10 +114,13 @@ SPEEDS = replace(
     partitions=(1, 1, 2),
 )
 
+#: Sites of unequal size, some with several workers.
+SITES = Focus(sites=(2, 3, 3), shards=(1, 2, 3), workers=(1, 1, 2), validates=0.7)
+
 
 def focus_of(seed: int) -> Focus:
     """Return the default focus of a seed."""
-    return {1: SUMS, 4: SUMS, 5: SPEEDS}.get(seed % 8, ALL)
+    return {1: SUMS, 4: SUMS, 5: SPEEDS, 7: SITES}.get(seed % 8, ALL)
 
 
 class Fault(NamedTuple):
@@ -152,7 +157,8 @@ class Scenario:
         jobs = ", ".join(
             f"{j.train.mode} (backup_workers {j.train.backup_workers}, staleness {j.train.staleness}, "
             f"max_delay {j.train.max_delay}), "
-            f"{j.data.shards} shards, {j.task.options['steps']} steps, momentum {j.optimizer.momentum}, "
+            f"{j.data.sites} sites, {j.data.shards} shards, {j.task.options['steps']} steps, "
+            f"momentum {j.optimizer.momentum}, "
             f"durability {j.server.durability}, lease {j.server.lease_s} s, snapshots every "
             f"{j.server.snapshot_every_s} s"
             for j in self.jobs
@@ -170,11 +176,12 @@ def draw(rng: Random, focus: Focus = ALL) -> Scenario:
     unreliable = rng.random() < focus.unreliable
     durability = rng.choice(focus.durabilities)
     partitions = rng.choice(LOGGED_PARTITIONS if durability == "log" else focus.partitions)
+    sites = rng.choice(focus.sites) if focus.sites else 0
     jobs = tuple(
-        draw_job(rng, focus, number, durability, unreliable, partitions)
+        draw_job(rng, focus, sites, number, durability, unreliable, partitions)
         for number in range(1, 2 + (rng.random() < 0.2))
     )
-    workers = rng.choice(focus.workers)
+    workers = sum(rng.choice(focus.workers) for _ in range(sites or 1))
     latency_s, compute_s = rng.choice((0.0005, 0.01, 0.1)), rng.choice(focus.compute_s)
     # Between one and a few times the duration of the jobs without faults.
     busy_s = sum((j.train.steps or 0) * (compute_s * j.data.shards / max(workers, 1) + 3 * latency_s) for j in jobs)
@@ -203,12 +210,14 @@ def draw(rng: Random, focus: Focus = ALL) -> Scenario:
     )
 
 
-def draw_job(rng: Random, focus: Focus, number: int, durability: str, unreliable: bool, partitions: int) -> Job:
+def draw_job(
+    rng: Random, focus: Focus, sites: int, number: int, durability: str, unreliable: bool, partitions: int
+) -> Job:
     """Return a job with random settings and a deterministic model."""
     mode, shards, steps = rng.choice(focus.modes), rng.choice(focus.shards), rng.choice(focus.steps)
     train: dict[str, object] = {"mode": mode, "steps": steps, "dtype": "float64", "reduce": "sum"}
     if mode == "backup_workers":
-        train |= {"mode": "sync", "backup_workers": shards - rng.randint(1, shards)}
+        train |= {"mode": "sync", "backup_workers": (sites or shards) - rng.randint(1, sites or shards)}
     if mode in ("ssp", "async"):
         train |= {"staleness": rng.choice((0, 1, 3)), "max_delay": rng.choice((0, 0, 1, 3))}
     refuse_norm = 1e6 * (rng.random() < focus.asks)
@@ -217,6 +226,7 @@ def draw_job(rng: Random, focus: Focus, number: int, durability: str, unreliable
     # Not drawn from `rng`, so that existing seeds keep their scenarios.
     aside = Random(f"{number} {train} {durability}")
     validates = aside.random() < focus.validates
+    held_out = {"validation": "ledger" if validates else "", "test": "ledger" if sites and validates else ""}
     # Tables allow neither.
     has_rows = aside.random() < focus.has_rows and durability != "log" and not train["refuse_norm"]
     return Job.from_dict(
@@ -225,7 +235,7 @@ def draw_job(rng: Random, focus: Focus, number: int, durability: str, unreliable
                 "use": "ledger",
                 "options": {"number": number, "steps": steps, "in_one": rng.random() < 0.3, "rows": has_rows},
             },
-            "data": {"source": "ledger", "shards": shards, "validation": "ledger" if validates else ""},
+            "data": {"source": "ledger", "sites": sites, "shards": shards * (sites or 1), **held_out},
             "train": train,
             "optimizer": {
                 "name": "sgd",

@@ -20,7 +20,7 @@ SITUATIONS = (
     "a stream ends in the middle of a sum",
     "sums overlap on a follower",
     "a switch takes a sum back",
-    "a pinned worker joins while a sum is on its way",
+    "a validation lacks a site",
     "workers trade shards",
     "shards move by speed",
     "shards are taken over within a round",
@@ -53,12 +53,6 @@ class Situations:
         match event:
             case ev.PolicyChanged():
                 self.counts["a switch takes a sum back"] += sum(bool(c.rest) for c in engine._pushes)
-            case ev.Joined(pinned=pinned) if engine.phase == "train" and engine.policy.sums:
-                for worker in engine.workers.values():
-                    busy = [shard for shard in worker.shards if engine.shards[shard].busy]
-                    sums = [range(first, first + count) for first, count in engine._tree.cover(busy) if count > 1]
-                    is_hit = any(pinned.intersection(shards) for shards in sums)
-                    self.counts["a pinned worker joins while a sum is on its way"] += is_hit
             case ev.Pushed(gradients):
                 self.counts["several sums come in one message"] += len(gradients) > 1 and bool(gradients[0].rest)
                 for c in gradients:
@@ -74,6 +68,8 @@ class Situations:
                     self.counts["a sum is refused"] += any(c.rest and c.shard == effect.shard for c in event.gradients)
                 case ev.Revoke():
                     self.counts["workers trade shards"] += "can add it" in effect.reason
+                case ev.Warn():
+                    self.counts["a validation lacks a site"] += "when the model was scored" in effect.text
                 case ev.Dealt() if isinstance(event, ev.Tick):
                     self.counts["shards are taken over within a round"] += 1
                 case ev.Dealt():

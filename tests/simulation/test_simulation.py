@@ -10,7 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation.mutations import FAULTLESS_SUMS, PINS, SUM_SWITCHES, SUMS_WITH_WORKER_FAULTS, UNRELIABLE_SUMS
+from tests.simulation.mutations import (
+    FAULTLESS_SUMS,
+    SITES_COME_AND_GO,
+    SUM_SWITCHES,
+    SUMS_WITH_WORKER_FAULTS,
+    UNRELIABLE_SUMS,
+)
 from tests.simulation.scenario import SPEEDS
 from tests.simulation.seeds import run_all
 from tests.simulation.situations import SITUATIONS
@@ -19,9 +25,9 @@ from tests.simulation.world import World
 #: `make simulate` runs more.
 SEEDS = 40
 
-#: These seeds cover several workers with crashes, a log with switches, an unreliable network, several servers, and
-#: sums.
-TRACED_SEEDS = (6, 46, 43, 26, 70, 1)
+#: These seeds cover several workers with crashes, a log with switches, an unreliable network, several servers,
+#: sums, and sites.
+TRACED_SEEDS = (6, 46, 43, 26, 70, 1, 7)
 
 
 @pytest.mark.long
@@ -54,9 +60,7 @@ LIKELY_IN = {
     "a switch takes a sum back": replace(
         SUM_SWITCHES, fault_counts=(2,), spread=(1.0,), shards=(4,), workers=(2,), compute_s=(0.3,)
     ),
-    "a pinned worker joins while a sum is on its way": replace(
-        PINS, fault_counts=(2,), steps=(8,), shards=(4,), compute_s=(0.3,), spread=(1.0,), has_rows=0.0
-    ),
+    "a validation lacks a site": replace(SITES_COME_AND_GO, modes=("backup_workers",)),
     "shards move by speed": SPEEDS,
     "shards are taken over within a round": replace(
         FAULTLESS_SUMS, faults=("slow worker",), fault_counts=(1,), compute_s=(0.3,)

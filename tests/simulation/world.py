@@ -82,8 +82,9 @@ class World:
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._slow: dict[int, float] = {}
         self._worker_count = 0
-        #: The shards that only one worker can read, with the number of its last process.
-        self._pins: dict[int, int] = {}
+        #: The site of each worker. Without sites, all workers have site 0.
+        self._site_of: dict[int, int] = {}
+        self._sites = range(s.jobs[0].data.sites or 1)
         self._client = Process("client", self.clock, lambda: 0.0)
         self._dead_processes: list[Process] = []
         #: If not 0, switch the policy as soon as a round is open.
@@ -383,26 +384,30 @@ class World:
 
     # The workers.
 
-    def _start_worker(self, pinned: int | None = None) -> None:
+    def _start_worker(self, site: int | None = None) -> None:
+        """Start a worker, by default at one of the sites with the fewest workers."""
         self._worker_count += 1
         number = self._worker_count
         taken = {self._names[other] for other in self._workers}
         seat = next(seat for seat in range(len(taken) + 1) if f"w{seat}" not in taken)
         name = f"w{seat}" if self.scenario.keeps_names else f"w{number}"
-        if pinned is not None:
-            name, self._pins[pinned] = f"site{pinned}", number
+        if site is None:
+            # The last site comes first, so that the order of arrival is not the order of the shards.
+            site = min(reversed(self._sites), key=[self._site_of[other] for other in self._workers].count)
+        self._site_of[number] = site
+        site_name = f"site {site}" if self.scenario.jobs[0].data.sites else ""
         process = Process(f"worker {number}", self.clock, lambda: self._rng.expovariate(1 / self.scenario.compute_s))
         self._workers[number], self._names[number] = process, name
         self._slow[number] = 1.0
         worker_session = WorkerSession(
-            Identity(name, pinned=() if pinned is None else (pinned,), instance=number, acknowledge=True),
+            Identity(name, site=site_name, instance=number, acknowledge=True),
             compute=self._compute_of(number),
-            access=Access.unrestricted(),
+            access=Access.unrestricted(objects={"site": site}),
         )
         worker_session.runner.processes = self._rng.choice((1, 1, 2, 3))
         if self._focus.together and self._rng.random() < self._focus.together:
             worker_session.runner.last_step_s = 0.0
-        self.tell(f"worker {number} starts as {name}")
+        self.tell(f"worker {number} starts as {name} {site_name}")
 
         async def main() -> None:
             try:
@@ -424,11 +429,8 @@ class World:
 
     def _start_missing_workers(self) -> None:
         """Make sure that every shard has a worker that can read it."""
-        if self._workers.keys() <= set(self._pins.values()):
-            self._start_worker()
-        for shard, number in sorted(self._pins.items()):
-            if number not in self._workers:
-                self._start_worker(shard)
+        for site in sorted({*self._sites} - {self._site_of[number] for number in self._workers}):
+            self._start_worker(site)
 
     def _compute_of(self, number: int) -> Any:
         process = self._workers[number]
@@ -438,6 +440,8 @@ class World:
         ) -> Gradient:
             shape = computation.shape
             oracle = self.oracles[f"job {shape.number}"]
+            if shard // computation.job.data.shards_per_site != computation.site:
+                raise Violation(f"a worker of site {computation.site} computes shard {shard}")
             held = shape.flat(theta)
             versions = oracle.versions_of(held)
             await asyncio.sleep(self._rng.expovariate(1 / self.scenario.compute_s) * self._slow[number])
@@ -524,6 +528,9 @@ class World:
             try:
                 async for reply in self._call("Watch", pb.WatchRequest(after_step=step)):
                     status = Status(reply.status)
+                    if status.job_id != job_id and status.job_id and self.oracles[status.job_id].corrupted:
+                        # The end of the previous job was lost with its snapshot, so that job trains again first.
+                        break
                     if status.job_id != job_id:
                         raise Violation(f"{status.job_id or 'no job'} is in the place of {job_id}")
                     for point in reply.points:
@@ -567,7 +574,11 @@ class World:
         validations = [(each.version, each.loss) for each in run.history.validations]
         if len(kept) < len(stores):
             raise Violation(f"{len(kept)} of {len(stores)} servers keep the best θ")
-        oracle.validated(validations, run.engine.validation.state.best_version, kept)
+        best = run.engine.validation.state.best_version
+        if run.job.data.sites:
+            oracle.validated_by_sites(validations, best, kept, run.engine.test_scores["loss"])
+        else:
+            oracle.validated(validations, best, kept)
 
     async def _checkpoint(self) -> None:
         if not self.oracles:
@@ -612,10 +623,10 @@ class World:
         job = oracle.job
         if job.optimizer.momentum:
             return
-        rng = Random(number)
+        rng, count = Random(number), job.data.sites or job.data.shards
         changes: dict[str, Any] = {
             "mode": rng.choice(("sync", "ssp", "async")),
-            "backup_workers": -rng.randint(0, job.data.shards) % job.data.shards,
+            "backup_workers": -rng.randint(0, count) % count,
             "staleness": rng.randint(0, 2),
             "max_delay": rng.choice((0, 1, 3)),
         }
@@ -669,10 +680,6 @@ class World:
                 self.network.connections[fault.number % len(self.network.connections)].reset()
             case "join":
                 self._start_worker()
-            case "pin":
-                shard = fault.number % min(job.data.shards for job in self.scenario.jobs)
-                if self._pins.get(shard) not in self._workers:
-                    self._start_worker(shard)
             case "leave" if workers:
                 self._tasks[worker].cancel()
                 self._workers[worker].wake()
@@ -734,7 +741,8 @@ class World:
         self._failing_workers.clear()
         if self._jobs_with_failures:
             # A worker that has failed gets no more work from its job.
-            self._start_worker()
+            for site in self._sites:
+                self._start_worker(site)
         self._start_missing_workers()
 
 
