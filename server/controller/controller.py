@@ -342,7 +342,9 @@ class Controller:
                 if held.shard >= len(shards) or held.term != shards[held.shard].term:
                     return
                 # Ignore a gradient that was refused here, for example because its round closed without it.
-                is_needed = held.step >= self.engine.clocks[held.shard] or self._arrivals.is_here(name)
+                is_stale = 0 < self.engine.policy.max_delay < self.engine.version - held.version
+                is_late = is_stale or held.step < self.engine.clocks[held.shard]
+                is_needed = not is_late or self._arrivals.is_here(name)
                 if is_needed and (complete := self._arrivals.reported(name, remote.partition)):
                     self._do(self._decide([complete], pull=False))
                     self._release_pulls()
