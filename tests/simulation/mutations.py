@@ -801,13 +801,15 @@ MUTATIONS = (
         "policy.group == 1",
         "True",
         replace(SITES, modes=("backup_workers",)),
+        seed=7,
     ),
     Mutation(
         "end a validation without a site that is away",
         "server.engine.site_scoring:SiteScoring.is_complete",
-        "> backups",
-        "> backups + 1",
+        "len(self._owed) > backups",
+        "not self._sent",
         SITES_COME_AND_GO,
+        seed=10,
     ),
     Mutation(
         "accept the scores of a site while gradients still change θ",
