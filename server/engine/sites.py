@@ -41,7 +41,7 @@ class Sites:
         self._wanted, self._size, self._leases = job.data.sites, job.data.shards_per_site, leases
         #: The sites in the order of their shards; empty until all are present.
         self.chosen = tuple(chosen)
-        #: What each connected worker has, unless it has no data of its own or was barred because of its data.
+        #: What each connected worker has, unless it has no data of its own. A barred worker has no digests.
         self._offers: dict[str, Site] = {}
         #: The kind of each failure among these workers, see `states.FailureKind`.
         self._failures: dict[str, str] = {}
@@ -54,6 +54,10 @@ class Sites:
     def name_of(self, shard: int) -> str:
         """Return the name of a shard's site; empty if it has none."""
         return self.chosen[shard // self._size].name if self.chosen else ""
+
+    def has_name_of(self, worker: str, shard: int) -> bool:
+        """Return whether a worker has the name of a shard's site. It may still have other rows."""
+        return worker in self._offers and self._offers[worker].name == self.name_of(shard)
 
     def join(self, event: ev.Joined) -> None:
         """Note a worker that has joined. It has yet to say which data it has."""
@@ -74,13 +78,12 @@ class Sites:
     def identify(self, event: ev.Identified, effects: list[Effect]) -> None:
         """Take the digests of a worker's data. Bar the worker if its rows must not take part."""
         offer = self._offers.get(event.worker)
-        if offer is None or offer.exact or not event.exact:
+        if offer is None or offer.exact or not event.exact or self._leases.workers[event.worker].failure:
             return
         site = Site(offer.name, event.exact, event.unordered)
         if reason := self._why_barred(site):
-            self.leave(event.worker)
             self._leases.workers[event.worker].failure = reason
-            effects += ev.Bar(event.worker, reason), ev.Warn(f"the data of {site.name} takes no part: {reason}")
+            effects += ev.Bar(event.worker, reason), ev.Warn(f"a worker of site {site.name} was refused: {reason}")
             return
         self._offers[event.worker] = site
         if self.chosen:
@@ -103,10 +106,14 @@ class Sites:
                 min(map(self._offers.__getitem__, present[key])) for key in sorted(present)
             )
             self._assign(self._offers)
-        elif self._failures and len(present) + len(self._failures) >= self._wanted:
-            worker = min(self._failures)
-            reason = f"site {self._offers[worker].name}: {self._leases.workers[worker].failure}"
-            return ev.Broken(reason, self._failures[worker])
+        elif self._failures:
+            names = {self._offers[worker].name for workers in present.values() for worker in workers}
+            failed = {
+                name: worker for worker in sorted(self._failures) if (name := self._offers[worker].name) not in names
+            }
+            if len(present) + len(failed) >= self._wanted:
+                name, worker = min(failed.items())
+                return ev.Broken(f"site {name}: {self._leases.workers[worker].failure}", self._failures[worker])
         return None
 
     def describe_incomplete(self) -> str:
@@ -120,8 +127,9 @@ class Sites:
         facts[0] += f": {self._names(sites)}" if sites else ""
         if shared := next((workers for workers in present.values() if len(workers) > 1), None):
             facts.append(f"the workers {' and '.join(sorted(shared)[:2])} have the same rows, so they are one site")
-        for worker in sorted(self._failures)[:1]:
-            facts.append(f"{self._offers[worker].name} failed: {self._leases.workers[worker].failure}")
+        if failed := min((name for name, worker in self._leases.workers.items() if worker.failure), default=""):
+            who = self._offers[failed].name if failed in self._offers else f"worker {failed}"
+            facts.append(f"{who} failed: {self._leases.workers[failed].failure}")
         return f"{missing} more site{'s' * (missing > 1)} ({'; '.join(facts)})"
 
     def _present(self) -> dict[str, list[str]]:
@@ -133,7 +141,8 @@ class Sites:
         return present
 
     def _why_barred(self, site: Site) -> str:
-        others = self.chosen or [each for worker, each in self._offers.items() if self._leases.workers[worker].usable]
+        # A silent worker counts too, because it may return.
+        others = self.chosen or [each for name, each in self._offers.items() if not self._leases.workers[name].failure]
         if any(other.exact == site.exact for other in others):
             return ""
         if twin := next((other for other in others if other.unordered == site.unordered and other.exact), None):
@@ -159,21 +168,24 @@ class Sites:
         for worker in workers:
             if (first := firsts.get(self._offers[worker].exact)) is not None:
                 self._leases.workers[worker].accepts = frozenset(range(first, first + self._size))
-                self._leases.offer(worker)
+                self._leases.unbalanced = True
 
     def _names(self, sites: Iterable[Sequence[str]]) -> str:
         """List some sites, each of which is given by its workers."""
         return _listed([min(self._offers[worker].name for worker in workers) for workers in sites])
 
 
-def how_to_continue(job: Job, gone: int, is_training: bool) -> str:
-    """Return how a job can do without `gone` of its sites; empty if no site would be left."""
+def how_to_continue(job: Job, gone: int, has_full_rounds: bool) -> str:
+    """Return how a job can do without `gone` of its sites; empty if no site would be left.
+
+    Backup workers help only if the job `has_full_rounds`: it is training, and all shards are at the same step.
+    """
     left = job.data.sites - gone
     if left < 1:
         return ""
     anew = f"train a new job with sites={left}"
     takes_backups = job.train.mode == "sync" and not job.optimizer.uses_line_search and job.privacy is None
-    return f"run `paramserver set --backup-workers {gone}`, or {anew}" if is_training and takes_backups else anew
+    return f"run `paramserver set --backup-workers {gone}`, or {anew}" if has_full_rounds and takes_backups else anew
 
 
 def _with_unique_names(sites: Iterable[Site]) -> tuple[Site, ...]:

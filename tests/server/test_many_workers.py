@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from types import FrameType, SimpleNamespace
 from typing import Any
 
 import pytest
 
-from benchmarks.many_workers import Crowd, uneven
+from benchmarks.many_workers import Crowd
 from paramserver.server.controller.controller import Controller
-from paramserver.server.engine.events import GradientHeader
+from paramserver.server.engine.events import Failed, GradientHeader
 from paramserver.server.engine.waiting import MAX_WAITS
 from paramserver.server.partition.intake import Received
 from paramserver.server.partition.round_sum import Held
@@ -48,9 +48,9 @@ def instructions(action: Callable[[], object]) -> int:
     return count
 
 
-async def costs(workers: int, sites: Callable[[int], Sequence[int]] | None) -> tuple[float, float, float]:
-    """Return the instructions for a join, for a push with its pull, and for a status."""
-    crowd = Crowd(workers, sites)
+async def costs(workers: int, has_sites: bool, mode: str) -> tuple[float, float, float]:
+    """Return the instructions for a join, for a step of one worker, and for a status."""
+    crowd = Crowd(workers, has_sites, mode)
     await crowd.submit()
     join = instructions(lambda: [crowd.join() for _ in range(workers)]) / workers
     crowd.begin_training()
@@ -63,15 +63,27 @@ async def costs(workers: int, sites: Callable[[int], Sequence[int]] | None) -> t
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("sites", [None, uneven], ids=["for all", "pinned"])
-def test_four_times_as_many_workers_join_and_push_at_about_the_same_cost(
-    sites: Callable[[int], Sequence[int]] | None,
-) -> None:
-    few, many = asyncio.run(costs(FEW, sites)), asyncio.run(costs(MANY, sites))
+@pytest.mark.parametrize(("has_sites", "mode"), [(False, "sync"), (True, "sync"), (True, "async")])
+def test_four_times_as_many_workers_join_and_push_at_about_the_same_cost(has_sites: bool, mode: str) -> None:
+    few, many = (asyncio.run(costs(workers, has_sites, mode)) for workers in (FEW, MANY))
     join, push, status = (after / before for before, after in zip(few, many, strict=True))
     assert join < 4, "a join looks at each worker a few times"
     assert push < 1.5
     assert status < 5, "a status describes each worker once"
+
+
+def test_the_last_site_to_join_and_a_site_that_fails_cost_in_proportion_to_the_number_of_sites() -> None:
+    async def cost(sites: int) -> tuple[int, int]:
+        crowd = Crowd(sites, has_sites=True)
+        await crowd.submit()
+        for _ in range(sites - 1):
+            crowd.join()
+        run = crowd.jobs.run
+        assert run is not None
+        return instructions(crowd.join), instructions(lambda: run.engine.handle(Failed("w0", "no memory"), 0.0))
+
+    for few, many in zip(asyncio.run(cost(FEW)), asyncio.run(cost(MANY)), strict=True):
+        assert many < 5 * few
 
 
 def test_all_clients_that_watch_share_one_status() -> None:
