@@ -64,6 +64,8 @@ Action = Generator[Answer, None, T]
 #: Maximum numbers of characters in the name of a site, and in a digest of its data.
 _LONGEST_NAME, _LONGEST_DIGEST = 256, 64
 
+_LACKS_SITES = "the job is for workers that all have the same: set data.sites to the number of sites, such as sites=2"
+
 #: Capture numbers. They are unique across jobs, so that a late reader never gets the θ of another job.
 _captures = itertools.count(1)
 
@@ -223,10 +225,7 @@ class Controller:
         if sites and not join.site:
             return f"the job has sites = {sites}, but this worker has no data of its own: start it with --site DIR"
         if join.site and not sites:
-            return (
-                "this worker has its own data (--site), but the job is for workers that all have the same: set "
-                "data.sites to the number of sites, such as sites=2"
-            )
+            return f"this worker has its own data (--site), but {_LACKS_SITES}"
         accepted = sorted({*join.accepts})
         if accepted and accepted[0] >= shards:
             listed = ", ".join(map(str, accepted))
@@ -417,6 +416,10 @@ class Controller:
         # A worker that was refused sends no heartbeats, and has not died.
         alive = [(name, worker) for name, worker in self.engine.workers.items() if worker.alive and not worker.failure]
         yield from self._handle(ev.Tick())
+        joins = [session.join for session in self.sessions.values()]
+        if self.engine.phase == "statistics" and not self.job.data.sites and joins and all(each.site for each in joins):
+            # Waiting for other workers would only block the queue.
+            yield from self._handle(ev.Broken(f"all workers have their own data (--site), but {_LACKS_SITES}", "job"))
         for name, worker in alive:
             if worker.alive:
                 self.timeline.alive(name, self._now)

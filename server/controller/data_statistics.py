@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from paramserver.server.controller.site_differences import SiteStats, notes_on_differences
 from paramserver.server.engine import events as ev
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, ParamserverError, TensorError, how_to_set
@@ -92,12 +93,22 @@ class CollectedStats:
         for other in held[1:]:
             _check_alike(held[0], other)
         stats = _dataset_stats([each.stats for each in held], max_categories)
-        for site, shards in groupby(held if sites else (), attrgetter("site")):
-            stats.sites.add(name=site, rows=sum(each.stats.rows for each in shards))
         moments = _moments(held, stats) if needs_moments else None
+        if sites:
+            _add_sites(stats, held)
         # The combined statistics may be too large to send, even if each shard's were not.
         check_statistics(stats, 0 if moments is None else moments.to_flat().nbytes)
         return stats, moments
+
+
+def _add_sites(stats: pb.DatasetStats, held: Sequence[_Held]) -> None:
+    """Add the rows of each site, and notes on how the sites differ."""
+    sites = {}
+    for name, group in groupby(held, attrgetter("site")):
+        shards = [*group]
+        sites[name] = SiteStats([each.stats for each in shards], [each.moments for each in shards if each.moments])
+        stats.sites.add(name=name, rows=sum(each.stats.rows for each in shards))
+    stats.notes[:] = [*notes_on_differences(sites, stats), *stats.notes][:MAX_NOTES]
 
 
 def with_warnings(
@@ -166,18 +177,30 @@ def _moment_columns(stats: pb.ShardStats | pb.DatasetStats) -> int:
 def _check_alike(one: _Held, other: _Held) -> None:
     """Refuse shards that come from different datasets, which can happen if every worker has its own file."""
     a, b = one.stats, other.stats
-    if a.columns and b.columns and a.columns != b.columns:
-        raise DataError(f"the shards differ in their columns: {_difference(one, other)}")
+    differ_in = f"the {'sites' if one.site else 'shards'} differ in"
+    # The label comes first: if the job names none, it is the last column, and then missing from the others.
     if a.label and b.label and a.label != b.label:
-        raise DataError(f"the shards differ in their label: {one} has {a.label!r} and {other} has {b.label!r}")
+        raise DataError(f"{differ_in} their label: {one} has {a.label!r} and {other} has {b.label!r}. Set data.label")
+    if a.columns and b.columns and a.columns != b.columns:
+        advice = "List the columns that all have in data.features"
+        if a.sparse and a.features:
+            advice = "In svmlight files, all must count the features from 0, or all from 1"
+        raise DataError(f"{differ_in} their columns: {_difference(one, other)}. {advice}")
     if bool(a.names) != bool(b.names):
         text, numbers = (one, other) if a.names else (other, one)
-        raise DataError(f"the shards differ in their label {a.label!r}: it is text in {text} and numbers in {numbers}")
+        raise DataError(
+            f"{differ_in} their label {a.label!r}: it is text in {text}, but not in {numbers}. Write it in the same "
+            "way in all files"
+        )
     if differ := {*_kinds(a).items()} ^ {*_kinds(b).items()}:
         column = min(differ)[0]
         name = repr(a.columns[column]) if column < len(a.columns) else str(column)
-        kinds = [_kinds(stats).get(column, "numbers") for stats in (a, b)]
-        raise DataError(f"the shards differ in column {name}: it holds {kinds[0]} in {one} and {kinds[1]} in {other}")
+        kinds = [_kinds(stats).get(column) or _numbers_or_nothing(stats, column) for stats in (a, b)]
+        advice = f"set categories = [{name}]" if "dates" not in kinds else f"leave it out with ignore = [{name}]"
+        raise DataError(
+            f"{differ_in} column {name}: it holds {kinds[0]} in {one} and {kinds[1]} in {other}. Write it in the same "
+            f"way in all files, or {advice}"
+        )
     # A sparse shard knows only the features up to the last one that it uses.
     if a.features != b.features and not (a.sparse and b.sparse):
         raise DataError(
@@ -211,6 +234,8 @@ def _reordered(held: _Held, names: Sequence[str]) -> _Held:
     new.columns[:], new.dates[:] = names, sorted(place[column] for column in stats.dates)
     for each in new.categories:
         each.column = place[each.column]
+    if new.counts:
+        new.counts[:] = [stats.counts[old] for old in order]
     new.categories.sort(key=lambda each: each.column)
     if moments is not None:
         count = moments.count if isinstance(moments.count, int) else moments.count[order]
@@ -221,6 +246,10 @@ def _reordered(held: _Held, names: Sequence[str]) -> _Held:
 def _kinds(stats: pb.ShardStats) -> dict[int, str]:
     """Return the kind of each column that does not hold numbers."""
     return {each.column: "text" for each in stats.categories} | dict.fromkeys(stats.dates, "dates")
+
+
+def _numbers_or_nothing(stats: pb.ShardStats, column: int) -> str:
+    return "only empty cells" if stats.counts[column : column + 1] == [0] else "numbers or booleans"
 
 
 def _difference(one: _Held, other: _Held) -> str:

@@ -318,7 +318,7 @@ class Engine:
         if refusal is not None:
             return refusal
         if self.is_finishing:
-            return ev.Refuse(c.worker, c.shard, c.step, Code.FENCED, f"training is over: {self.reason}")
+            return ev.Refuse(c.worker, c.shard, c.step, Code.SUPERSEDED, f"training is over: {self.reason}")
         if self.phase != "train":
             reason = f"the job is in its {self.phase} phase, not training"
             return ev.Refuse(c.worker, c.shard, c.step, Code.INVALID, reason, "numbers")
@@ -365,7 +365,7 @@ class Engine:
         way = ""
         if self.sites.chosen:
             gone = {self.sites.name_of(s) for s in shards if waited_s(leases, deadlines, s, now) >= 0}
-            way = how_to_continue(self._job, len(gone), is_running and has_backups and len(in_round) == len(shards))
+            way = how_to_continue(self._job, len(gone), is_running, has_backups and len(in_round) == len(shards))
         return Outlook(self._job.server.absent_s, stalled, way)
 
     def _handle_after_end(self, event: ev.Event) -> list[Effect]:

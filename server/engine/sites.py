@@ -147,19 +147,20 @@ class Sites:
             return ""
         if twin := next((other for other in others if other.unordered == site.unordered and other.exact), None):
             return (
-                f"it has the same rows as site {twin.name}, but in another order or with other validation data. Rows "
-                "must not count twice. To compute for that site, it needs the same files"
+                f"it has the same rows as site {twin.name}, but in another order or with other validation or test "
+                "data. Rows must not count twice. To compute for that site, it needs the same files"
             )
         if not self.chosen:
             return ""
         if any(other.name == site.name for other in self.chosen):
             return (
-                f"its rows are not those with which site {site.name} began the job. Restore its files, or train a new "
-                "job with the new rows"
+                f"its data is not that with which site {site.name} began the job. Restore its files and restart this "
+                "worker, or stop the job and train a new one with the new rows"
             )
         return (
             f"the job began with other sites ({_listed([each.name for each in self.chosen])}). If this is one of them, "
-            f"restore the files that it had. If it is a further site, train a new job with sites={self._wanted + 1}"
+            "restore its files and restart this worker. If it is a further site, train a new job with "
+            f"sites={self._wanted + 1}"
         )
 
     def _assign(self, workers: Iterable[str]) -> None:
@@ -175,7 +176,7 @@ class Sites:
         return _listed([min(self._offers[worker].name for worker in workers) for workers in sites])
 
 
-def how_to_continue(job: Job, gone: int, has_full_rounds: bool) -> str:
+def how_to_continue(job: Job, gone: int, is_running: bool, has_full_rounds: bool) -> str:
     """Return how a job can do without `gone` of its sites; empty if no site would be left.
 
     Backup workers help only if the job `has_full_rounds`: it is training, and all shards are at the same step.
@@ -183,9 +184,12 @@ def how_to_continue(job: Job, gone: int, has_full_rounds: bool) -> str:
     left = job.data.sites - gone
     if left < 1:
         return ""
-    anew = f"train a new job with sites={left}"
+    new_job = f"train a new job with sites={left}"
+    if not is_running:
+        return new_job
     takes_backups = job.train.mode == "sync" and not job.optimizer.uses_line_search and job.privacy is None
-    return f"run `paramserver set --backup-workers {gone}`, or {anew}" if has_full_rounds and takes_backups else anew
+    backups = f"run `paramserver set --backup-workers {gone}`, or " if has_full_rounds and takes_backups else ""
+    return f"{backups}stop this job and {new_job}"
 
 
 def _with_unique_names(sites: Iterable[Site]) -> tuple[Site, ...]:

@@ -90,7 +90,7 @@ def test_the_model_and_its_scores_are_those_of_scikit_learn_on_all_rows(cluster:
         assert scores["auc"] == pytest.approx(metrics.roc_auc_score(y, ones), abs=1e-4)
     rows = {site: size for site, (size, _) in SITES.items()}
     assert result.data is not None
-    assert result.data.sites == rows
+    assert (result.data.sites, result.data.notes) == (rows, ())
     assert json.loads((cluster.folder / "run/result.json").read_text(encoding="utf-8"))["sites"] == rows
     assert train(control, "logistic_regression", label="ill", sites=3, **files).data.sites == rows
     with ps.Client(control.address) as client:
@@ -192,7 +192,7 @@ def test_a_site_that_is_gone_is_named_with_a_way_on_and_its_changed_rows_are_ref
 
     write_line(cluster.folder / "c", 2, rows=101)
     assert start(cluster, control, "c", "--name", "c", "--once").wait(40) == 1
-    assert "its rows are not those with which site c began the job" in cluster.logs()
+    assert "its data is not that with which site c began the job" in cluster.logs()
 
     assert cluster.run("cli", "set", "--backup-workers", "1", "--server", control.address)[0] == 0
     last = control.finish()
@@ -222,7 +222,7 @@ def test_a_worker_and_a_job_that_disagree_about_sites_say_what_to_change(cluster
     control = cluster.server()
     write_line(cluster.folder / "a", 1)
     start(cluster, control, "a", "--name", "owner")
-    cluster.worker(control, "plain", "--base", "a")
+    plain = cluster.worker(control, "plain", "--base", "a")
     control.joined("owner", "plain")
     for sites, name, advice in ((1, "plain", "start it with --site DIR"), (0, "owner", "set data.sites to the number")):
         job = line_job(1)
@@ -230,6 +230,32 @@ def test_a_worker_and_a_job_that_disagree_about_sites_say_what_to_change(cluster
         [(refused, failure)] = [(each.name, each.failure) for each in control.train(job).workers if each.failure]
         assert refused == name
         assert advice in failure
+    plain.kill()
+    until(lambda: len(control.status().workers) == 1, "the end of the plain worker")
+    with pytest.raises(ps.JobError, match=r"all workers have their own data .* set data\.sites"):
+        train(control, "linear_regression")
+
+
+def test_sites_that_write_the_same_in_different_ways_are_noticed(cluster: Cluster) -> None:
+    control, table = cluster.server(), patients(0, 100, ["Graz", "Oslo"]).assign(dose=np.arange(100.0))
+    other = table.assign(age=12 * table.age, city=table.city.str.lower(), ill=table.ill + 1, dose=np.nan)
+    for site, rows in (("s1", table), ("s2", other)):
+        (cluster.folder / site).mkdir()
+        rows.to_csv(cluster.folder / site / "rows.csv", index=False)
+        rows.assign(ill=rows.ill.mask(rows.index < 7)).to_csv(cluster.folder / site / "test.csv", index=False)
+        start(cluster, control, site, "--name", site)
+    settings = {"label": "ill", "sites": 2, "missing": "mean"}
+    notes = "\n".join(train(control, "logistic_regression", test="test.csv", **settings).data.notes)
+    assert "no site has all labels: s1 has '0', '1', but s2 has '1', '2'" in notes
+    assert "column 'city' has 'Graz' at s1 and 'graz' at s2" in notes
+    assert f"column 'age' is about {table.age.mean():.3g} at s1, but about {other.age.mean():.3g} at s2" in notes
+    assert "column 'dose' is empty at s2" in notes
+    assert all(f"site {site}, test.csv: rows without a label are left out (7 in all)" in notes for site in ("s1", "s2"))
+
+    table.assign(city=np.nan).to_csv(cluster.folder / "s2/rows.csv", index=False)
+    with pytest.raises(ps.DataError, match=r"only empty cells in site s2.*set categories = \['city'\]"):
+        train(control, "logistic_regression", **settings)
+    assert "city=" in train(control, "logistic_regression", categories=["city"], **settings).data.encoded
 
 
 def test_names_of_people_and_scores_without_sums_stay_at_the_site(cluster: Cluster) -> None:
@@ -250,8 +276,10 @@ def test_names_of_people_and_scores_without_sums_stay_at_the_site(cluster: Clust
     assert b"Patient" not in control.status().message.SerializeToString()
     assert [*result.metrics] == ["test_loss"]
     notes = " ".join(result.data.notes)
-    assert "feature 'name' has a different text in most rows of a site" in notes
+    assert "column 'name' has a different text in most rows of a site" in notes
     assert "the scores largest are left out" in notes
+    train(control, "own.py:Own", sites=2, steps=5, base=folder, categories=["name"])
+    assert b"Patient" in control.status().message.SerializeToString()
 
 
 @pytest.mark.long

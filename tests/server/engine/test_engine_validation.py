@@ -206,7 +206,7 @@ def test_without_rounds_nothing_changes_theta_during_the_last_validation() -> No
     header = GradientHeader(last, 0, training.engine.shards[0].term, 4, version, 1, 1.0)
     (refusal,) = training.feed(ev.Pushed((header,)))
     assert isinstance(refusal, ev.Refuse)
-    assert refusal.code is Code.FENCED
+    assert refusal.code is Code.SUPERSEDED
     training.act(last)
     assert (training.engine.phase, training.engine.version) == ("done", version)
 

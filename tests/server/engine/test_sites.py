@@ -267,7 +267,7 @@ def test_a_site_that_returns_without_its_rows_is_told_so_and_can_try_again() -> 
     sites.join_without_files("b")
     assert "waits for site b to come back (worker b failed: no such file)" in sites.run().waits
     sites.join("b", rows="other")
-    assert "worker b failed: its rows are not those with which site b began the job" in sites.waits
+    assert "worker b failed: its data is not that with which site b began the job" in sites.waits
     sites.join("b")
     assert sites.run().engine.phase == "done"
 
@@ -311,7 +311,7 @@ def test_a_site_that_is_gone_is_named_with_a_way_to_continue_that_works(step: in
 def test_backup_workers_are_not_suggested_to_a_job_that_cannot_have_them(job: Job) -> None:
     sites = Federation(job, *"abc").to_step(1)
     sites.kill("b")
-    assert sites.run().waits.endswith("To continue without it, train a new job with sites=2")
+    assert sites.run().waits.endswith("To continue without it, stop this job and train a new job with sites=2")
 
 
 def assert_fails_when_announced(sites: Federation, seconds: float) -> None:

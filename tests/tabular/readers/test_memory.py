@@ -182,7 +182,7 @@ def test_text_that_a_linear_model_cannot_use_is_named() -> None:
     notes = open_table("data", table, label="y").notes
     assert [note.split("'")[1] for note in notes] == ["area", "name"]
     assert "holds numbers as text" in notes[0]
-    assert "has another text in almost every row" in notes[1]
+    assert "has a different text in almost every row" in notes[1]
 
 
 @pytest.mark.parametrize("dtype", sorted(map(str, PLAIN_TYPES)))

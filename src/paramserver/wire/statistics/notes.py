@@ -16,5 +16,9 @@ def left_out_note(missing: str, rows: int) -> str:
 
 
 def warning_pattern(warning: str) -> str:
-    """Return the text with every number replaced by 0, since warnings often differ only in a value or a batch size."""
-    return re.sub(r"\d+", "0", warning)
+    """Return the text with every number replaced by 0, since warnings often differ only in a value or a batch size.
+
+    The name of a site, which begins a note such as "site b2, test.csv: …", is kept.
+    """
+    site = match[0] if (match := re.match(r"site .+?, ", warning)) else ""
+    return site + re.sub(r"\d+", "0", warning.removeprefix(site))

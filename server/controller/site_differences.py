@@ -1,0 +1,91 @@
+"""Notes on sites that probably write the same thing in different ways. Nobody can see the files of all sites."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.statistics.labels import labels_of
+from paramserver.wire.statistics.moments import Moments, combine
+
+#: Two means are suspiciously far apart if the distance exceeds this multiple of the sum of their deviations.
+FAR_APART = 2.5
+#: With more classes than this, it is normal that a site lacks some.
+FEW_CLASSES = 10
+
+_MOST_NOTES = 5
+
+
+class SiteStats(NamedTuple):
+    """The statistics of the shards of one site; `moments` is empty if the job needs none."""
+
+    shards: Sequence[pb.ShardStats]
+    moments: Sequence[Moments]
+
+
+def notes_on_differences(sites: Mapping[str, SiteStats], stats: pb.DatasetStats) -> list[str]:
+    """Return at most a few notes; `sites` is keyed by name, and `stats` are the statistics of all of them."""
+    sites = dict(sorted(sites.items()))
+    return [*_classes(sites, stats), *_spellings(sites, stats), *_scales(sites, stats)][:_MOST_NOTES]
+
+
+def _classes(sites: Mapping[str, SiteStats], stats: pb.DatasetStats) -> Iterator[str]:
+    """Yield a note if no site has all classes, as with 0 and 1 at one site, and 1 and 2 at the other."""
+    if not 2 < stats.classes <= FEW_CLASSES:
+        return
+    classes = {
+        name: sorted({str(label) for shard in site.shards for label in shard.names or labels_of(shard)})
+        for name, site in sites.items()
+    }
+    if all(len(own) < stats.classes for own in classes.values()):
+        first, *_ = classes
+        other = next(name for name in classes if classes[name] != classes[first])
+        lists = [f"{name} has {', '.join(map(repr, classes[name]))}" for name in (first, other)]
+        yield f"no site has all labels: {', but '.join(lists)}. Check that all sites write them in the same way"
+
+
+def _spellings(sites: Mapping[str, SiteStats], stats: pb.DatasetStats) -> Iterator[str]:
+    """Yield a note on each text column in which two sites write a category with different case or spaces."""
+    for place, column in enumerate(stats.categories):
+        first: dict[str, tuple[str, str]] = {}
+        of_sites = {
+            name: {value for shard in site.shards for value in shard.categories[place].values}
+            for name, site in sites.items()
+        }
+        for name, value in ((name, value) for name, values in of_sites.items() for value in sorted(values)):
+            other, spelling = first.setdefault(value.strip().casefold(), (name, value))
+            if value not in of_sites[other] and spelling not in of_sites[name]:
+                yield (
+                    f"{_name_of(stats, column.column)} has {spelling!r} at {other} and {value!r} at {name}, which are "
+                    "two categories. If they mean the same, write them in the same way"
+                )
+                break
+
+
+def _scales(sites: Mapping[str, SiteStats], stats: pb.DatasetStats) -> Iterator[str]:
+    """Yield a note on each numeric column that is empty at a site, or whose values at two sites are far apart."""
+    if stats.sparse or not all(site.moments for site in sites.values()):
+        return
+    names, totals = [*sites], [combine(site.moments) for site in sites.values()]
+    counts = np.array([np.broadcast_to(total.count, total.mean.shape) for total in totals])
+    with np.errstate(all="ignore"):
+        means, deviations = np.array([total.mean for total in totals]), np.array([total.std for total in totals])
+    columns = np.arange(means.shape[1])
+    low, high = means.argmin(axis=0), means.argmax(axis=0)
+    # A column that is constant at a site, such as the site's number, has no scale to compare with.
+    spreads = deviations[low, columns], deviations[high, columns]
+    is_far = (np.ptp(means, axis=0) > FAR_APART * sum(spreads)) & (np.minimum(*spreads) > 0)
+    is_far[[*stats.dates]] = False
+    for column in np.flatnonzero(is_far | (counts == 0).any(axis=0))[:_MOST_NOTES].tolist():
+        if not counts[:, column].all():
+            yield f"{_name_of(stats, column)} is empty at {names[counts[:, column].argmin()]}"
+            continue
+        found = [f"about {means[site, column]:.3g} at {names[site]}" for site in (low[column], high[column])]
+        yield f"{_name_of(stats, column)} is {', but '.join(found)}. Check that all sites use the same unit"
+
+
+def _name_of(stats: pb.DatasetStats, column: int) -> str:
+    return f"column {stats.columns[column]!r}" if column < len(stats.columns) else f"column {column}"
