@@ -44,7 +44,7 @@ def plain(folder: Path, batch: int, epochs: int) -> Ran:
     (x, y), (test_x, test_y) = read_images(folder, "train"), read_images(folder, "t10k")
     rng = np.random.default_rng(0)
     sizes = [(x.shape[1], HIDDEN), (HIDDEN, 10)]
-    weights = [(rng.standard_normal(size) * (2 / size[0]) ** 0.5).astype(np.float32) for size in sizes]
+    weights = [(rng.standard_normal(size) * (2 / sum(size)) ** 0.5).astype(np.float32) for size in sizes]
     theta = [weights[0], np.zeros(HIDDEN, np.float32), weights[1], np.zeros(10, np.float32)]
     velocities = [np.zeros_like(values) for values in theta]
     examples = SHARDS * batch

@@ -77,7 +77,7 @@ def still_falling(job: Job, status: Status, history: Sequence[Point], best: Vali
     advice = f"set {_longer(job, end.epoch)}"
     allows_lbfgs = all(attrgetter(key)(job) == value for key, value in NEEDED_BY_SEARCH.items() if "batch" not in key)
     if is_linear and allows_lbfgs and not job.task.start:
-        advice += ", or let lbfgs find the minimum: leave out batch_size, epochs, steps and all optimizer settings"
+        advice += ', or use the optimizer "lbfgs", without batch_size, epochs, steps and other optimizer settings'
     return f"{STILL_FALLING} after {end.step} steps (most recently from {before:.4g} to {last:.4g}): {advice}"
 
 
