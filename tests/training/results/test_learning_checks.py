@@ -80,7 +80,7 @@ def test_a_run_that_ends_too_early_names_a_setting_that_helps(model: str, data: 
 
 
 def test_lbfgs_is_advised_only_where_it_can_be_used() -> None:
-    assert "let lbfgs find the minimum" in notes("linear_regression", RELATED, batch_size=64)
+    assert 'or use the optimizer "lbfgs"' in notes("linear_regression", RELATED, batch_size=64)
     best = LinearRegression().fit(*RELATED).score(*RELATED)
     assert ps.train("linear_regression", RELATED, workers=0).evaluate(RELATED)["r2"] == pytest.approx(best)
     assert notes("linear_regression", RELATED, batch_size=64, push="bf16").endswith("set epochs=100")
