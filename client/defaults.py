@@ -46,7 +46,7 @@ OPTAX_DEFAULTS: dict[str, dict[str, float]] = {
 BATCH_SIZE: int = DataSection.default_of("batch_size")
 #: A PyTorch module is hardly faster on a batch with fewer rows.
 _MIN_MODULE_ROWS = 32
-#: A shard of a site gets at least this many rows of a step on average, so that a small site still has one for each.
+#: Minimum average number of rows per shard and step with sites, so that each shard of a small site still gets a row.
 _MIN_SITE_ROWS = 8
 
 

@@ -144,7 +144,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         access.warn_of_wide_base()
         if not base.is_dir():
             option = f"--site {arguments.site}" if arguments.site else f"--base {arguments.base}"
-            hint = "; give the directory that has this file, and name the file in the job" if base.is_file() else ""
+            hint = "; give the directory of this file, and name the file in the job" if base.is_file() else ""
             parser.error(f"{option}: no such directory{hint}")
         server = f"@{_absolute(server[1:])}" if server.startswith("@") else server
         if os.environ.get(FILE_VARIABLE):

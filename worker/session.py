@@ -378,5 +378,5 @@ class WorkerSession:
 
 
 def _scored_data(job: Job) -> list[HeldOut]:
-    """Return the data on which workers score θ. Test data that is not at sites is scored by the client."""
+    """Return the data on which workers score θ. Without sites, the client scores the test data."""
     return [key for key in HELD_OUT if getattr(job.data, key) and (job.data.sites or key == "validation")]

@@ -32,7 +32,7 @@ def missing_workers(view: View) -> str:
     if not waits or not view.server:
         return ""
     if view.sites and view.status.HasField("stats"):
-        # The wait itself names the site, and says what to do.
+        # `Wait.reason` already names the site and the remedy.
         return ""
     if view.sites:
         is_reading = len(view.names("ready")) >= view.sites

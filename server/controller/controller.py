@@ -64,7 +64,7 @@ Action = Generator[Answer, None, T]
 #: Maximum numbers of characters in the name of a site, and in a digest of its data.
 _LONGEST_NAME, _LONGEST_DIGEST = 256, 64
 
-_LACKS_SITES = "the job is for workers that all have the same: set data.sites to the number of sites, such as sites=2"
+_LACKS_SITES = "the job expects the same data on all: set data.sites to the number of sites, such as sites=2"
 
 #: Capture numbers. They are unique across jobs, so that a late reader never gets the θ of another job.
 _captures = itertools.count(1)
@@ -133,7 +133,7 @@ class Controller:
         if start.parameters is not None:
             self.partition.store = start.parameters.to_store(job, methods, 0, self.engine.total_steps, start.version)
         self.stats, self.moments = start.stats, start.moments
-        #: Notes of the engine that wait for `stats`, which holds all notes.
+        #: Notes from the engine, kept here until `stats` exists.
         self._early_notes = pb.DatasetStats()
         self.history = History.of(start.history, start.validations) if start.history else History()
         self.timeline = Timeline()
@@ -654,7 +654,7 @@ class Controller:
             case ev.Warn(text) if self.stats is None:
                 self._early_notes = with_warnings(self._early_notes, [text], str)
             case ev.Warn(text) if self.stats is not None:
-                # Numbers count, because sites often differ only in one.
+                # Compare digits too: site names often differ only in them.
                 self.stats = with_warnings(self.stats, [text], str)
             case ev.SwitchPolicy(train):
                 for partition in self._partitions:

@@ -1,4 +1,4 @@
-"""Notes on sites that probably write the same thing in different ways. Nobody can see the files of all sites."""
+"""Warns of sites that seem to use different labels, spellings or units. No user can see the files of all sites."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.statistics.labels import labels_of
 from paramserver.wire.statistics.moments import Moments, combine
 
-#: Two means are suspiciously far apart if the distance exceeds this multiple of the sum of their deviations.
+#: Two means are suspiciously far apart if their distance exceeds this multiple of their summed deviations.
 FAR_APART = 2.5
 #: With more classes than this, it is normal that a site lacks some.
 FEW_CLASSES = 10

@@ -111,7 +111,7 @@ class Engine:
         self.shards: list[ShardState] = self.leases.shards
         self.workers: dict[str, WorkerState] = self.leases.workers
         self.sites = Sites(job, self.leases)
-        #: Set while training pauses, or is over, until the sites have scored θ.
+        #: Set while the job waits for the sites to score θ.
         self._scoring: SiteScoring | None = None
         self._balance = Balance(job, self.leases)
         self._tree = sum_tree(job.data.shards)
@@ -201,7 +201,7 @@ class Engine:
 
     @property
     def test_scores(self) -> dict[str, float]:
-        """The scores that sites have found on their test data for the result; empty if they have not scored it."""
+        """The sites' test scores for the resulting θ; empty if they have not scored it."""
         state = self.validation.state
         if self._job.returns_best and state.best_version:
             return state.best_test
@@ -539,7 +539,7 @@ class Engine:
             self._record_scores(scored, effects, now)
 
     def _advance_scoring(self, effects: list[Effect], now: float) -> bool:
-        """Begin or end the pause in which sites score θ. Return whether workers that wait may now have work."""
+        """Begin or end the pause in which sites score θ. Return whether waiting workers may now have work."""
         if self._scoring is None:
             is_due = self.phase == "train" and (self.is_finishing or self.validation.is_due(self._slowest))
             if not (is_due and self.validation.is_unscored(self.version)):

@@ -352,7 +352,7 @@ class Bar(NamedTuple):
 
 
 class Warn(NamedTuple):
-    """Add a note for the user to the job, which its result keeps."""
+    """Add a note for the user to the job's result."""
 
     text: str
 

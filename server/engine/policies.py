@@ -22,7 +22,7 @@ class Policy(NamedTuple):
     rounds: bool
     #: Number of gradients that close a round; later ones are superseded. 0 means one from every shard.
     enough: int = 0
-    #: Only groups of this many consecutive shards count for `enough`: those of one site.
+    #: Number of shards per site. Only complete sites count towards `enough`.
     group: int = 1
     #: A gradient is refused if it is more than this many versions old; 0 means no limit.
     max_delay: int = 0

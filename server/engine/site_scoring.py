@@ -33,7 +33,7 @@ class SiteScoring:
         self._sent: dict[int, ev.Scored] = {}
 
     def begin(self, version: int, may_change: bool) -> bool:
-        """Ask for the scores of a new version, unless a gradient `may_change` it. Return whether it has asked."""
+        """Request scores for a new version, unless a pending gradient `may_change` θ. Return True if requested."""
         while self._computing and not (may_change and self._is_computing(self._computing[-1])):
             self._computing.pop()
         if self._computing or version == self._version:
@@ -63,7 +63,7 @@ class SiteScoring:
         return all(name is None or deadlines.is_overdue(self._leases.workers[name], now) for name in holders)
 
     def combine(self, step: int, sites: Sites, effects: list[ev.Effect]) -> tuple[ev.Scored, SiteScores]:
-        """Return the validation scores over the sites, and what else they have found. Warn of what is missing."""
+        """Return the combined validation scores, and the `SiteScores`. Warn of missing sites and scores."""
         assert self._version is not None
         sent = [self._sent[shard] for shard in sorted(self._sent)]
         validation = {each.shard: each.validation for each in sent if each.validation is not None}

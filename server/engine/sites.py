@@ -21,7 +21,7 @@ _MOST_NAMED = 8
 
 
 class Site(NamedTuple):
-    """A name for people, and the digests of the site's data; these are empty until its worker has read the data."""
+    """A display name, and the digests of the site's data; these are empty until its worker has read the data."""
 
     name: str
     exact: str = ""
@@ -41,7 +41,7 @@ class Sites:
         self._wanted, self._size, self._leases = job.data.sites, job.data.shards_per_site, leases
         #: The sites in the order of their shards; empty until all are present.
         self.chosen = tuple(chosen)
-        #: What each connected worker has, unless it has no data of its own. A barred worker has no digests.
+        #: The site of each connected worker that has its own data. A barred worker has no digests.
         self._offers: dict[str, Site] = {}
         #: The kind of each failure among these workers, see `states.FailureKind`.
         self._failures: dict[str, str] = {}
@@ -154,12 +154,12 @@ class Sites:
             return ""
         if any(other.name == site.name for other in self.chosen):
             return (
-                f"its data is not that with which site {site.name} began the job. Restore its files and restart this "
+                f"its data has changed since site {site.name} began the job. Restore its files and restart this "
                 "worker, or stop the job and train a new one with the new rows"
             )
         return (
             f"the job began with other sites ({_listed([each.name for each in self.chosen])}). If this is one of them, "
-            "restore its files and restart this worker. If it is a further site, train a new job with "
+            "restore its files and restart this worker. If it is a new site, train a new job with "
             f"sites={self._wanted + 1}"
         )
 
@@ -172,12 +172,12 @@ class Sites:
                 self._leases.unbalanced = True
 
     def _names(self, sites: Iterable[Sequence[str]]) -> str:
-        """List some sites, each of which is given by its workers."""
+        """List the names of sites, given the workers of each."""
         return _listed([min(self._offers[worker].name for worker in workers) for workers in sites])
 
 
 def how_to_continue(job: Job, gone: int, is_running: bool, has_full_rounds: bool) -> str:
-    """Return how a job can do without `gone` of its sites; empty if no site would be left.
+    """Return how a job can continue if `gone` sites are lost; empty if no site would be left.
 
     Backup workers help only if the job `has_full_rounds`: it is training, and all shards are at the same step.
     """

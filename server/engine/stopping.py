@@ -128,7 +128,7 @@ def explain_divergence(job: Job, version: int, reason: str) -> str:
 
 
 def error_feedback_advice(job: Job) -> str:
-    """Return the words that precede other advice on a rising loss; empty if the job has no error feedback."""
+    """Return a prefix for the advice on a rising loss; empty if the job has no error feedback."""
     if not job.wire.has_residual:
         return ""
     return (

@@ -3,7 +3,7 @@
 The worker that holds shard 0 scores θ before it computes its step. In rounds, θ does not change meanwhile, so the
 scores are reproducible bit for bit. The last θ is scored before the job ends.
 
-With sites, all of them score θ, see `site_scoring`.
+With sites, every site scores θ, see `site_scoring`.
 
 This module imports no grpc, no threading, no time and no random.
 """
@@ -22,7 +22,7 @@ from paramserver.wire.job.watched import Watched
 
 
 class SiteScores(NamedTuple):
-    """What sites have found about a θ, besides its validation scores."""
+    """What the sites report about a θ, besides its validation scores."""
 
     test: dict[str, float]
     #: The summed validation loss of each site that took part, by its first shard.
@@ -102,7 +102,7 @@ class Validation:
         value = self._watched.value(scored.loss, dict(scored.metrics))
         is_best = value is not None and value < before.best_loss
         if before.best_version and losses.keys() != before.best_losses.keys():
-            # Scores over different sites cannot be compared, but the losses of the sites that both have can.
+            # Scores over different sites cannot be compared, but the losses of their common sites can.
             gains = [before.best_losses[site] - losses[site] for site in sorted(losses.keys() & before.best_losses)]
             is_best = value is not None and value < math.inf and (not gains or sum(gains) > 0)
         if is_best:

@@ -64,11 +64,11 @@ def longest_waits(leases: Leases, sites: Sites, late: Sequence[int]) -> list[int
 class Outlook(NamedTuple):
     """What becomes of a job if a shard does not deliver."""
 
-    #: It fails after this long; 0: never.
+    #: Seconds until the job fails; 0: never.
     absent_s: float
-    #: How long it has had too few shards to continue. Negative if it has enough, and infinite if it needs all of them.
+    #: How long the job has had too few shards to continue; negative if it has enough, infinite if it needs all.
     stalled_s: float
-    #: How the user can do without the sites that are gone, see `sites.how_to_continue`.
+    #: How to continue without the sites that are gone, see `sites.how_to_continue`.
     without_site: str
 
 

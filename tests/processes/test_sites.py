@@ -192,7 +192,7 @@ def test_a_site_that_is_gone_is_named_with_a_way_on_and_its_changed_rows_are_ref
 
     write_line(cluster.folder / "c", 2, rows=101)
     assert start(cluster, control, "c", "--name", "c", "--once").wait(40) == 1
-    assert "its data is not that with which site c began the job" in cluster.logs()
+    assert "its data has changed since site c began the job" in cluster.logs()
 
     assert cluster.run("cli", "set", "--backup-workers", "1", "--server", control.address)[0] == 0
     last = control.finish()

@@ -57,7 +57,7 @@ class JobData:
         self._shards: dict[int, OpenShard] = {}
         #: The version of the training data; empty until the data is opened, see `check_source`.
         self._version = ""
-        #: `SiteDigests.exact`, if another process of this worker has told the server about the data.
+        #: The `SiteDigests.exact` that this worker has reported from another process, if any.
         self.site_digest = ""
         self._held_out: dict[HeldOut, Batch] = {}
 

@@ -25,7 +25,7 @@ class Digests(NamedTuple):
 
 
 def value_hashes(values: NDArray[Any], columns: NDArray[Any]) -> NDArray[np.uint64]:
-    """Return a hash of each value and its column, with the shape of `values`. A row's hash is the sum of them."""
+    """Return a hash of each value and its column, with the shape of `values`. A row's hash is their sum."""
     # The addition turns −0 into 0. NaN has many bit patterns.
     plain = np.asarray(values, np.float64) + 0.0
     plain[np.isnan(plain)] = np.nan
@@ -42,7 +42,7 @@ def digests_of(blocks: Iterable[NDArray[np.uint64]]) -> Digests:
 
 
 def digests_of_examples(examples: Examples) -> Digests:
-    """Return the digests of all examples if they are in memory. Otherwise, both are those of a sample, in its order."""
+    """Return the digests of all examples if they are in memory. Otherwise, both digests cover an ordered sample."""
     if not examples.are_in_memory:
         digest = hashlib.sha256(f"{len(examples)} {sketch_of_examples(examples, is_seeded=True)}".encode()).hexdigest()
         return Digests(digest, digest)

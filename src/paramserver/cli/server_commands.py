@@ -192,7 +192,7 @@ def set_policy(
     server: Server = DEFAULT_SERVER,
     mode: Annotated[str | None, typer.Option(metavar="MODE", help="sync, async or ssp.")] = None,
     backup_workers: Annotated[
-        int | None, typer.Option(help="sync: number of slowest shards, or of sites, that a round does not wait for.")
+        int | None, typer.Option(help="sync: number of slowest shards (or sites) that a round does not wait for.")
     ] = None,
     staleness: Annotated[
         int | None, typer.Option(help="ssp: maximum number of steps between the fastest and the slowest shard.")

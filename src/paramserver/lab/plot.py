@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 #: Maximum number of workers in a panel.
 _MOST_WORKERS = 16
 
-#: A run is drawn as a whole if at most this many steps fill the axis. Of a longer run, only the first steps are drawn.
+#: Maximum number of steps for drawing a whole run, and the number of first steps that are drawn for a longer run.
 _WHOLE_STEPS, _FIRST_STEPS = 120, 40
 #: Maximum number of histograms in a row, and of bars in a histogram.
 _MOST_COLUMNS, _MOST_BARS = 4, 40

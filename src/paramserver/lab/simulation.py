@@ -148,7 +148,7 @@ def simulate(
     the same shards and optimizer. `result.timeline` says which worker computed when, and `plot` draws it.
 
     Two defaults differ from `train`. All modes get the same optimizer, so linear models do not use `lbfgs` in `sync`.
-    And with `balance="processes"`, a slow worker keeps its shards, so `sync` waits for it as in the textbooks. With
+    With `balance="processes"`, a slow worker keeps its shards, so `sync` waits for it as in the textbooks. With
     `balance="speed"`, the server moves them to faster workers, as it does in a real run.
 
     Example:

@@ -17,7 +17,7 @@ class RowWeights:
     """The weights of a batch. `were_read` detects models that ignore them."""
 
     values: NDArray[Any]
-    #: For rows that are scored: the factor that gives the weights as they are in the data.
+    #: For validation and test rows: the factor that restores the original weights.
     unit: float = 1.0
     were_read: bool = False
 
@@ -42,7 +42,7 @@ class Batch:
             float64 and still has the labels as in the data, see `standardized`.
         examples: data that only the model can read; None for tables. If set, `x` holds the indices of the examples,
             int64, shape (n,), and `y` has no meaning.
-        notes: for rows that are scored: what the user should know about them, such as how many are left out.
+        notes: warnings about validation or test rows, such as how many are left out.
     """
 
     x: Any

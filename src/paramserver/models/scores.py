@@ -14,11 +14,11 @@ from paramserver.wire.statistics.score_sums import area_under_curve, bins_of
 
 
 class Scores(dict[str, float]):
-    """Scores by name, which also know the sums that they come from. Sites send only these sums.
+    """Scores by name, together with the sums behind them. Sites send only these sums.
 
     Args:
         values: the scores.
-        sums: returns their part of the sums. It is called only at a site. Without it, they cannot be combined.
+        sums: returns these sums, and is called only at a site. Without it, the scores cannot be combined.
     """
 
     def __init__(self, values: Mapping[str, float], sums: Callable[[], pb.ScoreSums] | None = None) -> None:
@@ -110,7 +110,7 @@ def _mean(name: str, values: NDArray[np.float64], weights: NDArray[np.float64]) 
 
 
 def _by_key(keys: NDArray[Any], *weights: NDArray[np.float64]) -> tuple[NDArray[Any], list[NDArray[Any]]]:
-    """Return the different keys in ascending order, and the sums of each array of weights by key."""
+    """Return the distinct keys in ascending order, and the sums of each array of weights by key."""
     different, places = np.unique(keys, return_inverse=True)
     return different, [np.bincount(places, each) for each in weights]
 
@@ -120,7 +120,7 @@ def _map(keys: NDArray[np.int64], values: NDArray[np.float64]) -> dict[int, floa
 
 
 def _weights(batch: Batch) -> NDArray[np.float64]:
-    """Return the weights as they are in the data, so that those of different sites can be added."""
+    """Return the original weights, so that those of different sites can be added."""
     if batch.row_weights is None or batch.weights is None:
         return np.ones(batch.n)
     return batch.weights.astype(np.float64) * batch.row_weights.unit

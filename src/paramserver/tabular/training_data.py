@@ -96,7 +96,7 @@ class TrainingData:
                 "use linear_regression or mlp to predict numbers"
             )
         for each in stats.categories if stats.features else ():
-            # With few categories, the rest are those that a site has kept to itself, and it says so.
+            # With few categories, `rest` means that a site has withheld some, which has its own note.
             if each.rest and (not stats.sites or len(each.values) >= min(FEW_TEXTS, job.data.max_categories)):
                 name = repr(stats.columns[each.column]) if each.column < len(stats.columns) else str(each.column)
                 known = len(each.values)

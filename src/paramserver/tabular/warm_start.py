@@ -31,7 +31,7 @@ from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Keys, Table, ascending, tensor_names, versions_name
 from paramserver.wire.tensors.layout import Array
 
-#: The file in which worker processes on the user's machine get the arrays of `start`.
+#: The file that passes the arrays of `start` to local worker processes.
 START_FILE = "start-arrays.safetensors"
 #: The tensors of built-in models that have a row for each feature.
 _OF_FEATURES = frozenset({"w", "w0"})
@@ -105,7 +105,7 @@ class WarmStart(NamedTuple):
             return initial
         if self.job is None:
             start = {name: _shaped(values, initial.get(name, values).shape) for name, values in start.items()}
-        # Parameters that belong to no run are those for the data of this job.
+        # Parameters that belong to no run are assumed to fit this job's data.
         trained_by = (job, encoding) if self.job is None or self.encoding is None else (self.job, self.encoding)
         if has_linear_shapes(start, trained_by[1]):
             start = to_training_units(*trained_by, start)

@@ -267,7 +267,7 @@ def test_a_site_that_returns_without_its_rows_is_told_so_and_can_try_again() -> 
     sites.join_without_files("b")
     assert "waits for site b to come back (worker b failed: no such file)" in sites.run().waits
     sites.join("b", rows="other")
-    assert "worker b failed: its data is not that with which site b began the job" in sites.waits
+    assert "worker b failed: its data has changed since site b began the job" in sites.waits
     sites.join("b")
     assert sites.run().engine.phase == "done"
 

@@ -63,7 +63,7 @@ def draw_bands(
 
 
 def _aligned(runs: Sequence[Trial], quantity: Quantity) -> tuple[NDArray[Any], NDArray[Any]]:
-    """Return places at which every run has a score, and the interpolated scores, of shape (runs, places)."""
+    """Return common x values for all runs, and the interpolated scores, of shape (runs, x values)."""
     own = [quantity.at_scores(run) for run in runs]
     places = np.unique(np.concatenate(own))
     places = places[places >= max(each[0] for each in own)]

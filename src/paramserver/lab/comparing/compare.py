@@ -49,7 +49,7 @@ def compare(
     """Compare methods by the virtual time that they need to reach a score, over several seeds and on all cores.
 
     Set `max_seconds`, so that all methods get equal time. The table says how many runs did not reach the target.
-    Methods that name no optimizer get the same one. Each run gets new copies of your objects, so they may keep state.
+    Methods without an optimizer get the same one. Each run gets new copies of your objects, so they may keep state.
 
     Example:
         >>> import numpy as np
@@ -125,7 +125,7 @@ def compare(
 
 
 def _use_one_optimizer(methods: Mapping[str, dict[str, Any]]) -> None:
-    """Give `sgd` to all methods without an optimizer if some get it by default, for example from a learning rate."""
+    """Use `sgd` for all methods without an optimizer if any defaults to it, for example by its learning rate."""
     unnamed = {name: arguments for name, arguments in methods.items() if "optimizer" not in arguments}
     defaults = {}
     for name, arguments in unnamed.items():

@@ -17,7 +17,7 @@ def as_table(lines: Sequence[Sequence[str]]) -> str:
 
 
 def as_cell(value: float, if_infinite: str = "never") -> str:
-    """Format a number to at least three significant digits. By default, infinity means a target that was missed."""
+    """Format a number to at least three significant digits. By default, infinity means a missed target."""
     if not math.isfinite(value):
         return if_infinite
     return f"{value:,.0f}" if 100 <= abs(value) < 1e12 else f"{value:.3g}"

@@ -139,7 +139,7 @@ class Shard:
 
 
 def _name_of(job: Job, shard: int) -> str:
-    """Return what the error about a shard without usable rows calls it."""
+    """Name a shard for the error that it has no usable rows."""
     if not job.data.sites:
         return f"shard {shard}"
     return f"a shard (with shards={job.data.sites}, each site has only one)"

@@ -29,7 +29,7 @@ MAX_COLUMNS = 10_000
 SCALE_ROWS = 10_000
 #: A private model starts at zero and takes bounded steps, so it may never reach labels larger than this.
 LARGE_PRIVATE_LABEL = 5.0
-#: A column identifies rows if it has more than this many different texts, and more than this share of the rows.
+#: A column identifies rows if its distinct values exceed both this number and this share of the rows.
 FEW_IDENTIFIERS, IDENTIFYING_SHARE = 8, 0.75
 
 
@@ -123,7 +123,7 @@ def _identifies_rows(job: Job, source: Source, column: int) -> bool:
 
 
 def _withheld(job: Job, source: Source, rows: SelectedRows) -> list[str]:
-    """Return a note on each column whose texts stay at this site, unless the source has noticed that it is useless."""
+    """Return a note on each column whose values stay at this site, unless the source already has one."""
     columns = [column for column in sorted(source.categories) if _identifies_rows(job, source, column)]
     return [
         f"column {name!r} has a different text in most rows of a site, so its texts stay there and get no features. If "

@@ -40,12 +40,12 @@ SMALL_VALUES = 1 << 21
 STILL_FALLING = "the loss is still falling"
 #: A loss below this share of an untrained model's loss leaves little to gain.
 LOW_LOSS = 0.05
-#: A clear fall in the last quarter of a run, as a share of an untrained model's loss: for a linear model, and others.
+#: Minimum fall in the last quarter of a run, as a share of an untrained model's loss: (linear models, others).
 CLEAR_FALL = 0.005, 0.01
-#: In a run with fewer steps than this, the loss of a network is compared between the two halves.
+#: With fewer steps than this, a network's loss is compared between the two halves of the run.
 FEW_STEPS = 50
-#: A model also lowers its loss by memorising noise. That explains a fall of features / rows for each `MEMORY_EPOCHS`,
-#: up to these multiples for a linear model and for others. The numbers were chosen on public tables of many sizes.
+#: A model also lowers its loss by memorising noise. That explains a fall of features / rows every `MEMORY_EPOCHS`,
+#: at most `MEMORY` times: (linear models, others). The numbers were chosen on public tables of many sizes.
 MEMORY_EPOCHS, MEMORY = 30, (0.25, 3.0)
 
 

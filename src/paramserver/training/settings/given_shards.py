@@ -22,7 +22,7 @@ def is_list_of_shards(data: Any) -> bool:
 
 
 def refuse_shards(data: Any) -> None:
-    """Refuse a few pairs with many rows each, which PyTorch and JAX would take for examples or for inputs."""
+    """Refuse what looks like a list of shards, which PyTorch and JAX would mistake for examples or inputs."""
     if not is_list_of_shards(data) or not all(getattr(x, "ndim", 0) > 1 and len(x) == len(y) for x, y, *_ in data):
         return
     sizes = [len(x) for x, *_ in data]

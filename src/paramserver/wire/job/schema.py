@@ -149,7 +149,7 @@ class DataSection(Section):
         return self.shards // (self.sites or 1)
 
     def file_of(self, key: str) -> str:
-        """Return the name of the data that a key such as `test` gives; empty if it gives none, or a share."""
+        """Return the name of the data in a key such as `test`; empty if the key is unset or is a share."""
         value = getattr(self, key)
         return value if isinstance(value, str) else ""
 
@@ -237,7 +237,7 @@ class TrainSection(Section):
     #: `sync`: all shards make a step together; `async`: each shard by itself; `ssp`: as `async`, within `staleness`.
     #: For your own class, see docs/extending.md#consistency.
     mode: Annotated[Literal["sync", "async", "ssp"], *OR_CUSTOM] = "sync"
-    #: `sync`: number of slowest shards, or with `sites` of slowest sites, that a step does not wait for.
+    #: `sync`: number of slowest shards that a step does not wait for. With `sites`, it counts sites.
     backup_workers: int = Field(default=0, ge=0)
     #: `ssp`: how many steps a shard may be ahead of the slowest.
     staleness: int = Field(default=3, ge=0)
@@ -362,7 +362,7 @@ class WireSection(Section):
     push: Annotated[Literal["full", "bf16", "int8", "int4"], *OR_CUSTOM] = "full"
     #: Parameters, from the server to workers. `int8` and `int4` round each update, and send only the change.
     pull: Literal["full", "bf16", "int8", "int4"] = "full"
-    #: With your own compressor: add what a push leaves out, the residual, to the next gradient of the shard. This is on
+    #: With your own compressor: add the compression error (the residual) to the shard's next gradient. This is on
     #: by default. Turn it off for an unbiased compressor.
     error_feedback: bool | None = None
     #: With error feedback: number of steps between two pushes that carry the whole residual.
@@ -618,7 +618,7 @@ class Job(Section):
             raise JobError(f"{error}\n{here}") from None
 
     def check_without_sites(self, what: str) -> None:
-        """Check that the job can run on workers that all read the same data; `what` names who starts them.
+        """Check that the job can run on workers that all read the same data; `what` names the caller.
 
         Raises:
             JobError: if it has `data.sites`.
