@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -34,7 +35,8 @@ def notes_on_differences(sites: Mapping[str, SiteStats], stats: pb.DatasetStats)
 
 def _classes(sites: Mapping[str, SiteStats], stats: pb.DatasetStats) -> Iterator[str]:
     """Yield a note if no site has all classes, as with 0 and 1 at one site, and 1 and 2 at the other."""
-    if not 2 < stats.classes <= FEW_CLASSES:
+    are_values = stats.label_deviation and not stats.names
+    if are_values or not 2 < stats.classes <= FEW_CLASSES:
         return
     classes = {
         name: sorted({str(label) for shard in site.shards for label in shard.names or labels_of(shard)})
@@ -66,10 +68,22 @@ def _spellings(sites: Mapping[str, SiteStats], stats: pb.DatasetStats) -> Iterat
 
 
 def _scales(sites: Mapping[str, SiteStats], stats: pb.DatasetStats) -> Iterator[str]:
-    """Yield a note on each numeric column that is empty at a site, or whose values at two sites are far apart."""
-    if stats.sparse or not all(site.moments for site in sites.values()):
-        return
-    names, totals = [*sites], [combine(site.moments) for site in sites.values()]
+    """Yield notes on the numeric columns and on labels that are values, as far as their moments are known."""
+    if not stats.sparse and all(site.moments for site in sites.values()):
+        of_features = {name: combine(site.moments) for name, site in sites.items()}
+        yield from _far_apart(of_features, partial(_name_of, stats), stats.dates)
+    if stats.label_deviation:
+        of_labels = {name: combine([*map(_label_moments, site.shards)]) for name, site in sites.items()}
+        yield from _far_apart(of_labels, lambda _: "the label", ())
+
+
+def _label_moments(shard: pb.ShardStats) -> Moments:
+    return Moments(shard.rows, np.array([shard.label_mean]), np.array([shard.rows * shard.label_variance]))
+
+
+def _far_apart(sites: Mapping[str, Moments], name_of: Callable[[int], str], dates: Sequence[int]) -> Iterator[str]:
+    """Yield a note on each column that is empty at a site, or whose values at two sites are far apart."""
+    names, totals = [*sites], [*sites.values()]
     counts = np.array([np.broadcast_to(total.count, total.mean.shape) for total in totals])
     with np.errstate(all="ignore"):
         means, deviations = np.array([total.mean for total in totals]), np.array([total.std for total in totals])
@@ -78,13 +92,13 @@ def _scales(sites: Mapping[str, SiteStats], stats: pb.DatasetStats) -> Iterator[
     # A column that is constant at a site, such as the site's number, has no scale to compare with.
     spreads = deviations[low, columns], deviations[high, columns]
     is_far = (np.ptp(means, axis=0) > FAR_APART * sum(spreads)) & (np.minimum(*spreads) > 0)
-    is_far[[*stats.dates]] = False
+    is_far[[*dates]] = False
     for column in np.flatnonzero(is_far | (counts == 0).any(axis=0))[:_MOST_NOTES].tolist():
         if not counts[:, column].all():
-            yield f"{_name_of(stats, column)} is empty at {names[counts[:, column].argmin()]}"
+            yield f"{name_of(column)} is empty at {names[counts[:, column].argmin()]}"
             continue
         found = [f"about {means[site, column]:.3g} at {names[site]}" for site in (low[column], high[column])]
-        yield f"{_name_of(stats, column)} is {', but '.join(found)}. Check that all sites use the same unit"
+        yield f"{name_of(column)} is {', but '.join(found)}. Check that all sites use the same unit"
 
 
 def _name_of(stats: pb.DatasetStats, column: int) -> str:

@@ -19,6 +19,8 @@ from paramserver.server.engine.validation import SiteScores
 from paramserver.v1.paramserver_pb2 import ScoreSums
 from paramserver.wire.statistics.score_sums import combined_scores
 
+_TOLERATED_AUC_ERROR = 0.005
+
 
 class SiteScoring:
     """A pause in which the holders of `shards`, one for each site, score θ. No gradient is assigned during it."""
@@ -73,6 +75,9 @@ class SiteScoring:
         if left_out := sorted({name for sums in (*validation.values(), *test) for name in sums.left_out}):
             why = "the model computes them itself, so it is not known how to combine those of several sites"
             effects.append(ev.Warn(f"the scores {', '.join(left_out)} are left out: {why}"))
+        if any(sums.auc_error > _TOLERATED_AUC_ERROR for sums in (*validation.values(), *test)):
+            why = "the predictions were so close together that the histograms of the sites could not tell them apart"
+            effects.append(ev.Warn(f"at least once, auc was off by more than {_TOLERATED_AUC_ERROR}: {why}"))
         scores = _scores([*validation.values()])
         loss = scores.pop("loss", math.nan)
         found = SiteScores(_scores(test), {shard: sums.loss for shard, sums in validation.items()})

@@ -9,7 +9,7 @@ import math
 from collections.abc import Sequence
 
 from paramserver.wire.errors import how_to_set
-from paramserver.wire.job.schema import MAX_STEPS, Job, StopSection
+from paramserver.wire.job.schema import DEFAULT_STEPS, MAX_STEPS, Job, StopSection
 from paramserver.wire.job.states import Ending
 
 
@@ -74,8 +74,8 @@ def out_of_time(limit_s: float) -> Ending:
     return Ending("time", f"the time limit of {limit_s:g} s is reached")
 
 
-#: If neither `train.epochs` nor `train.steps` is set, every shard trains for at least this many epochs and batches.
-DEFAULT_EPOCHS, DEFAULT_STEPS = 10, 200
+#: If neither `train.epochs` nor `train.steps` is set, a job takes this many epochs, or more for `train.min_steps`.
+DEFAULT_EPOCHS, MOST_DEFAULT_EPOCHS = 10, 100
 
 #: Step limit for an optimizer that stops by itself, if neither `train.epochs` nor `train.steps` is set.
 MOST_STEPS = 1000
@@ -91,7 +91,8 @@ def total_steps(job: Job, rows: Sequence[int]) -> int:
     steps = math.ceil(epochs * _batches_per_epoch(job, rows) / job.train.local_steps)
     if job.train.epochs is None:
         # On a small dataset, the default epochs give too few steps to learn anything.
-        steps = max(steps, math.ceil(DEFAULT_STEPS / job.train.local_steps))
+        batches = min(job.train.min_steps, max(DEFAULT_STEPS, MOST_DEFAULT_EPOCHS * _batches_per_epoch(job, rows)))
+        steps = max(steps, math.ceil(batches / job.train.local_steps))
     return min(MAX_STEPS, steps)
 
 

@@ -12,6 +12,7 @@ from sklearn import metrics
 
 from paramserver.models.batches import Batch, RowWeights
 from paramserver.models.model import metrics as scores_of
+from paramserver.models.scores import probabilistic, with_denominator
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.statistics.score_sums import combined_scores
 
@@ -103,3 +104,19 @@ def test_the_sums_of_sites_give_r2_for_labels_far_from_zero_or_equal_at_a_site(w
         }
     )
     assert "r2" not in combined(model, weighted(np.full(ROWS, 0.1), weights), (10, 50))
+
+
+@pytest.mark.parametrize(("spread", "is_exact"), [(1.0, True), (1e-4, False)])
+def test_a_site_knows_how_far_the_auc_of_its_histograms_is_off(spread: float, is_exact: bool) -> None:
+    y = np.arange(ROWS) % 2
+    ones = 1 / (1 + np.exp(5 - spread * (2 * y + np.random.default_rng(1).normal(size=ROWS))))
+    batch = weighted(y.astype(float), None, 2)
+    sums = probabilistic(np.c_[1 - ones, ones], batch).sums(0.0, batch)
+    assert sums.auc_error == pytest.approx(abs(combined_scores([sums])[1]["auc"] - metrics.roc_auc_score(y, ones)))
+    assert (sums.auc_error < 0.005) == is_exact
+
+
+def test_a_site_without_targets_adds_nothing_to_the_loss() -> None:
+    batch = weighted(np.zeros(ROWS), None)
+    sites = [with_denominator(count).sums(loss, batch) for count, loss in ((0, np.nan), (10, 1.0), (30, 3.0))]
+    assert combined_scores(sites)[0] == 2.5

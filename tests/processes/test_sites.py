@@ -125,6 +125,18 @@ def test_each_site_holds_out_a_share_of_its_rows(cluster: Cluster) -> None:
     assert result.metrics["test_rmse"] == pytest.approx(3**0.5)
 
 
+def test_a_network_trains_as_long_as_on_all_rows_and_labels_in_other_units_are_noticed(cluster: Cluster) -> None:
+    control, x = cluster.server(), np.linspace(0, 1, 400)
+    tables = {"kg": pd.DataFrame({"x": x, "y": 70 + x}), "g": pd.DataFrame({"x": x, "y": 1000 * (70 + x)})}
+    for site, table in tables.items():
+        (cluster.folder / site).mkdir()
+        table.to_csv(cluster.folder / site / "rows.csv", index=False)
+        start(cluster, control, site, "--name", site)
+    result = train(control, "mlp", sites=2, shards=2, hidden=[4])
+    assert result.steps == ps.train("mlp", pd.concat(tables.values()), label="y", hidden=[4], workers=0).steps == 400
+    assert "the label is about 70.5 at kg, but about 7.05e+04 at g" in result.data.notes[0]
+
+
 def test_a_second_worker_with_the_same_rows_shares_the_work(cluster: Cluster) -> None:
     control = cluster.server()
     for site, slope in (("a", 1), ("copy", 1), ("b", 3)):

@@ -36,7 +36,8 @@ class Scores(dict[str, float]):
         sums = pb.ScoreSums(weight=weight, denominator=weight)
         for part in self._parts:
             sums.MergeFrom(part())
-        sums.loss = loss * sums.denominator
+        # Without any target that counts, the loss is NaN.
+        sums.loss = sums.denominator and loss * sums.denominator
         return sums
 
 
@@ -72,12 +73,14 @@ def probabilistic(probabilities: NDArray[Any], batch: Batch) -> Scores:
     is_one = numbers == 1
     by_class = weights * is_one, weights * ~is_one
 
-    def histograms() -> pb.ScoreSums:
-        bins, (positives, negatives) = _by_key(bins_of(probabilities[:, 1].astype(np.float64)), *by_class)
-        return pb.ScoreSums(positives=_map(bins, positives), negatives=_map(bins, negatives))
-
     has_both = 0 < is_one.sum() < len(is_one)
     auc = {"auc": area_under_curve(*_by_key(probabilities[:, 1], *by_class)[1])} if has_both else {}
+
+    def histograms() -> pb.ScoreSums:
+        bins, (positives, negatives) = _by_key(bins_of(probabilities[:, 1].astype(np.float64)), *by_class)
+        error = abs(area_under_curve(positives, negatives) - auc["auc"]) if auc else 0.0
+        return pb.ScoreSums(positives=_map(bins, positives), negatives=_map(bins, negatives), auc_error=error)
+
     return scores | Scores(auc, histograms)
 
 

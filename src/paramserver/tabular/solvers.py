@@ -188,6 +188,9 @@ def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
         return
     if has_layers and sections.get("stop", {}).get("early_stopping"):
         train["epochs"] = MOST_EPOCHS
+    elif sections["data"].get("sites") and sections.get("privacy") is None and not _earlier_model(sections):
+        # Only the server learns the number of rows.
+        train.setdefault("min_steps", NETWORK_STEPS if has_layers else LINEAR_STEPS)
     elif has_layers and rows and batch:
         few, many = EPOCHS
         train["epochs"] = max(few, min(many, NETWORK_STEPS * batch // rows))

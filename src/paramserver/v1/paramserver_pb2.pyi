@@ -699,7 +699,7 @@ class Scores(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., loss: _Optional[float] = ..., metrics: _Optional[_Iterable[_Union[Metric, _Mapping]]] = ..., validation: _Optional[_Union[ScoreSums, _Mapping]] = ..., test: _Optional[_Union[ScoreSums, _Mapping]] = ...) -> None: ...
 
 class ScoreSums(_message.Message):
-    __slots__ = ("weight", "loss", "denominator", "totals", "class_weights", "correct", "positives", "negatives", "label_means", "label_m2", "left_out")
+    __slots__ = ("weight", "loss", "denominator", "totals", "class_weights", "correct", "positives", "negatives", "label_means", "label_m2", "left_out", "auc_error")
     class TotalsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -746,6 +746,7 @@ class ScoreSums(_message.Message):
     LABEL_MEANS_FIELD_NUMBER: _ClassVar[int]
     LABEL_M2_FIELD_NUMBER: _ClassVar[int]
     LEFT_OUT_FIELD_NUMBER: _ClassVar[int]
+    AUC_ERROR_FIELD_NUMBER: _ClassVar[int]
     weight: float
     loss: float
     denominator: float
@@ -757,7 +758,8 @@ class ScoreSums(_message.Message):
     label_means: _containers.RepeatedScalarFieldContainer[float]
     label_m2: _containers.RepeatedScalarFieldContainer[float]
     left_out: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, weight: _Optional[float] = ..., loss: _Optional[float] = ..., denominator: _Optional[float] = ..., totals: _Optional[_Mapping[str, float]] = ..., class_weights: _Optional[_Mapping[int, float]] = ..., correct: _Optional[_Mapping[int, float]] = ..., positives: _Optional[_Mapping[int, float]] = ..., negatives: _Optional[_Mapping[int, float]] = ..., label_means: _Optional[_Iterable[float]] = ..., label_m2: _Optional[_Iterable[float]] = ..., left_out: _Optional[_Iterable[str]] = ...) -> None: ...
+    auc_error: float
+    def __init__(self, weight: _Optional[float] = ..., loss: _Optional[float] = ..., denominator: _Optional[float] = ..., totals: _Optional[_Mapping[str, float]] = ..., class_weights: _Optional[_Mapping[int, float]] = ..., correct: _Optional[_Mapping[int, float]] = ..., positives: _Optional[_Mapping[int, float]] = ..., negatives: _Optional[_Mapping[int, float]] = ..., label_means: _Optional[_Iterable[float]] = ..., label_m2: _Optional[_Iterable[float]] = ..., left_out: _Optional[_Iterable[str]] = ..., auc_error: _Optional[float] = ...) -> None: ...
 
 class Metric(_message.Message):
     __slots__ = ("name", "value")

@@ -44,6 +44,9 @@ Dtype = Literal["float32", "float64"]
 HeldOut = Literal["test", "validation"]
 HELD_OUT: tuple[HeldOut, ...] = ("test", "validation")
 
+#: Without `train.epochs` and `train.steps`, a job takes at least this many steps, however small its data is.
+DEFAULT_STEPS = 200
+
 #: Step numbers must fit in 64 bits, and in a double for languages without such integers.
 MAX_STEPS = 10**15
 
@@ -261,6 +264,8 @@ class TrainSection(Section):
     epochs: float | None = Field(default=None, gt=0, le=10**9)
     #: Number of steps, instead of `epochs`.
     steps: int | None = Field(default=None, ge=1, le=MAX_STEPS)
+    #: Without `epochs` and `steps`: the minimum number of steps. Above 200, it counts only up to 100 epochs.
+    min_steps: int = Field(default=DEFAULT_STEPS, ge=1, le=MAX_STEPS)
     #: Decides batches and initial parameters.
     seed: int = Field(default=0, ge=0, lt=2**32)
     #: The type of parameters, gradients and batches.
