@@ -59,7 +59,7 @@ def test_the_readme_is_short_and_its_times_are_the_measured_ones() -> None:
     assert len(README.splitlines()) < 170
     performance = (ROOT / "docs/performance.md").read_text(encoding="utf-8")
     ratios = [float(ratio) for ratio in re.findall(r"^\| \d × \d \| \S+ \| \S+ \| (\S+) \| \S+ \|", performance, re.M)]
-    assert f"a step takes {min(ratios):.1f} to {max(ratios):.1f} times as long" in README
+    assert f"a step took {min(ratios):.1f} to {max(ratios):.1f} times as long" in README
 
 
 def test_the_help_cuts_off_no_summary_and_gives_flags_no_type(

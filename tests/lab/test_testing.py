@@ -87,8 +87,11 @@ class Remembers:
 
 
 class Unseeded:
+    # Shared by all objects. With a new seed in each run, two calls would sometimes agree by chance.
+    random = np.random.default_rng(0)
+
     def may_start(self, _shard: int, clocks: Any, _rng: Any) -> Any:
-        return np.random.default_rng().random() < 0.5 or len(clocks) < 3
+        return self.random.random() < 0.5 or len(clocks) < 3
 
 
 class Climbs:
