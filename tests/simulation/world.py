@@ -526,11 +526,9 @@ class World:
         step = 0
         while True:
             try:
-                async for reply in self._call("Watch", pb.WatchRequest(after_step=step)):
+                # By its id: if the end of the previous job was not saved, that job trains again first.
+                async for reply in self._call("Watch", pb.WatchRequest(job_id=job_id, after_step=step)):
                     status = Status(reply.status)
-                    if status.job_id != job_id and status.job_id and self.oracles[status.job_id].corrupted:
-                        # The end of the previous job was lost with its snapshot, so that job trains again first.
-                        break
                     if status.job_id != job_id:
                         raise Violation(f"{status.job_id or 'no job'} is in the place of {job_id}")
                     for point in reply.points:
@@ -541,7 +539,8 @@ class World:
                         self._check_end(status, oracle)
                         return True
             except grpc.aio.AioRpcError as error:
-                if error.code() is grpc.StatusCode.NOT_FOUND:
+                # The code of `JobLost`.
+                if error.code() is grpc.StatusCode.OUT_OF_RANGE:
                     if oracle.survives:
                         raise Violation("a job that was accepted is gone") from None
                     return False
