@@ -126,3 +126,15 @@ def test_a_warm_start_finds_the_same_minimum() -> None:
     model = ps.Regressor(workers=0, warm_start=True).fit(x, x[:, 0] + rng.normal(size=500))
     y = x[:, 1] + rng.normal(size=500)
     assert model.fit(x, y).coef_ == pytest.approx(Ridge(alpha=0.001).fit(x, y).coef_, abs=1e-4)
+
+
+def test_the_weights_of_categories_and_the_intercept_are_those_of_the_exact_minimum() -> None:
+    rng = np.random.default_rng(0)
+    table = pd.DataFrame({"city": rng.choice([*"abcd"], 8000, p=[0.6, 0.3, 0.095, 0.005]), "age": rng.normal(size=8000)})
+    y = table.age + 2 * (table.city == "a") + rng.logistic(size=8000) > -1
+    x = pd.get_dummies(table.city).assign(age=(table.age - table.age.mean()) / table.age.std(ddof=0))
+    exact = LogisticRegression(solver="newton-cholesky", tol=1e-12).fit(x, y)
+    found = ps.train("logistic_regression", (table, y), workers=0).theta["w"]
+    assert found[:4] == pytest.approx(exact.coef_[0, :4], abs=2e-4)
+    # At the minimum, the penalty has moved their mean into the intercept.
+    assert found[:4].sum() == pytest.approx(0, abs=1e-12)
