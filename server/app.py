@@ -249,12 +249,13 @@ async def _log_missing_workers(jobs: JobManager, address: str, advertised: str) 
             continue
         if any(wait.since_s >= WITHOUT_WORKER_S for wait in run.engine.waits(time.monotonic())):
             called = run.job_id
-            log.warning("job %s has no worker; start one with: %s", called, _worker_command(address, advertised))
+            command = _worker_command(address, advertised, " --site DIR" * bool(run.job.data.sites))
+            log.warning("job %s has no worker; start one with: %s", called, command)
 
 
-def _worker_command(address: str, advertised: str) -> str:
+def _worker_command(address: str, advertised: str, options: str = "") -> str:
     """Return the command that starts a worker for the server that listens at `address`."""
-    command = f"paramserver work --server {advertised}"
+    command = f"paramserver work --server {advertised}{options}"
     if own_key() is None:
         return f"{command} --insecure"
     if address.startswith("unix:") or is_loopback(address):
