@@ -130,7 +130,9 @@ def test_a_warm_start_finds_the_same_minimum() -> None:
 
 def test_the_weights_of_categories_and_the_intercept_are_those_of_the_exact_minimum() -> None:
     rng = np.random.default_rng(0)
-    table = pd.DataFrame({"city": rng.choice([*"abcd"], 8000, p=[0.6, 0.3, 0.095, 0.005]), "age": rng.normal(size=8000)})
+    table = pd.DataFrame(
+        {"city": rng.choice([*"abcd"], 8000, p=[0.6, 0.3, 0.095, 0.005]), "age": rng.normal(size=8000)}
+    )
     y = table.age + 2 * (table.city == "a") + rng.logistic(size=8000) > -1
     x = pd.get_dummies(table.city).assign(age=(table.age - table.age.mean()) / table.age.std(ddof=0))
     exact = LogisticRegression(solver="newton-cholesky", tol=1e-12).fit(x, y)
