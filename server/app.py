@@ -20,14 +20,12 @@ from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.follower.follower import Follower
 from paramserver.server.rpc import control_service as control
 from paramserver.server.rpc import key_service
-from paramserver.server.rpc import loop_service as loop
 from paramserver.server.rpc import partition_service as partition
 from paramserver.server.rpc import training_service as training
 from paramserver.server.rpc.control_service import ControlService
 from paramserver.server.rpc.data_port import DataPort
 from paramserver.server.rpc.guard import Guard
 from paramserver.server.rpc.key_service import KeyService, share_keys
-from paramserver.server.rpc.loop_service import LoopService
 from paramserver.server.rpc.partition_service import FollowerControl, PartitionService
 from paramserver.server.rpc.training_service import TrainingService
 from paramserver.server.storage.key_list import KeyList
@@ -216,9 +214,8 @@ def add_services(
     server.add_generic_rpc_handlers((TrainingService(jobs, data_port).handler(),))
     if not isinstance(jobs, Follower):
         rpc.add_ControlServiceServicer_to_server(ControlService(jobs), server)  # type: ignore[no-untyped-call]
-        rpc.add_LoopServiceServicer_to_server(LoopService(jobs), server)  # type: ignore[no-untyped-call]
         rpc.add_KeyServiceServicer_to_server(KeyService(keys), server)  # type: ignore[no-untyped-call]
-        return [training.SERVICE, control.SERVICE, loop.SERVICE, key_service.SERVICE]
+        return [training.SERVICE, control.SERVICE, key_service.SERVICE]
     rpc.add_ControlServiceServicer_to_server(FollowerControl(jobs), server)  # type: ignore[no-untyped-call]
     rpc.add_KeyServiceServicer_to_server(FollowerControl(jobs), server)  # type: ignore[no-untyped-call]
     rpc.add_PartitionServiceServicer_to_server(PartitionService(jobs, data_port, keys), server)  # type: ignore[no-untyped-call]
@@ -245,7 +242,7 @@ async def _log_missing_workers(jobs: JobManager, address: str, advertised: str) 
     while True:
         await asyncio.sleep(WITHOUT_WORKER_S / 10)
         run = jobs.run
-        if run is None or run.engine.ended or jobs.sessions or run.job_id == called or run.job.is_loop:
+        if run is None or run.engine.ended or jobs.sessions or run.job_id == called or run.job.is_script:
             continue
         if any(wait.since_s >= WITHOUT_WORKER_S for wait in run.engine.waits(time.monotonic())):
             called = run.job_id

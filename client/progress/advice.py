@@ -15,7 +15,7 @@ _MOST_NAMED = 4
 def start_command(view: View) -> str:
     """Return the command that starts a worker for the job."""
     server = address_for_clients(view.server)
-    if view.is_loop:
+    if view.is_script:
         return f"paramserver launch --server {server} SCRIPT"
     return f"paramserver work --server {server}" + " --site DIR" * bool(view.sites)
 
@@ -55,7 +55,7 @@ def idle_workers(view: View) -> str:
         if worker.state == "ready" and (worker.site or not view.sites):
             by_site[worker.site] += max(1, worker.processes)
     [(site, processes)] = by_site.most_common(1) or [("", 0)]
-    if view.is_loop:
+    if view.is_script:
         return idle_processes(processes, view.shards)
     if not view.sites:
         return idle_advice(processes, view.shards)

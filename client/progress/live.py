@@ -125,7 +125,7 @@ def _headline(view: View) -> Text:
 
 
 def _bar(view: View) -> RenderableType:
-    if view.is_loop:
+    if view.is_script:
         return Text(f"{view.steps} steps")
     limit = f", or {time_span(view.limit_s)}" if view.limit_s else ""
     bar = ProgressBar(total=1, completed=view.share_done or 0, width=40, pulse=view.share_done is None)
@@ -137,7 +137,7 @@ def _bar(view: View) -> RenderableType:
 def _numbers(view: View) -> Text:
     status = view.status
     parts = [short_seconds(status.seconds), *view.numbers]
-    if not view.is_loop:
+    if not view.is_script:
         parts.append(f"version {status.version}")
     # Tensors in shared memory do not count.
     if status.bytes_received or status.bytes_sent:

@@ -22,7 +22,7 @@ from paramserver.client.privacy import Privacy, privacy_of
 from paramserver.client.progress.words import counted, listed, natural_order, rounded, scores_text, time_span
 from paramserver.server.engine.times import Seconds
 from paramserver.wire.errors import RequestError
-from paramserver.wire.job.schema import LOOP_TASK, Job, TrainSection
+from paramserver.wire.job.schema import Job, TrainSection
 from paramserver.wire.security.printable import printable
 
 #: Number of marks over which speeds and shares of time are averaged. Marks are at least a second apart.
@@ -112,9 +112,9 @@ class View:
         return self._job.get(section, {}).get(key, default)
 
     @property
-    def is_loop(self) -> bool:
+    def is_script(self) -> bool:
         """Whether the job is a script that calls `paramserver.torch.join`."""
-        return bool(self.setting("task", "use") == LOOP_TASK)
+        return bool(json.loads(self.status.job_json or "{}").get("script"))
 
     @property
     def mode(self) -> str:
@@ -124,7 +124,7 @@ class View:
     @property
     def model(self) -> str:
         """The model of the job; empty without a job."""
-        if not self.is_loop:
+        if not self.is_script:
             return printable(self.setting("task", "use", "").rpartition(":")[2])
         options = self.setting("task", "options", {})
         return printable(str(options.get("name") or options.get("script", "")).partition(" (")[0]) or "training loop"
@@ -147,7 +147,7 @@ class View:
     @property
     def steps(self) -> str:
         """The step, and the planned number of steps if the job has one, such as `7/20`."""
-        return str(self.step) if self.is_loop else f"{self.step}/{self.status.total_steps or '?'}"
+        return str(self.step) if self.is_script else f"{self.step}/{self.status.total_steps or '?'}"
 
     @property
     def limit_s(self) -> float:
@@ -190,7 +190,7 @@ class View:
         if self.left_s:
             parts.append(f"{time_span(self.left_s)} left")
         counts = self.status.staleness
-        if any(counts.values()) and not self.is_loop:
+        if any(counts.values()) and not self.is_script:
             mean = sum(age * count for age, count in counts.items()) / sum(counts.values())
             parts.append(f"staleness {mean:.2g}, most {max(counts)}" if mean else "staleness 0")
         return parts

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.loop_controller import LoopController
 from paramserver.server.storage.job_records import End, JobRecord, JobRecords
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
@@ -234,8 +233,6 @@ class JobList:
 def with_progress(record: JobRecord, run: Controller) -> JobRecord:
     """Return a record with the steps and the loss of its job."""
     engine, loss = run.engine, run.engine.loss if math.isfinite(run.engine.loss) else None
-    if isinstance(run, LoopController):
-        return _changed(record, steps=run.round, total_steps=0, loss=loss)
     return _changed(record, steps=min(engine.clocks), total_steps=engine.total_steps, loss=loss)
 
 

@@ -17,7 +17,6 @@ from paramserver.server.controller.earlier_jobs import EarlierJobs
 from paramserver.server.controller.followers import Followers, begin_on_remotes
 from paramserver.server.controller.job_list import JobList
 from paramserver.server.controller.job_queue import JobQueue
-from paramserver.server.controller.loop_controller import LoopController
 from paramserver.server.controller.readers import Readers
 from paramserver.server.controller.recovery import newest_common, read_version, replay_log
 from paramserver.server.controller.remote_partition import RemotePartition
@@ -26,7 +25,6 @@ from paramserver.server.partition.delivery import send_end
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.job_records import End, JobRecord
-from paramserver.server.storage.loop_states import LoopStates, state_name
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import Reach, Saved, StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
@@ -47,7 +45,6 @@ from paramserver.wire.errors import (
 )
 from paramserver.wire.job.methods import Loader, load_nothing, resolve
 from paramserver.wire.job.schema import Job
-from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.tensors.partitions import Place
 
 log = logging.getLogger(__name__)
@@ -86,7 +83,6 @@ class JobManager(WorkerHost):
         self._directory = directory
         self._load = load
         self.readers = Readers()
-        self.loop_states = LoopStates(None if directory is None else directory.path)
         snapshot = None if directory is None else directory.take_newest()
         self.job_list = JobList(directory, snapshot)
         self.earlier = EarlierJobs(directory, self.followers, self.job_list)
@@ -326,11 +322,6 @@ class JobManager(WorkerHost):
             return self._checkpointer.describe()
         if self.run is None:
             return ""
-        if isinstance(self.run, LoopController):
-            saved = self.run.saved
-            what = "no state is saved yet" if saved is None else f"the state after step {saved.round} is saved"
-            where = "" if self._directory else ", but only until the server ends: it has no state directory (--state)"
-            return what + where
         if self._directory is None:
             why = "the server has no state directory (--state)"
         else:
@@ -339,9 +330,9 @@ class JobManager(WorkerHost):
         return f"none: nothing of this job survives the server process; {why}"
 
     @property
-    def saver(self) -> Checkpointer | LoopController | None:
+    def saver(self) -> Checkpointer | None:
         """The object that saves the current job to disk; None if the job is not saved."""
-        return self.run if isinstance(self.run, LoopController) else self._checkpointer
+        return self._checkpointer
 
     def waits(self) -> list[pb.Wait]:
         """Return what holds the job up: the disk if the write-ahead log waits for it, otherwise workers."""
@@ -359,7 +350,7 @@ class JobManager(WorkerHost):
         """
         if self.run is None:
             raise NotReady("no job was submitted")
-        if self.run.job.is_loop:
+        if self.run.job.is_script:
             raise StateError(f"a training loop saves its state by itself: {self.durability}")
         if self._checkpointer is None:
             raise StateError(f"durability is {self.durability}")
@@ -399,7 +390,6 @@ class JobManager(WorkerHost):
         checkpointer, self._checkpointer = self._checkpointer, None
         if checkpointer is not None:
             await checkpointer.close()
-        self.loop_states.close()
 
     def controller(self, start: Snapshot, record: JobRecord | None = None) -> Controller:
         """Return a controller that continues from a snapshot; `record` is needed if the job is not in the list yet.
@@ -412,10 +402,6 @@ class JobManager(WorkerHost):
         term = first_term if self.run is None else self.run.engine.term
         try:
             arguments = start, self.sessions, time.monotonic, term, self._load, self.followers.remotes
-            if start.job.is_loop:
-                record = record or self.job_list.get(start.job_id)
-                name = state_name(start.job, ROOT if record is None else record.key)
-                return LoopController(*arguments, state_name=name, saved=self.loop_states.newest(name))
             return Controller(*arguments)
         except (KeyError, ValueError, TypeError) as error:
             raise StateError(f"the snapshot does not fit its job: {error!r}") from None
@@ -430,7 +416,7 @@ class JobManager(WorkerHost):
             if durability == "log":
                 run.wal = WriteAheadLog(run, directory, len(run.remotes))
             self._checkpointer = Checkpointer(run, directory)
-        elif directory is None or not run.job.is_loop:
+        elif directory is None or not run.job.is_script:
             log.warning("durability is %s", self.durability)
         run.after_event = self._after_event
         run.add_to(self.totals)

@@ -216,14 +216,14 @@ class JobQueue:
         host.check_job(first.current_job)
         if not self._list.waiting:
             # If a client takes long to fetch the last result, this job waits like any other.
-            with suppress(*(() if first.job.is_loop or self._current(record.job_id) else (Busy,))):
+            with suppress(*(() if first.job.is_script or self._current(record.job_id) else (Busy,))):
                 await host.until_free()
                 if not self._is_running:
                     await host.start(host.controller(first, record), first, sent, record)
                     _log_request(record, first, caller)
                     _log_start(record, first)
                     return
-        if first.job.is_loop or self._current(record.job_id):
+        if first.job.is_script or self._current(record.job_id):
             raise Busy(f"{self._describe_next()}, and this job cannot wait for its turn: start it again later")
         if len(self._list.waiting) >= MOST_WAITING and not record.waiting:
             raise Busy(f"{MOST_WAITING} jobs are waiting, which is the limit: submit this one later")

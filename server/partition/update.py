@@ -66,7 +66,7 @@ class Updater:
         self._total_steps = total_steps
         if fuse is None:
             fuse = kernels.AVAILABLE and layout.size >= COMPILED_FROM
-        if job.is_loop:
+        if job.is_script:
             self._optimizer = REPLACE
         elif methods.optimizer is None:
             self._optimizer = make_optimizer(job.optimizer, fuse)

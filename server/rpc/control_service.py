@@ -211,7 +211,7 @@ class ControlService(rpc.ControlServiceServicer):
         """Stream θ of one version."""
         async with AbortOnError(context):
             run = await self._jobs.find(self._owned(context, self._id_of(request.job_id)))
-            if run.job.is_loop:
+            if run.job.is_script:
                 raise RequestError(
                     f"job {run.job_id} is a training loop of the user, so the server has no parameters: save the model "
                     "in your script, with `if run.is_main: torch.save(…)`"

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import math
-import re
 import time
 
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.job_list import with_progress
 from paramserver.server.controller.job_manager import JobManager
-from paramserver.server.controller.loop_controller import LoopController
 from paramserver.server.engine.activities import Activity, activities, why_they_wait
 from paramserver.server.engine.leases import WorkerState
 from paramserver.server.engine.times import bottleneck
@@ -41,7 +39,7 @@ class SharedStatus:
 
 def add_data(status: pb.StatusResponse, run: Controller) -> None:
     """Add the dataset statistics and moments. With many features, they take megabytes."""
-    if run.job.is_loop:
+    if run.job.is_script:
         return
     if run.stats is not None:
         status.stats.CopyFrom(run.stats)
@@ -75,8 +73,6 @@ def describe(jobs: JobManager, run: Controller | None = None, with_data: bool = 
         reply.lacks_state, reply.durability = jobs.lacks_state, jobs.durability
         if (saver := jobs.saver) is not None:
             reply.snapshot_age_s, reply.disk_error = time.monotonic() - saver.saved_at, saver.disk_error
-    if isinstance(run, LoopController):
-        _describe_loop(reply, run)
     return reply
 
 
@@ -111,25 +107,6 @@ def list_jobs(jobs: JobManager) -> pb.ListJobsResponse:
 def _summary(record: JobRecord, state: str, reason: str) -> pb.JobSummary:
     fields = {name: value for name, value in record if name not in ("waiting", "end", "job_json")}
     return pb.JobSummary(state=to_enum(pb.JobState, state), reason=reason, **fields)
-
-
-def _describe_loop(reply: pb.StatusResponse, run: LoopController) -> None:
-    """Count rounds from the beginning of the run, and remove the numbers that only the script knows."""
-    offset = run.round - run.engine.version
-
-    def renumbered(text: str) -> str:
-        return re.sub(r"(?<=step )\d+|(?<=round )\d+", lambda number: str(max(0, int(number[0]) + offset)), text)
-
-    reply.version, reply.total_steps, reply.steps_per_epoch = run.round, 0, 0.0
-    # Each push counts one sample more than its rows.
-    reply.samples = max(0, reply.samples - run.engine.version * len(reply.clock))
-    reply.clock[:] = [max(0, clock + offset) for clock in reply.clock]
-    for shard, clock in zip(reply.shards, reply.clock, strict=True):
-        shard.clock, shard.rows = clock, 0
-    for worker in (*reply.workers, *reply.left):
-        worker.work, worker.waits = renumbered(worker.work), renumbered(worker.waits)
-    for wait in reply.waiting_for:
-        wait.reason = renumbered(wait.reason)
 
 
 def describe_job(run: Controller, with_data: bool = True) -> pb.StatusResponse:

@@ -10,7 +10,6 @@ from typing import Any
 
 import grpc
 
-from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.partition.presence import Presence
 from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_host import WorkerHost
@@ -22,7 +21,7 @@ from paramserver.system.linux.progress import silence_limit
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError, Unreachable, status_code
 from paramserver.wire.transport.connection import Connection
-from paramserver.wire.transport.features import LOOP, PROTOCOL
+from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import Data, decode_worker_message, encode, whole
 from paramserver.wire.transport.tcp import identity_of
 
@@ -84,7 +83,6 @@ class TrainingService:
         if not 1 <= len(join.worker) <= 256:
             raise ProtocolError(f"a worker name has 1 to 256 characters, this one {len(join.worker)}")
         self._jobs.check(join)
-        self._check_loop_owner(join, context)
         session = Session(join, meter=meter, key=permissions.identity_of(context).name, totals=self._jobs.totals)
         welcome = pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES, cluster=self._jobs.cluster)
         if self._jobs.probe is not None:
@@ -94,14 +92,6 @@ class TrainingService:
             welcome.port, welcome.token = self._data_port.port, token
         session.send(encode(pb.TrainResponse(welcome=welcome)))
         return session
-
-    def _check_loop_owner(self, join: pb.Join, context: Context) -> None:
-        """Keep a process out of another key's loop. Two people who start the same script would train together."""
-        if LOOP in join.features and isinstance(self._jobs, JobManager):
-            run = self._jobs.run
-            is_running = run is not None and run.job.is_loop and not run.engine.ended
-            if run is not None and is_running and (record := self._jobs.job_list.get(run.job_id)) is not None:
-                permissions.check_owner(context, record.name, record.key)
 
     async def _serve(self, session: Session, context: Context, token: bytes) -> None:
         """Read until the worker leaves. A second task writes, so that neither direction waits for the other."""

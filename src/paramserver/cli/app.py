@@ -14,7 +14,6 @@ from typer.core import TyperGroup
 
 from paramserver.cli.dashboard_command import dashboard
 from paramserver.cli.key_command import key_app
-from paramserver.cli.launch_command import launch
 from paramserver.cli.local_commands import demo, run, serve, train, work
 from paramserver.cli.model_commands import evaluate, predict
 from paramserver.cli.plan_command import plan
@@ -80,7 +79,6 @@ for _command in (demo, train, serve, work, jobs, status, watch, dashboard, stop,
 app.command("set")(set_policy)
 for _other in (checkpoint, predict, evaluate, export, plan, run):
     app.command()(_other)
-app.command(context_settings={"allow_interspersed_args": False})(launch)
 app.add_typer(key_app, name="key")
 
 

@@ -132,7 +132,7 @@ def _updates(client: Client) -> Iterator[Update]:
             return
         except (JobLost, NotReady):
             deadline = deadline or time.monotonic() + client.absent_s
-            if not View(last).is_loop or time.monotonic() > deadline:
+            if not View(last).is_script or time.monotonic() > deadline:
                 raise
             time.sleep(0.2)
             client.follow("")

@@ -43,7 +43,7 @@ def summary(status: Status) -> dict[str, Any]:
         "mode": view.mode or None,
         "version": status.version,
         "step": view.step,
-        "steps": None if view.is_loop else status.total_steps,
+        "steps": None if view.is_script else status.total_steps,
         "loss": view.loss,
         "seconds": status.seconds,
         "samples": status.samples,

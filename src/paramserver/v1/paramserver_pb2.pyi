@@ -172,7 +172,7 @@ class ProbeResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("protocol", "worker", "host", "pid", "accepts", "site", "instance", "acknowledge", "bytes_per_s", "processes", "round", "partition", "partitions", "features", "job_id", "platform")
+    __slots__ = ("protocol", "worker", "host", "pid", "accepts", "site", "instance", "acknowledge", "bytes_per_s", "processes", "loop", "partition", "partitions", "features", "job_id", "platform")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
@@ -183,7 +183,7 @@ class Join(_message.Message):
     ACKNOWLEDGE_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     PROCESSES_FIELD_NUMBER: _ClassVar[int]
-    ROUND_FIELD_NUMBER: _ClassVar[int]
+    LOOP_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
@@ -199,13 +199,13 @@ class Join(_message.Message):
     acknowledge: bool
     bytes_per_s: float
     processes: int
-    round: int
+    loop: Loop
     partition: int
     partitions: int
     features: _containers.RepeatedScalarFieldContainer[str]
     job_id: str
     platform: Platform
-    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., accepts: _Optional[_Iterable[int]] = ..., site: _Optional[str] = ..., instance: _Optional[int] = ..., acknowledge: bool = ..., bytes_per_s: _Optional[float] = ..., processes: _Optional[int] = ..., round: _Optional[int] = ..., partition: _Optional[int] = ..., partitions: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., job_id: _Optional[str] = ..., platform: _Optional[_Union[Platform, _Mapping]] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., accepts: _Optional[_Iterable[int]] = ..., site: _Optional[str] = ..., instance: _Optional[int] = ..., acknowledge: bool = ..., bytes_per_s: _Optional[float] = ..., processes: _Optional[int] = ..., loop: _Optional[_Union[Loop, _Mapping]] = ..., partition: _Optional[int] = ..., partitions: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., job_id: _Optional[str] = ..., platform: _Optional[_Union[Platform, _Mapping]] = ...) -> None: ...
 
 class Platform(_message.Message):
     __slots__ = ("system", "versions", "arithmetic")
@@ -287,15 +287,48 @@ class JobStarted(_message.Message):
     admission: Admission
     def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., heartbeat_s: _Optional[float] = ..., sampling_key: _Optional[bytes] = ..., admission: _Optional[_Union[Admission, _Mapping]] = ...) -> None: ...
 
+class Loop(_message.Message):
+    __slots__ = ("job_id", "number", "round", "identity", "tensors", "dtype", "shards", "codec", "save_every_s")
+    class IdentityEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    IDENTITY_FIELD_NUMBER: _ClassVar[int]
+    TENSORS_FIELD_NUMBER: _ClassVar[int]
+    DTYPE_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    CODEC_FIELD_NUMBER: _ClassVar[int]
+    SAVE_EVERY_S_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    number: int
+    round: int
+    identity: _containers.ScalarMap[str, str]
+    tensors: _containers.RepeatedCompositeFieldContainer[Tensor]
+    dtype: str
+    shards: int
+    codec: str
+    save_every_s: float
+    def __init__(self, job_id: _Optional[str] = ..., number: _Optional[int] = ..., round: _Optional[int] = ..., identity: _Optional[_Mapping[str, str]] = ..., tensors: _Optional[_Iterable[_Union[Tensor, _Mapping]]] = ..., dtype: _Optional[str] = ..., shards: _Optional[int] = ..., codec: _Optional[str] = ..., save_every_s: _Optional[float] = ...) -> None: ...
+
 class Admission(_message.Message):
-    __slots__ = ("round", "loads", "is_main")
+    __slots__ = ("round", "loads", "is_main", "is_finished", "verifies")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LOADS_FIELD_NUMBER: _ClassVar[int]
     IS_MAIN_FIELD_NUMBER: _ClassVar[int]
+    IS_FINISHED_FIELD_NUMBER: _ClassVar[int]
+    VERIFIES_FIELD_NUMBER: _ClassVar[int]
     round: int
     loads: bool
     is_main: bool
-    def __init__(self, round: _Optional[int] = ..., loads: bool = ..., is_main: bool = ...) -> None: ...
+    is_finished: bool
+    verifies: bool
+    def __init__(self, round: _Optional[int] = ..., loads: bool = ..., is_main: bool = ..., is_finished: bool = ..., verifies: bool = ...) -> None: ...
 
 class Round(_message.Message):
     __slots__ = ("number", "has_sum", "loss", "weight", "samples", "saves", "is_main")
@@ -315,60 +348,164 @@ class Round(_message.Message):
     is_main: bool
     def __init__(self, number: _Optional[int] = ..., has_sum: bool = ..., loss: _Optional[float] = ..., weight: _Optional[float] = ..., samples: _Optional[int] = ..., saves: bool = ..., is_main: bool = ...) -> None: ...
 
-class SaveStateRequest(_message.Message):
-    __slots__ = ("job_id", "round", "is_last", "digest", "worker", "last", "payload")
+class Caller(_message.Message):
+    __slots__ = ("job_id", "process", "loop")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    PROCESS_FIELD_NUMBER: _ClassVar[int]
+    LOOP_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    process: str
+    loop: int
+    def __init__(self, job_id: _Optional[str] = ..., process: _Optional[str] = ..., loop: _Optional[int] = ...) -> None: ...
+
+class SaveStateRequest(_message.Message):
+    __slots__ = ("caller", "round", "is_last", "digest", "last", "payload")
+    CALLER_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     IS_LAST_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
-    WORKER_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
-    job_id: str
+    caller: Caller
     round: int
     is_last: bool
     digest: bytes
-    worker: str
     last: bool
     payload: bytes
-    def __init__(self, job_id: _Optional[str] = ..., round: _Optional[int] = ..., is_last: bool = ..., digest: _Optional[bytes] = ..., worker: _Optional[str] = ..., last: bool = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, caller: _Optional[_Union[Caller, _Mapping]] = ..., round: _Optional[int] = ..., is_last: bool = ..., digest: _Optional[bytes] = ..., last: bool = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class SaveStateResponse(_message.Message):
-    __slots__ = ("send", "differs")
+    __slots__ = ("send", "differs", "is_main", "is_behind")
     SEND_FIELD_NUMBER: _ClassVar[int]
     DIFFERS_FIELD_NUMBER: _ClassVar[int]
+    IS_MAIN_FIELD_NUMBER: _ClassVar[int]
+    IS_BEHIND_FIELD_NUMBER: _ClassVar[int]
     send: bool
     differs: bool
-    def __init__(self, send: bool = ..., differs: bool = ...) -> None: ...
+    is_main: bool
+    is_behind: bool
+    def __init__(self, send: bool = ..., differs: bool = ..., is_main: bool = ..., is_behind: bool = ...) -> None: ...
 
-class KeepOpenRequest(_message.Message):
-    __slots__ = ("name", "seconds")
+class LoadStateRequest(_message.Message):
+    __slots__ = ("caller", "round")
+    CALLER_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    caller: Caller
+    round: int
+    def __init__(self, caller: _Optional[_Union[Caller, _Mapping]] = ..., round: _Optional[int] = ...) -> None: ...
+
+class VerifyStateRequest(_message.Message):
+    __slots__ = ("caller", "difference")
+    CALLER_FIELD_NUMBER: _ClassVar[int]
+    DIFFERENCE_FIELD_NUMBER: _ClassVar[int]
+    caller: Caller
+    difference: str
+    def __init__(self, caller: _Optional[_Union[Caller, _Mapping]] = ..., difference: _Optional[str] = ...) -> None: ...
+
+class VerifyStateResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ReportRequest(_message.Message):
+    __slots__ = ("worker", "host", "job_id", "attempt", "processes", "refusal", "output")
+    WORKER_FIELD_NUMBER: _ClassVar[int]
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    PROCESSES_FIELD_NUMBER: _ClassVar[int]
+    REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    OUTPUT_FIELD_NUMBER: _ClassVar[int]
+    worker: str
+    host: str
+    job_id: str
+    attempt: float
+    processes: _containers.RepeatedCompositeFieldContainer[ProcessReport]
+    refusal: str
+    output: _containers.RepeatedCompositeFieldContainer[Output]
+    def __init__(self, worker: _Optional[str] = ..., host: _Optional[str] = ..., job_id: _Optional[str] = ..., attempt: _Optional[float] = ..., processes: _Optional[_Iterable[_Union[ProcessReport, _Mapping]]] = ..., refusal: _Optional[str] = ..., output: _Optional[_Iterable[_Union[Output, _Mapping]]] = ...) -> None: ...
+
+class ProcessReport(_message.Message):
+    __slots__ = ("name", "exit_status", "is_main", "error")
     NAME_FIELD_NUMBER: _ClassVar[int]
-    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    EXIT_STATUS_FIELD_NUMBER: _ClassVar[int]
+    IS_MAIN_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
     name: str
-    seconds: float
-    def __init__(self, name: _Optional[str] = ..., seconds: _Optional[float] = ...) -> None: ...
+    exit_status: int
+    is_main: bool
+    error: str
+    def __init__(self, name: _Optional[str] = ..., exit_status: _Optional[int] = ..., is_main: bool = ..., error: _Optional[str] = ...) -> None: ...
 
-class KeepOpenResponse(_message.Message):
-    __slots__ = ("left_s",)
-    class LeftSEntry(_message.Message):
+class ReportResponse(_message.Message):
+    __slots__ = ("job_id", "attempt", "job_json", "ended", "main", "restart", "shards", "pause_s")
+    class RestartEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
         key: str
-        value: float
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
-    LEFT_S_FIELD_NUMBER: _ClassVar[int]
-    left_s: _containers.ScalarMap[str, float]
-    def __init__(self, left_s: _Optional[_Mapping[str, float]] = ...) -> None: ...
-
-class LoadStateRequest(_message.Message):
-    __slots__ = ("job_id", "round")
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
-    ROUND_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    JOB_JSON_FIELD_NUMBER: _ClassVar[int]
+    ENDED_FIELD_NUMBER: _ClassVar[int]
+    MAIN_FIELD_NUMBER: _ClassVar[int]
+    RESTART_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    PAUSE_S_FIELD_NUMBER: _ClassVar[int]
     job_id: str
-    round: int
-    def __init__(self, job_id: _Optional[str] = ..., round: _Optional[int] = ...) -> None: ...
+    attempt: float
+    job_json: str
+    ended: JobEnded
+    main: str
+    restart: _containers.ScalarMap[str, str]
+    shards: int
+    pause_s: float
+    def __init__(self, job_id: _Optional[str] = ..., attempt: _Optional[float] = ..., job_json: _Optional[str] = ..., ended: _Optional[_Union[JobEnded, _Mapping]] = ..., main: _Optional[str] = ..., restart: _Optional[_Mapping[str, str]] = ..., shards: _Optional[int] = ..., pause_s: _Optional[float] = ...) -> None: ...
+
+class Output(_message.Message):
+    __slots__ = ("number", "process", "stream", "data")
+    class Stream(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        STREAM_UNSPECIFIED: _ClassVar[Output.Stream]
+        STREAM_STDOUT: _ClassVar[Output.Stream]
+        STREAM_STDERR: _ClassVar[Output.Stream]
+        STREAM_NOTICE: _ClassVar[Output.Stream]
+    STREAM_UNSPECIFIED: Output.Stream
+    STREAM_STDOUT: Output.Stream
+    STREAM_STDERR: Output.Stream
+    STREAM_NOTICE: Output.Stream
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    PROCESS_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    process: str
+    stream: Output.Stream
+    data: bytes
+    def __init__(self, number: _Optional[int] = ..., process: _Optional[str] = ..., stream: _Optional[_Union[Output.Stream, str]] = ..., data: _Optional[bytes] = ...) -> None: ...
+
+class ReadOutputRequest(_message.Message):
+    __slots__ = ("job_id", "after", "all")
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    ALL_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    after: int
+    all: bool
+    def __init__(self, job_id: _Optional[str] = ..., after: _Optional[int] = ..., all: bool = ...) -> None: ...
+
+class ReadOutputResponse(_message.Message):
+    __slots__ = ("output", "job", "exit_status", "newest")
+    OUTPUT_FIELD_NUMBER: _ClassVar[int]
+    JOB_FIELD_NUMBER: _ClassVar[int]
+    EXIT_STATUS_FIELD_NUMBER: _ClassVar[int]
+    NEWEST_FIELD_NUMBER: _ClassVar[int]
+    output: _containers.RepeatedCompositeFieldContainer[Output]
+    job: JobSummary
+    exit_status: int
+    newest: int
+    def __init__(self, output: _Optional[_Iterable[_Union[Output, _Mapping]]] = ..., job: _Optional[_Union[JobSummary, _Mapping]] = ..., exit_status: _Optional[int] = ..., newest: _Optional[int] = ...) -> None: ...
 
 class LoadStateResponse(_message.Message):
     __slots__ = ("payload",)

@@ -215,6 +215,11 @@ class ControlServiceStub(object):
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.TimelineRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.TimelineResponse.FromString,
                 _registered_method=True)
+        self.ReadOutput = channel.unary_unary(
+                '/paramserver.v1.ControlService/ReadOutput',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.ReadOutputRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ReadOutputResponse.FromString,
+                _registered_method=True)
 
 
 class ControlServiceServicer(object):
@@ -228,8 +233,8 @@ class ControlServiceServicer(object):
     def Submit(self, request, context):
         """Starts a job, or lets it wait for its turn. Repeating a request with the same job_id and job changes nothing, even
         after the end of the job. ABORTED or OUT_OF_RANGE: the job has ended, and its parameters are gone.
-        INVALID_ARGUMENT: the job is invalid, and the message names the key. ALREADY_EXISTS: too many jobs are waiting, or
-        the job is a user's loop, which cannot wait.
+        INVALID_ARGUMENT: the job is invalid, and the message names the key. ALREADY_EXISTS: too many jobs are waiting.
+        A script that has ended runs again, and continues from its saved state.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -315,6 +320,13 @@ class ControlServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReadOutput(self, request, context):
+        """Returns what the processes of a job have printed, and the state of the job. It also works for earlier jobs.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ControlServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -372,6 +384,11 @@ def add_ControlServiceServicer_to_server(servicer, server):
                     servicer.Timeline,
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.TimelineRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_paramserver__pb2.TimelineResponse.SerializeToString,
+            ),
+            'ReadOutput': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadOutput,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ReadOutputRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.ReadOutputResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -686,9 +703,114 @@ class ControlService(object):
             metadata,
             _registered_method=True)
 
+    @staticmethod
+    def ReadOutput(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/paramserver.v1.ControlService/ReadOutput',
+            paramserver_dot_v1_dot_paramserver__pb2.ReadOutputRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.ReadOutputResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
-class LoopServiceStub(object):
-    """For the processes of a user's loop, see Round. The state is opaque to the server.
+
+class WorkerServiceStub(object):
+    """For the workers that start the processes of jobs. A worker that computes by itself does not need it.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.Report = channel.unary_unary(
+                '/paramserver.v1.WorkerService/Report',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.ReportRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ReportResponse.FromString,
+                _registered_method=True)
+
+
+class WorkerServiceServicer(object):
+    """For the workers that start the processes of jobs. A worker that computes by itself does not need it.
+    """
+
+    def Report(self, request, context):
+        """A worker says what its processes do, and learns what they should do. It calls this several times a second. Both
+        messages describe a state, not a change, so a lost call or a restart of the server does no harm.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_WorkerServiceServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'Report': grpc.unary_unary_rpc_method_handler(
+                    servicer.Report,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ReportRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.ReportResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'paramserver.v1.WorkerService', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('paramserver.v1.WorkerService', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class WorkerService(object):
+    """For the workers that start the processes of jobs. A worker that computes by itself does not need it.
+    """
+
+    @staticmethod
+    def Report(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/paramserver.v1.WorkerService/Report',
+            paramserver_dot_v1_dot_paramserver__pb2.ReportRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.ReportResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
+class ScriptServiceStub(object):
+    """For the processes of a script, see Round. The state is opaque to the server. Only a process that the running job has
+    admitted may call these, with the key of its stream. NOT_FOUND: the job does not know the process.
     """
 
     def __init__(self, channel):
@@ -698,52 +820,51 @@ class LoopServiceStub(object):
             channel: A grpc.Channel.
         """
         self.SaveState = channel.stream_stream(
-                '/paramserver.v1.LoopService/SaveState',
+                '/paramserver.v1.ScriptService/SaveState',
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.SaveStateRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.SaveStateResponse.FromString,
                 _registered_method=True)
         self.LoadState = channel.unary_stream(
-                '/paramserver.v1.LoopService/LoadState',
+                '/paramserver.v1.ScriptService/LoadState',
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.LoadStateRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.LoadStateResponse.FromString,
                 _registered_method=True)
-        self.KeepOpen = channel.unary_unary(
-                '/paramserver.v1.LoopService/KeepOpen',
-                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.KeepOpenRequest.SerializeToString,
-                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.KeepOpenResponse.FromString,
+        self.VerifyState = channel.unary_unary(
+                '/paramserver.v1.ScriptService/VerifyState',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.VerifyStateRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.VerifyStateResponse.FromString,
                 _registered_method=True)
 
 
-class LoopServiceServicer(object):
-    """For the processes of a user's loop, see Round. The state is opaque to the server.
+class ScriptServiceServicer(object):
+    """For the processes of a script, see Round. The state is opaque to the server. Only a process that the running job has
+    admitted may call these, with the key of its stream. NOT_FOUND: the job does not know the process.
     """
 
     def SaveState(self, request_iterator, context):
-        """The first message offers the state at the top of a step, and the server answers once. If it asks for the state, the
-        other messages carry it, and the call ends when it is on disk. Offers wait for each other. DATA_LOSS: the server
-        cannot write the state.
+        """The first message offers the state at the top of a step or at the end of a loop. The server answers once, when it has
+        the state of the main process or asks for it. In that case, the other messages carry the state.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def LoadState(self, request, context):
-        """Streams the saved state. NOT_FOUND: there is none of this round.
+        """Streams the saved state of a loop. NOT_FOUND: there is none of this round.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def KeepOpen(self, request, context):
-        """Notes that the caller still needs the server, for example because it is restarting a process. The program that has
-        started the server reads these notes before it stops the server. They do not survive a restart.
+    def VerifyState(self, request, context):
+        """The main process says whether the saved state is one of this script's data, see Admission.verifies.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
 
-def add_LoopServiceServicer_to_server(servicer, server):
+def add_ScriptServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'SaveState': grpc.stream_stream_rpc_method_handler(
                     servicer.SaveState,
@@ -755,21 +876,22 @@ def add_LoopServiceServicer_to_server(servicer, server):
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.LoadStateRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_paramserver__pb2.LoadStateResponse.SerializeToString,
             ),
-            'KeepOpen': grpc.unary_unary_rpc_method_handler(
-                    servicer.KeepOpen,
-                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.KeepOpenRequest.FromString,
-                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.KeepOpenResponse.SerializeToString,
+            'VerifyState': grpc.unary_unary_rpc_method_handler(
+                    servicer.VerifyState,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.VerifyStateRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.VerifyStateResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'paramserver.v1.LoopService', rpc_method_handlers)
+            'paramserver.v1.ScriptService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('paramserver.v1.LoopService', rpc_method_handlers)
+    server.add_registered_method_handlers('paramserver.v1.ScriptService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
-class LoopService(object):
-    """For the processes of a user's loop, see Round. The state is opaque to the server.
+class ScriptService(object):
+    """For the processes of a script, see Round. The state is opaque to the server. Only a process that the running job has
+    admitted may call these, with the key of its stream. NOT_FOUND: the job does not know the process.
     """
 
     @staticmethod
@@ -786,7 +908,7 @@ class LoopService(object):
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/paramserver.v1.LoopService/SaveState',
+            '/paramserver.v1.ScriptService/SaveState',
             paramserver_dot_v1_dot_paramserver__pb2.SaveStateRequest.SerializeToString,
             paramserver_dot_v1_dot_paramserver__pb2.SaveStateResponse.FromString,
             options,
@@ -813,7 +935,7 @@ class LoopService(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/paramserver.v1.LoopService/LoadState',
+            '/paramserver.v1.ScriptService/LoadState',
             paramserver_dot_v1_dot_paramserver__pb2.LoadStateRequest.SerializeToString,
             paramserver_dot_v1_dot_paramserver__pb2.LoadStateResponse.FromString,
             options,
@@ -827,7 +949,7 @@ class LoopService(object):
             _registered_method=True)
 
     @staticmethod
-    def KeepOpen(request,
+    def VerifyState(request,
             target,
             options=(),
             channel_credentials=None,
@@ -840,9 +962,9 @@ class LoopService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/paramserver.v1.LoopService/KeepOpen',
-            paramserver_dot_v1_dot_paramserver__pb2.KeepOpenRequest.SerializeToString,
-            paramserver_dot_v1_dot_paramserver__pb2.KeepOpenResponse.FromString,
+            '/paramserver.v1.ScriptService/VerifyState',
+            paramserver_dot_v1_dot_paramserver__pb2.VerifyStateRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.VerifyStateResponse.FromString,
             options,
             channel_credentials,
             insecure,

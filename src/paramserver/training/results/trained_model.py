@@ -450,7 +450,7 @@ def load(
 
 def _from_server(server: Server, name: str, model: Any, access: Access) -> TrainedModel:
     with Client(server) as client:
-        if View(client.status(name)).is_loop:
+        if View(client.status(name)).is_script:
             raise RequestError(
                 f"the server at {client.address} has no model, because it runs a training loop: run the same script, "
                 "which gets the current state when it joins"

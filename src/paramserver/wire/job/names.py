@@ -26,9 +26,8 @@ def check_job_name(name: str) -> None:
 
 
 def default_name(job: Job) -> str:
-    """Return the name of a job's model, or of its script if it is a user's loop."""
-    script = str(job.task.options.get("script", "")).partition(" (")[0] if job.is_loop else ""
-    name = "".join(filter(str.isprintable, script or job.task.use.rpartition(":")[2]))
+    """Return the name of a job's model, or of its script."""
+    name = "".join(filter(str.isprintable, job.task.use.rpartition(":")[2]))
     return name[:LONGEST_NAME].strip(" -") or "job"
 
 

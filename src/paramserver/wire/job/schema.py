@@ -10,7 +10,6 @@ A job names the code of its model, and never contains it.
 from __future__ import annotations
 
 import codecs
-import hashlib
 import json
 import math
 import reprlib
@@ -49,9 +48,6 @@ DEFAULT_STEPS = 200
 
 #: Step numbers must fit in 64 bits, and in a double for languages without such integers.
 MAX_STEPS = 10**15
-
-#: `task.use` of a job whose workers run the training loop of a user, see `paramserver.torch.join`.
-LOOP_TASK = "user_loop"
 
 
 class TaskSection(Section):
@@ -399,6 +395,20 @@ class WireSection(Section):
         return self.has_residual and (step + 1) % self.exact_every == 0
 
 
+class ScriptSection(Section):
+    """How to start a script that calls `paramserver.torch.join`. `task.use` is its file, relative to the project."""
+
+    arguments: tuple[str, ...] = ()
+    #: Run `python -m` with this module, whose file is `task.use`.
+    module: str = ""
+    #: Threads of each process. The last bits of the result depend on this number.
+    threads: int = Field(default=1, ge=1, le=1024)
+    #: The id of an earlier run. The script continues from its state, although it differs from that run.
+    continue_from: str = Field(default="", max_length=64)
+    #: Workers start no processes: programs that are already running take part with `join(server=…)`.
+    is_running: bool = False
+
+
 #: Settings that a line search requires. It needs the exact loss and gradient of all rows, and stops by itself.
 NEEDED_BY_SEARCH: dict[str, str | int] = {
     "data.batch_size": 0,
@@ -443,15 +453,17 @@ class Job(Section):
     wire: WireSection = WireSection()
     #: None: the training is not private.
     privacy: PrivacySection | None = None
+    #: None: the job has a model, and the server applies its gradients. The client fills it in.
+    script: ScriptSection | None = None
     #: SHA-256 of the files that the job names, and of those that its code imports, by name. The client fills it in.
     versions: dict[str, str] = Field(default_factory=dict)
     #: See `folder`. It is not part of the job, and is never sent.
     _folder: Path | None = PrivateAttr(default=None)
 
     @property
-    def is_loop(self) -> bool:
-        """Whether the workers have the model and the optimizer, and the server only adds their vectors."""
-        return self.task.use == LOOP_TASK
+    def is_script(self) -> bool:
+        """Whether the processes have the model and the optimizer, and the server only adds their vectors."""
+        return self.script is not None
 
     @property
     def is_scored_by_workers(self) -> bool:
@@ -465,12 +477,6 @@ class Job(Section):
         L-BFGS ends at the minimum, so its last parameters are used, unless the user set `early_stopping` or `watch`.
         """
         return not self.optimizer.uses_line_search or self.stop.early_stopping > 0 or self.stop.watch != "loss"
-
-    @property
-    def loop_name(self) -> str:
-        """Identifies the run of a user's loop. All jobs of the run have the same name."""
-        text = json.dumps([self.task.options, self.data.shards], sort_keys=True)
-        return hashlib.sha256(text.encode()).hexdigest()[:16]
 
     @property
     def folder(self) -> Path:

@@ -90,4 +90,4 @@ def required_features(job: Job, has_tables: bool = False) -> list[str]:
         for section, name in _OPTIONAL
         if name in given.get(section, ())
     ]
-    return features + ["privacy"] * (job.privacy is not None) + [TABLES] * has_tables + [LOOP] * job.is_loop
+    return features + ["privacy"] * (job.privacy is not None) + [TABLES] * has_tables + [LOOP] * job.is_script

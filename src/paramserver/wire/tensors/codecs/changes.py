@@ -28,7 +28,7 @@ class Changes:
 
     def __init__(self, job: Job, part: Layout, codec: Codec) -> None:
         self._seed, self._part, self._codec = job.train.seed, part, codec
-        self._is_from_zero = job.is_loop
+        self._is_from_zero = job.is_script
         self.nbytes = part.size // GRID * codec.nbytes(GRID) + codec.nbytes(part.size % GRID)
 
     def fits(self, held: int | None, version: int) -> bool:
