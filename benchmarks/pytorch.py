@@ -21,7 +21,7 @@ from pathlib import Path
 from benchmarks.machines import Network
 from benchmarks.memory import SAMPLE_EVERY_S, family, proportional_bytes
 from benchmarks.page import ROOT, environment, number, table, write_between
-from paramserver.launch.local.process import child_environment
+from paramserver.system.supervisor import child_environment
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
 

@@ -26,10 +26,10 @@ from benchmarks.experiments.slow import SLOWNESS
 from benchmarks.page import table
 from paramserver import Client, Job
 from paramserver.launch.local.cluster import LocalCluster
-from paramserver.launch.local.process import LocalProcess
 from paramserver.models.batches import Batch
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import Model, loss_and_gradient
+from paramserver.system.supervisor import LocalProcess
 from paramserver.tabular.readers.formats import open_source
 from paramserver.wire.errors import NotReady
 

@@ -17,7 +17,7 @@ from unittest.mock import patch
 from paramserver.client.connection.client import Update
 from paramserver.client.progress.terminal import Progress
 from paramserver.launch.local.cluster import LocalCluster
-from paramserver.launch.local.process import LocalProcess
+from paramserver.system.supervisor import LocalProcess
 from paramserver.training.results.result import Result
 from paramserver.training.settings.private_calls import refuse_repeats
 from paramserver.training.train_call import train

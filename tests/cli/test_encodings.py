@@ -13,8 +13,8 @@ import pytest
 from paramserver.cli.app import app
 from paramserver.cli.output import print_status
 from paramserver.client.connection.status import Status
-from paramserver.launch.local.process import LocalProcess
 from paramserver.system.streams import tolerate_any_encoding
+from paramserver.system.supervisor import LocalProcess
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
 

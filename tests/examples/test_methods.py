@@ -18,9 +18,9 @@ from scipy.stats import trim_mean
 from sklearn.datasets import load_digits
 
 import paramserver as ps
-from paramserver.launch.local.process import LocalProcess
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.user_code import load_object
+from paramserver.system.supervisor import LocalProcess
 from paramserver.wire.job import methods
 from paramserver.wire.job.schema_errors import EXAMPLES
 from tests.processes.cluster import until

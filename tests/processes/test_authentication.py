@@ -233,7 +233,7 @@ def start_restricted_worker(cluster: Cluster) -> Control:
         "clicks.py:os.system",
         "../outside.py:Marked",
         "{above}/outside.py:Marked",
-        "paramserver.launch.local.process:LocalProcess",
+        "paramserver.system.supervisor:LocalProcess",
     ],
 )
 def test_a_job_runs_no_code_that_the_worker_did_not_allow(

@@ -10,7 +10,7 @@ import pytest
 
 from paramserver.system.new_files import PRIVATE, create
 from paramserver.system.owners import is_own_file, listed_exposure
-from paramserver.system.windows_access import EVERYONE, Permissions, current_user, permissions_of
+from paramserver.system.windows.access import EVERYONE, Permissions, current_user, permissions_of
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security import keys
 

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 
 from paramserver.launch.local.cluster import GRACE_S, START_S
-from paramserver.launch.local.process import LocalProcess
+from paramserver.system.supervisor import LocalProcess
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security.keys import run_key_for

@@ -15,7 +15,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, cast
 
-from paramserver.system import disk, windows_access
+from paramserver.system import disk
+from paramserver.system.windows import access as windows_access
 
 log = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ import os
 import sys
 from pathlib import Path
 
-from paramserver.system import windows_access
+from paramserver.system.windows import access as windows_access
 
 
 def is_own_file(path: Path) -> bool:

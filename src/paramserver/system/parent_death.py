@@ -30,7 +30,7 @@ _PARENT_ENDED = "the parent process has ended"
 if sys.platform == "win32":
 
     def _end_with(_parent: int) -> None:
-        """Turn the parent's event into SIGTERM. The parent has arranged the kill, see `windows_processes`."""
+        """Turn the parent's event into SIGTERM. The parent has arranged the kill, see `windows.children`."""
         import _winapi
 
         open_event = ctypes.WinDLL("kernel32").OpenEventW

@@ -18,7 +18,11 @@ from typing import Any
 from paramserver.system import parent_death
 
 if sys.platform == "win32":
-    from paramserver.system import windows_processes
+    from paramserver.system.windows import children
+
+#: Environment variable of the processes of a run: the run's key, or `@FILE`. They use it for all connections, and the
+#: user's key only for signatures.
+RUN_VARIABLE = "PARAMSERVER_RUN_KEY"
 
 #: How long a Python process may take to start. On Windows, a virus scanner reads each library when it is first loaded.
 LONGEST_START_S = 180.0 if sys.platform == "win32" else 30.0
@@ -42,14 +46,14 @@ def start_module(module: str, *arguments: str, **options: Any) -> subprocess.Pop
     """
     command = [sys.executable, "-P", str(parent_death.__file__), str(os.getpid()), module, *arguments]
     if sys.platform == "win32":
-        return windows_processes.Child(command, handles_sigterm=True, **OWN_SESSION, **options)
+        return children.Child(command, handles_sigterm=True, **OWN_SESSION, **options)
     return subprocess.Popen(command, **OWN_SESSION, **options)
 
 
 def start_command(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
     """Like `start_module`, for any command. On Windows, `terminate` kills it."""
     if sys.platform == "win32":
-        return windows_processes.Child(command, handles_sigterm=False, **OWN_SESSION, **options)
+        return children.Child(command, handles_sigterm=False, **OWN_SESSION, **options)
     return start_module("--", *command, **options)
 
 
@@ -71,7 +75,7 @@ def kill(pid: int) -> None:
 def pipe_selector() -> selectors.BaseSelector:
     """Return a selector that can wait for output in the pipes of children."""
     if sys.platform == "win32":
-        return windows_processes.PipeSelector()
+        return children.PipeSelector()
     return selectors.DefaultSelector()
 
 

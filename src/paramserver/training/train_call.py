@@ -18,7 +18,6 @@ from paramserver.client.progress.advice import idle_advice
 from paramserver.client.progress.terminal import Progress
 from paramserver.dashboard.process import check_can_show, dashboard_of
 from paramserver.launch.local.cluster import LocalCluster, check_counts, check_transport
-from paramserver.launch.local.process import MAX_RESTARTS
 from paramserver.launch.local.ray_cluster import RayCluster
 from paramserver.models.embeddings import declared_tables
 from paramserver.models.loading.access import Access
@@ -28,6 +27,7 @@ from paramserver.models.loading.user_code import check_may_start
 from paramserver.server.storage.repartition import check_divisible, with_partitions
 from paramserver.system.cores import usable_cores
 from paramserver.system.signals import exit_on_sigterm
+from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.system.temporary import remove_abandoned
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.unrecorded import Unrecorded

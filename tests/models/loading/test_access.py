@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 
 from paramserver import Job, train
-from paramserver.launch.local import process
 from paramserver.models.loading.access import Access, Trust
 from paramserver.models.loading.file_versions import with_versions
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.loading.user_code import load_object
+from paramserver.system import supervisor
 from paramserver.tabular.models.mlp import Mlp
 from paramserver.tabular.readers.formats import open_source
 from paramserver.tabular.readers.memory import open_table, write_table
@@ -111,7 +111,7 @@ def test_a_url_below_an_allowed_one_may_be_read(base: Path) -> None:
         Access(base, folders=(Path(folder),)).check_data_url("s3://shared/data/train.csv")
 
 
-@pytest.mark.parametrize("module", ["os", "subprocess", "numpy", "paramserver.launch.local.process", "xml.dom.minidom"])
+@pytest.mark.parametrize("module", ["os", "subprocess", "numpy", "paramserver.system.supervisor", "xml.dom.minidom"])
 def test_installed_modules_are_not_imported_unless_allowed(base: Path, module: str) -> None:
     with pytest.raises(ModelError, match=rf"may not import '{module}'.*--allow {module}"):
         Access(base, Trust.BASE).check_code(module, ModelError)
@@ -128,7 +128,7 @@ def test_installed_code_below_the_base_is_not_trusted() -> None:
     everything = Access(Path("/"), Trust.BASE)
     with pytest.raises(ModelError, match=r"may not import 'numpy'"):
         everything.check_code("numpy", ModelError)
-    for module in (os, np, process):
+    for module in (os, np, supervisor):
         assert module.__file__ is not None
         with pytest.raises(ModelError, match="it runs only files in"):
             everything.check_code(module.__file__, ModelError)

@@ -91,8 +91,7 @@ def test_a_dead_server_is_restarted_and_a_job_without_snapshots_fails(tmp_path: 
     )
     assert (result.status, result.steps) == ("done", STEPS)
     assert (
-        "server was killed by signal 9; it will be restarted"
-        in (tmp_path / "run" / "logs" / "supervisor.log").read_text()
+        "server was killed by signal 9; it is restarted" in (tmp_path / "run" / "logs" / "supervisor.log").read_text()
     )
     forgetful = job.model_copy(update={"server": job.server.model_copy(update={"durability": "none"})})
     with pytest.raises(JobFailed, match="server was killed by signal 9"):

@@ -19,11 +19,11 @@ from typing import Any, TypeAlias
 
 from paramserver.lab.trials.runner import in_virtual_time
 from paramserver.lab.trials.trial import Target, Trial
-from paramserver.launch.local.process import ONE_THREAD
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.user_code import forget_files
 from paramserver.system.cores import usable_cores
 from paramserver.system.processes import OWN_SESSION
+from paramserver.system.supervisor import ONE_THREAD
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire import errors
 

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import NamedTuple, Self
 
 from paramserver.client.connection.client import Client
-from paramserver.launch.local.process import MAX_RESTARTS, LocalProcess, Supervisor
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.system.processes import LONGEST_START_S
+from paramserver.system.supervisor import MAX_RESTARTS, LocalProcess, Supervisor
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, RequestError, did_you_mean
 from paramserver.wire.security.keys import ensure_signing_key, key_beside, new_key, use_key_for, write_key

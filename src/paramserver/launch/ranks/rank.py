@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import NamedTuple, Self
 
 from paramserver.launch.local.cluster import GRACE_S, LocalCluster, Others
-from paramserver.launch.local.process import MAX_RESTARTS, LocalProcess, Supervisor
 from paramserver.launch.ranks.roles import Member, Role, WorkerPlan
 from paramserver.launch.ranks.roster import SILENT_S
 from paramserver.system.cores import (
@@ -24,6 +23,7 @@ from paramserver.system.cores import (
     reachable_cores,
 )
 from paramserver.system.linux.namespaces import boot_id, namespace
+from paramserver.system.supervisor import MAX_RESTARTS, LocalProcess, Supervisor
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.address import join_address, split_address

@@ -13,10 +13,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from paramserver.launch.local.cluster import GRACE_S
-from paramserver.launch.local.process import child_environment
 from paramserver.launch.script.notes import Note, Notes
 from paramserver.launch.script.output import STDERR, STDOUT, Output
 from paramserver.system.processes import end_family, pipe_selector, start_command
+from paramserver.system.supervisor import child_environment
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import ScriptFailed
 

@@ -15,7 +15,6 @@ from typing import Self
 from paramserver.client.connection.client import ENDED
 from paramserver.client.progress.advice import idle_processes, idle_workers
 from paramserver.client.progress.view import View
-from paramserver.launch.local.process import ONE_THREAD
 from paramserver.launch.ranks.roster import SILENT_S, wait_until
 from paramserver.launch.script.copies import Copies
 from paramserver.launch.script.notes import Note
@@ -25,6 +24,7 @@ from paramserver.launch.script.run_server import RunServer
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.system.new_files import make_private
 from paramserver.system.signals import Terminated
+from paramserver.system.supervisor import ONE_THREAD
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, ParamserverError, RequestError
 from paramserver.wire.logs import duration

@@ -12,10 +12,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from paramserver.launch.local.cluster import GRACE_S, START_S
-from paramserver.launch.local.process import LocalProcess, Supervisor
 from paramserver.server.app import PORT_FILE
 from paramserver.system.disk import lock_for_process
 from paramserver.system.new_files import make_private
+from paramserver.system.supervisor import LocalProcess, Supervisor
 from paramserver.wire.errors import JobFailed, RequestError, RunInUse
 from paramserver.wire.security.keys import key_beside, use_key_for, write_key
 from paramserver.wire.transport.address import join_address, split_address

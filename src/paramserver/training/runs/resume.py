@@ -6,12 +6,12 @@ from pathlib import Path
 
 from paramserver.dashboard.process import check_can_show
 from paramserver.launch.local.cluster import check_counts, check_transport
-from paramserver.launch.local.process import MAX_RESTARTS
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.session_objects import PREFIX
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.server.storage.repartition import with_partitions
 from paramserver.system.signals import exit_on_sigterm
+from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.run_origin import Record, signed_record
 from paramserver.training.progress.callbacks import ProgressArgument, progress_function

@@ -18,7 +18,6 @@ from paramserver.client.progress.view import View
 from paramserver.client.progress.words import platform_text
 from paramserver.dashboard.process import dashboard_of
 from paramserver.launch.local.cluster import START_S, LocalCluster
-from paramserver.launch.local.process import MAX_RESTARTS
 from paramserver.models.batches import Batch
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
@@ -30,6 +29,7 @@ from paramserver.server.resize import resize
 from paramserver.server.storage.repartition import with_partitions
 from paramserver.server.storage.run_state import stored_jobs, stored_partitions
 from paramserver.system.signals import CtrlC
+from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.tabular.linear_units import to_training_units
 from paramserver.tabular.training_data import TrainingData, encoding_of
 from paramserver.training.directory.files import is_full

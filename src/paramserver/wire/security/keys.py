@@ -17,6 +17,7 @@ from pathlib import Path
 
 from paramserver.system.new_files import PRIVATE, atomically, write_text
 from paramserver.system.owners import is_own_file, key_exposure
+from paramserver.system.processes import RUN_VARIABLE as RUN_VARIABLE
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security.certificates import Certificate, Key, certificate_for
 from paramserver.wire.security.named_keys import NamedKey, read_named_key
@@ -26,10 +27,6 @@ log = logging.getLogger(__name__)
 #: Environment variables with the key, and with the path of a file that holds it.
 KEY_VARIABLE = "PARAMSERVER_KEY"
 FILE_VARIABLE = "PARAMSERVER_KEY_FILE"
-
-#: Environment variable of the processes of a run: the run's key, or `@FILE`. They use it for all connections, and the
-#: user's key only for signatures.
-RUN_VARIABLE = "PARAMSERVER_RUN_KEY"
 
 #: Value of `KEY_VARIABLE` for connections without encryption and without a key, as `--insecure` sets it.
 INSECURE = "insecure"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.launch.local.process import LocalProcess, Supervisor
+from paramserver.system.supervisor import LONG_LIFE_S, LocalProcess, Supervisor
 
 DEADLINE_S = 30.0
 
@@ -47,13 +47,23 @@ def test_a_dead_process_is_restarted_a_bounded_number_of_times(
         kill(sleeper)
         assert wait_for_restart(supervisor, sleeper)
         pids.add(sleeper.process.pid)
-        assert f"sleeper was killed by signal {signal.SIGKILL:d}; it will be restarted ({number} of 2)" in (caplog.text)
+        assert f"sleeper was killed by signal {signal.SIGKILL:d}; it is restarted ({number} of 2)" in (caplog.text)
     assert len(pids) == 3
     kill(sleeper)
     assert not wait_for_restart(supervisor, sleeper)
     assert not sleeper.alive
     log = (tmp_path / "supervisor.log").read_text()
-    assert log.count("it will be restarted") == 2
+    assert log.count("it is restarted") == 2
+
+
+def test_a_process_that_has_run_for_long_gets_its_restarts_back(sleeper: LocalProcess) -> None:
+    supervisor = Supervisor(restarts=1)
+    for _ in range(3):
+        sleeper.started_at -= LONG_LIFE_S
+        kill(sleeper)
+        assert wait_for_restart(supervisor, sleeper)
+    kill(sleeper)
+    assert not wait_for_restart(supervisor, sleeper)
 
 
 def test_a_live_process_is_not_restarted(tmp_path: Path, sleeper: LocalProcess) -> None:

@@ -1,19 +1,20 @@
-"""Runs a Python module as a process that cannot outlive its parent, and restarts it if it dies."""
+"""Child processes that cannot outlive their parent, and the only code that restarts them if they die."""
 
 from __future__ import annotations
 
 import logging
+import math
 import os
 import subprocess
 import time
+from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from paramserver.system.linux.malloc import WITHOUT_GAPS
-from paramserver.system.processes import start_module
-from paramserver.wire.security.keys import RUN_VARIABLE
+from paramserver.system.processes import RUN_VARIABLE, start_module
 
 #: Lines of a log that an error message quotes.
 _TAIL_LINES = 15
@@ -29,7 +30,10 @@ _GRPC = {"GRPC_EXPERIMENTS": "-event_engine_client"}
 log = logging.getLogger(__name__)
 
 #: Default limit for the restarts of one process.
-MAX_RESTARTS = 5
+MAX_RESTARTS = 20
+
+#: A process that has run this long gets all its restarts back, so that occasional pre-emptions never end a run.
+LONG_LIFE_S = 600.0
 
 FIRST_PAUSE_S = 0.1
 LONGEST_PAUSE_S = 1.0
@@ -40,7 +44,36 @@ def child_environment(added: Mapping[str, str]) -> dict[str, str]:
     return {**WITHOUT_GAPS, **os.environ, **ONE_THREAD, **added, "PYTHONUNBUFFERED": "1"}
 
 
-class LocalProcess:
+class Supervised(ABC):
+    """A place for one process at a time, which a `Supervisor` keeps filled. The first process starts at once."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.start_again()
+
+    @property
+    def alive(self) -> bool:
+        """Whether the process is running."""
+        return self.process.poll() is None
+
+    def start_again(self) -> None:
+        """Start a new process after the last one has ended."""
+        self.process, self.started_at = self._start(), time.monotonic()
+
+    def exit_reason(self) -> str:
+        """Return in one line how the process ended."""
+        code = self.process.returncode
+        return f"{self.name} " + (f"was killed by signal {-code}" if code < 0 else f"ended with exit status {code}")
+
+    def exit_report(self) -> str:
+        """Return all that is known about the end of the process."""
+        return self.exit_reason()
+
+    @abstractmethod
+    def _start(self) -> subprocess.Popen[bytes]: ...
+
+
+class LocalProcess(Supervised):
     """A process that runs a Python module, with its output in `LOGS/NAME.log`.
 
     The process has its own session, so Ctrl-C in the terminal reaches only the parent. It is killed when the thread
@@ -51,7 +84,6 @@ class LocalProcess:
     def __init__(
         self, name: str, logs: Path, module: str, *arguments: str, key: str = "", environment: Mapping[str, str] = {}
     ) -> None:
-        self.name = name
         # The log is read as UTF-8, whatever the encoding of the system is.
         environment = {**environment, "PYTHONIOENCODING": "utf-8:backslashreplace"}
         self._environment = {**environment, RUN_VARIABLE: key} if key else environment
@@ -59,21 +91,7 @@ class LocalProcess:
         #: Command line of the next start.
         self.arguments = arguments
         self._log = logs / f"{name}.log"
-        self.process = self._start()
-
-    @property
-    def alive(self) -> bool:
-        """Whether the process is running."""
-        return self.process.poll() is None
-
-    def start_again(self) -> None:
-        """Start the process again after it has died. The log continues."""
-        self.process = self._start()
-
-    def exit_reason(self) -> str:
-        """Return in one line how the process ended."""
-        code = self.process.returncode
-        return f"{self.name} " + (f"was killed by signal {-code}" if code < 0 else f"ended with exit status {code}")
+        super().__init__(name)
 
     def exit_report(self) -> str:
         """Return how the process ended, and the end of its log."""
@@ -98,37 +116,50 @@ class LocalProcess:
 
 
 class Supervisor:
-    """Restarts local processes, and reports each restart as a warning and in a file.
+    """Restarts processes after a short pause, up to a limit, and reports each restart.
 
     Args:
-        log: the file, in an existing directory.
-        restarts: maximum number of restarts of each process.
+        log: a file for the details, in an existing directory.
+        restarts: maximum number of restarts of each process. The count begins again after `LONG_LIFE_S`.
+        report: gets one line for each restart.
     """
 
-    def __init__(self, log: Path, restarts: int = MAX_RESTARTS) -> None:
-        self._log = log
-        self._restarts = restarts
+    def __init__(
+        self, log: Path | None = None, restarts: int = MAX_RESTARTS, report: Callable[[str], None] = log.warning
+    ) -> None:
+        self._log, self._restarts, self._report = log, restarts, report
         #: Restarts so far, by the name of the process.
         self._counts = Counter[str]()
-        #: Time of the next restart of each dead process.
+        #: Time of the next restart of each dead process; infinite if it has died too often.
         self._due: dict[str, float] = {}
 
-    def keep_running(self, member: LocalProcess) -> bool:
+    def keep_running(self, member: Supervised) -> bool:
         """Restart the process if it is dead and its pause is over. Return False if it has died too often."""
         if member.alive:
             return True
-        name, count, now = member.name, self._counts[member.name], time.monotonic()
-        if count >= self._restarts:
-            return False
+        name, now = member.name, time.monotonic()
         if name not in self._due:
-            self._due[name] = now + min(FIRST_PAUSE_S * 2 ** min(count, 16), LONGEST_PAUSE_S)
-            message = f"{member.exit_reason()}; it will be restarted ({count + 1} of {self._restarts})"
-            log.warning("%s", message)
+            self._due[name] = now + self._count_death(member, now - member.started_at)
+        if now >= self._due[name]:
+            del self._due[name]
+            member.start_again()
+        return self._due.get(name) != math.inf
+
+    def forget(self, member: Supervised) -> None:
+        """Give a process all its restarts back."""
+        del self._counts[member.name]
+        self._due.pop(member.name, None)
+
+    def _count_death(self, member: Supervised, life_s: float) -> float:
+        """Report a death, and return the pause before the restart."""
+        count = 0 if life_s >= LONG_LIFE_S else self._counts[member.name]
+        if count >= self._restarts:
+            return math.inf
+        self._counts[member.name] = count + 1
+        message = f"{member.exit_reason()}; it is restarted ({count + 1} of {self._restarts})"
+        self._report(message)
+        if self._log is not None:
             # The process is restarted even if the disk is full.
             with suppress(OSError), self._log.open("a", encoding="utf-8") as file:
                 file.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {message}\n{member.exit_report()}\n")
-        if now >= self._due[name]:
-            del self._due[name]
-            self._counts[name] += 1
-            member.start_again()
-        return True
+        return min(FIRST_PAUSE_S * 2.0 ** min(count, 16), LONGEST_PAUSE_S)
