@@ -19,7 +19,7 @@ from grpc_reflection.v1alpha import reflection
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.follower.follower import Follower
 from paramserver.server.rpc import control_service as control
-from paramserver.server.rpc import key_service
+from paramserver.server.rpc import key_service, worker_service
 from paramserver.server.rpc import partition_service as partition
 from paramserver.server.rpc import training_service as training
 from paramserver.server.rpc.control_service import ControlService
@@ -215,7 +215,8 @@ def add_services(
     if not isinstance(jobs, Follower):
         rpc.add_ControlServiceServicer_to_server(ControlService(jobs), server)  # type: ignore[no-untyped-call]
         rpc.add_KeyServiceServicer_to_server(KeyService(keys), server)  # type: ignore[no-untyped-call]
-        return [training.SERVICE, control.SERVICE, key_service.SERVICE]
+        rpc.add_WorkerServiceServicer_to_server(worker_service.WorkerService(jobs), server)  # type: ignore[no-untyped-call]
+        return [training.SERVICE, control.SERVICE, key_service.SERVICE, worker_service.SERVICE]
     rpc.add_ControlServiceServicer_to_server(FollowerControl(jobs), server)  # type: ignore[no-untyped-call]
     rpc.add_KeyServiceServicer_to_server(FollowerControl(jobs), server)  # type: ignore[no-untyped-call]
     rpc.add_PartitionServiceServicer_to_server(PartitionService(jobs, data_port, keys), server)  # type: ignore[no-untyped-call]

@@ -26,7 +26,8 @@ from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server, addresses_of, check_addresses
 from paramserver.wire.transport.features import CUSTOM_LOOP_FEATURES
 from paramserver.worker.compute import Gradient, GradientComputation
-from paramserver.worker.identity import Identity, new_name
+from paramserver.worker.identity import Identity
+from paramserver.worker.options import new_name
 from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
 

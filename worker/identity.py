@@ -11,14 +11,6 @@ from paramserver.wire.transport.features import FEATURES, PROTOCOL
 from paramserver.worker.arithmetic import describe_platform
 
 
-def new_name() -> str:
-    """Return a unique worker name: HOST-PID and a random number.
-
-    The random number is needed because containers can share both a host name and process ids.
-    """
-    return f"{socket.gethostname()}-{os.getpid()}-{os.urandom(3).hex()}"
-
-
 @dataclass(frozen=True, slots=True)
 class Identity:
     """The worker's name and abilities, as reported to the server."""

@@ -141,7 +141,7 @@ async def _follow(addresses: Sequence[str], worker_session: WorkerSession) -> tu
         except (PeerGone, Unreachable) as error:
             return str(error), None
         except asyncio.CancelledError:
-            await _leave(streams[0])
+            await _leave(streams[0], worker_session.leave)
             raise
     return "the server ended the stream", None
 
@@ -151,10 +151,10 @@ async def _likely_cause(addresses: Sequence[str]) -> str:
     return "; ".join([cause for each in addresses if (cause := await asyncio.to_thread(likely_cause, each))])
 
 
-async def _leave(stream: Stream) -> None:
+async def _leave(stream: Stream, leave: pb.Leave) -> None:
     """Return the leases, so that other workers get the shards at once."""
     with contextlib.suppress(grpc.RpcError, asyncio.TimeoutError, ProtocolError):
         async with asyncio.timeout(LEAVE_S):
-            await stream.send(pb.TrainRequest(leave=pb.Leave(reason="it was stopped")))
+            await stream.send(pb.TrainRequest(leave=leave))
             while await stream.receive() is not None:
                 pass

@@ -14,7 +14,6 @@ from functools import partial
 from typing import Any, TypeVar
 
 from paramserver.models.loading.access import Access
-from paramserver.system.linux.malloc import release_free_memory
 from paramserver.system.linux.progress import Meter
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
@@ -62,10 +61,6 @@ class Runner:
     def begin_job(self, job: Job, access: Access) -> GradientComputation:
         """Return the computation of a new job."""
         return GradientComputation(job, access)
-
-    def end_job(self) -> None:
-        """Free the memory that the job has taken."""
-        release_free_memory()
 
     def place(self, shards: Sequence[int]) -> None:
         """Announce up to `processes` shards that are computed next, at the same time."""

@@ -11,7 +11,7 @@ import grpc
 import numpy as np
 
 from paramserver.models.loading.access import NO_CODE, Access
-from paramserver.models.loading.error_text import describe_error, withheld
+from paramserver.models.loading.error_text import describe_error, traced, withheld
 from paramserver.system.linux.malloc import release_free_memory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError, ParamserverError, PeerGone, ProtocolError, Unreachable, failure_kind
@@ -33,9 +33,6 @@ from paramserver.worker.runner import Compute, Heartbeats, Runner
 from paramserver.worker.turn import Turn, send_warnings
 
 log = logging.getLogger(__name__)
-
-#: How tensors can be sent, see `WorkerSession`.
-TRANSPORTS = ("auto", "shm", "stream", "grpc")
 
 
 class WorkerSession:
@@ -72,6 +69,9 @@ class WorkerSession:
 
     #: False if failures and warnings reach the user by another route than the log.
     logs_failures = True
+
+    #: Sent when the worker is cancelled.
+    leave = pb.Leave(reason="it was stopped")
 
     #: Set by `follow`.
     servers: Servers
@@ -127,7 +127,7 @@ class WorkerSession:
         # If the stream breaks, the loop below reports it.
         heartbeats.add_done_callback(lambda task: task.cancelled() or task.exception())
         try:
-            with withheld(self._access.is_restricted):
+            with withheld(self._access.is_restricted, self._access.shows_errors):
                 while (received := await self.servers.receive()) is not None:
                     await self.take_message(*received)
         finally:
@@ -281,7 +281,7 @@ class WorkerSession:
             # If the same job continues on a new stream, keep its shards in memory. A restarted server may reuse an id,
             # so the job itself is compared too.
             if kept is None or (started.job_id, job) != (last_id, kept.job):
-                kept, self._last_steps = self.runner.begin_job(job, self._access), {}
+                kept, self._last_steps = await self._begin_job(started.job_id, job), {}
             kept.sampling_key = started.sampling_key
             self._computation = kept
             log.info("job %s: %s on %s", started.job_id, job.task.use, job.data.source)
@@ -291,6 +291,9 @@ class WorkerSession:
         if self._identity.site and self._fault is not None:
             # Without its digests, the worker would never get the work that reports the fault.
             await self._fail(self._fault)
+
+    async def _begin_job(self, _job_id: str, job: Job) -> GradientComputation:
+        return self.runner.begin_job(job, self._access)
 
     async def _take_stats(self, stats: pb.DatasetStats, payload: memoryview) -> None:
         moments = Moments.from_flat(stats.rows, np.frombuffer(payload, dtype="<f8")) if payload.nbytes else None
@@ -339,7 +342,7 @@ class WorkerSession:
         self.servers.start_job("")
         self.runner.heartbeats.set_interval(None)
         self.sent.abandon()
-        self.runner.end_job()
+        release_free_memory()
         self._report_end(ended)
 
     @property
@@ -366,7 +369,7 @@ class WorkerSession:
         is_own = isinstance(error, ParamserverError)
         reason = (str(error) if is_own else describe_error(error))[:MAX_REASON]
         if self.logs_failures or not is_own:
-            log.error("%s", reason, exc_info=None if is_own else error)
+            log.error("%s", reason, exc_info=traced(error))
         kind = to_enum(pb.FailureKind, failure_kind(error))
         await self.servers.send(pb.TrainRequest(failure=pb.Failure(reason=reason, kind=kind)))
         self._report_end(pb.JobEnded(job_id=self._job_id, status=pb.JOB_STATE_FAILED, reason=reason))

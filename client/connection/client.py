@@ -570,6 +570,21 @@ class Client(AbstractContextManager["Client"]):
         ]
         return spans, [Death(each.worker, each.start, each.end) for each in reply.deaths]
 
+    def output(self, job: str = "", after: int = 0, all: bool = False) -> pb.ReadOutputResponse:
+        """Return the oldest pieces of a job's output with numbers above `after`. Ask again until there are none.
+
+        With `all`, this includes every process of a script, not only the main one.
+
+        Raises:
+            NotReady: if no job was submitted.
+            JobLost: if the server does not know the job.
+        """
+        request = pb.ReadOutputRequest(job_id=job or self._job_id, after=after, all=all)
+        retry = self._retry(self.absent_s)
+        reply: pb.ReadOutputResponse = retry.call(lambda left_s: self._control.ReadOutput(request, timeout=left_s))
+        make_printable(reply)
+        return reply
+
     def overview(self, max_spans: int, max_points: int) -> tuple[Status, pb.TimelineResponse]:
         """Return the status without the dataset statistics, and the newest spans and the loss curve of its job.
 

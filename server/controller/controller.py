@@ -144,6 +144,10 @@ class Controller:
         self.wal: WriteAheadLog | None = None
         #: Called whenever an event has been handled.
         self.after_event: Callable[[], None] = lambda: None
+        #: Adds a message for the owner to the output of the job.
+        self.notify: Callable[[str], None] = lambda _text: None
+        #: The exit status of a script that has failed; 0 if it is unknown.
+        self.exit_status = 0
         #: Whether to log worker failures. False in the user's own process, where an exception reports them.
         self.logs_failures = True
         #: Why the controller was abandoned; None while it is in use.
@@ -190,6 +194,18 @@ class Controller:
     def phase(self) -> str:
         """The phase shown to clients. It hides the end of the job while the partitions still check the result."""
         return "train" if self._awaited is not None and self.engine.phase == "done" else self.engine.phase
+
+    def instruct(self, request: pb.ReportRequest, response: pb.ReportResponse) -> None:
+        """Tell a worker what to do with its processes: it must restart one that hangs.
+
+        The request may be about another job or attempt.
+        """
+        if self.lost is None and (reason := self.engine.why_hanging(request.worker, self.clock())):
+            response.restart[request.worker] = reason
+
+    def shows(self, _process: str) -> bool:
+        """Return whether the owner sees the output of a process without asking for all of it."""
+        return True
 
     # From messages to events.
 

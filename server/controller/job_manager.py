@@ -9,6 +9,7 @@ import math
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 from paramserver.server.controller.checkpointer import Checkpointer
 from paramserver.server.controller.continuation import continued_snapshot
@@ -24,6 +25,7 @@ from paramserver.server.engine import events as ev
 from paramserver.server.partition.delivery import send_end
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
+from paramserver.server.storage.job_output import Outputs
 from paramserver.server.storage.job_records import End, JobRecord
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import Reach, Saved, StateDirectory
@@ -53,6 +55,9 @@ log = logging.getLogger(__name__)
 LATE_S = 0.2
 #: Time to read them before workers are judged silent.
 CATCH_UP_S = 0.1
+
+#: How long a worker keeps its place while it starts the process for its next job.
+COMEBACK_S = 10.0
 
 
 class JobManager(WorkerHost):
@@ -86,6 +91,7 @@ class JobManager(WorkerHost):
         snapshot = None if directory is None else directory.take_newest()
         self.job_list = JobList(directory, snapshot)
         self.earlier = EarlierJobs(directory, self.followers, self.job_list)
+        self.outputs = Outputs(directory, lambda: self.job_list.records)
         self.queue = JobQueue(self)
         #: None if the job is not saved to disk.
         self._checkpointer: Checkpointer | None = None
@@ -419,6 +425,8 @@ class JobManager(WorkerHost):
         elif directory is None or not run.job.is_script:
             log.warning("durability is %s", self.durability)
         run.after_event = self._after_event
+        run.notify = partial(self.outputs.notify, run.job_id)
+        self.outputs.remove_old()
         run.add_to(self.totals)
         run.confirm_end()
         self.set_timer()
@@ -539,13 +547,15 @@ class JobManager(WorkerHost):
         """
         older = self.sessions.get(session.name)
         if older is not None:
-            if not older.is_of_same_process(session) and self._is_alive(session.name):
+            if not (older.comes_back or older.is_of_same_process(session)) and self._is_alive(session.name):
                 raise Busy(
                     f"worker name {session.name!r} is taken by process {older.join.pid} on host {older.join.host!r}, "
                     "which is alive; give every worker its own name"
                 )
             del self.sessions[session.name]
             older.close()
+            if older.comes_back:
+                session.received, session.sent, session.shared = older.received, older.sent, older.shared
         self.sessions[session.name] = session
         run, before = self.run, session.join.job_id
         if before and (run is None or run.job_id != before):
@@ -566,9 +576,14 @@ class JobManager(WorkerHost):
         worker = None if self.run is None else self.run.engine.workers.get(name)
         return worker is None or worker.alive
 
-    def leave(self, session: Session, reason: str) -> None:
+    def leave(self, session: Session, reason: str, is_final: bool = False) -> None:
         """Forget a worker whose stream ended, unless a newer stream has its name."""
         if self.sessions.get(session.name) is not session:
+            return
+        if session.comes_back and not is_final:
+            # The status of the last job still needs the worker, and the next job should count on it.
+            session.close()
+            asyncio.get_running_loop().call_later(COMEBACK_S, self.leave, session, reason, True)
             return
         del self.sessions[session.name]
         if self.run is not None:

@@ -347,6 +347,16 @@ class Engine:
         chosen = longest_waits(leases, sites, self.late_shards())
         return [explain_wait(leases, sites, self._deadlines, shard, what, outlook, now) for shard in chosen]
 
+    def why_hanging(self, name: str, now: float) -> str:
+        """Return why the process of a worker should be restarted; empty unless it is overdue with a step."""
+        worker = self.workers.get(name)
+        if self.phase != "train" or worker is None or worker.failure or worker.loads_data or not worker.assigned:
+            return ""
+        if not self._deadlines.is_overdue(worker, now):
+            return ""
+        took_s = now - worker.assigned_at
+        return f"worker {name} hangs: it has computed for {took_s:.1f} s (if it needs this long, raise server.stuck_s)"
+
     def late_shards(self) -> list[int]:
         """Return the shards that hold the job up."""
         if self._scoring is not None:

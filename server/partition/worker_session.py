@@ -143,6 +143,8 @@ class Session:
     closed: bool = False
     #: The worker has sent `Leave`. Otherwise the end of its stream counts as its death.
     has_left: bool = False
+    #: See `Leave.comes_back`.
+    comes_back: bool = False
     #: Held while gRPC writes a message, because a stream cannot be ended during a write.
     writing: asyncio.Lock = field(default_factory=asyncio.Lock)
     #: Holds messages back until what they promise is durable; None if every message may be sent at once.

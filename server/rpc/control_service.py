@@ -15,7 +15,7 @@ from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.controller.readers import Readers
 from paramserver.server.rpc.caller import LONGEST_USER, AbortOnError, Context, caller, meter_of
 from paramserver.server.rpc.permissions import check_owner, identity_of
-from paramserver.server.rpc.status import SharedStatus, add_data, describe, describe_waiting, list_jobs
+from paramserver.server.rpc.status import SharedStatus, add_data, describe, describe_waiting, list_jobs, summarise
 from paramserver.server.rpc.timeline import describe_timeline
 from paramserver.server.storage.snapshot import Snapshot as JobSnapshot
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
@@ -273,6 +273,21 @@ class ControlService(rpc.ControlServiceServicer):
         async with AbortOnError(context):
             run = await self._jobs.find(self._id_of(request.job_id))
         return describe_timeline(run, request)
+
+    async def ReadOutput(self, request: pb.ReadOutputRequest, context: Context) -> pb.ReadOutputResponse:
+        """Return what the processes of a job have printed, and the state of the job."""
+        async with AbortOnError(context):
+            jobs, job_id = self._jobs, self._owned(context, self._id_of(request.job_id))
+            if (record := jobs.job_list.get(job_id)) is None:
+                jobs.current_job(job_id)
+                raise NotReady("no job was submitted")
+        output, run = jobs.outputs.of(job_id), jobs.run
+        return pb.ReadOutputResponse(
+            output=output.read(request.after, request.all),
+            job=summarise(jobs, record),
+            exit_status=run.exit_status if run is not None and run.job_id == job_id else 0,
+            newest=output.newest,
+        )
 
 
 def _caller(context: Context, user: str) -> Caller:

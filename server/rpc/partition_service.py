@@ -167,7 +167,7 @@ class FollowerControl(rpc.ControlServiceServicer):
         await self._refuse(request, context)
         yield
 
-    Submit = Resume = Stop = SetPolicy = Snapshot = Timeline = ListJobs = _refuse
+    Submit = Resume = Stop = SetPolicy = Snapshot = Timeline = ListJobs = ReadOutput = _refuse
     Watch = Pull = ReadSnapshot = _refuse_stream
     AddKey = ListKeys = RevokeKey = _refuse
 

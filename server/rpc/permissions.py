@@ -25,6 +25,7 @@ _ONLY_SERVERS: tuple[Role, ...] = ()
 PERMISSIONS: dict[str, tuple[Role, ...]] = {
     "/paramserver.v1.TrainingService/Train": _COMPUTE,
     "/paramserver.v1.TrainingService/Probe": _COMPUTE,
+    "/paramserver.v1.WorkerService/Report": _COMPUTE,
     "/paramserver.v1.ControlService/Status": _READ,
     "/paramserver.v1.ControlService/Watch": _READ,
     "/paramserver.v1.ControlService/Timeline": _READ,
@@ -36,6 +37,7 @@ PERMISSIONS: dict[str, tuple[Role, ...]] = {
     "/paramserver.v1.ControlService/Snapshot": _SUBMIT,
     "/paramserver.v1.ControlService/Pull": _SUBMIT,
     "/paramserver.v1.ControlService/ReadSnapshot": _SUBMIT,
+    "/paramserver.v1.ControlService/ReadOutput": _SUBMIT,
     "/paramserver.v1.KeyService/AddKey": _ADMINISTER,
     "/paramserver.v1.KeyService/ListKeys": _ADMINISTER,
     "/paramserver.v1.KeyService/RevokeKey": _ADMINISTER,

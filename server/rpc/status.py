@@ -93,18 +93,19 @@ def describe_waiting(jobs: JobManager, job_id: str) -> pb.StatusResponse:
 
 def list_jobs(jobs: JobManager) -> pb.ListJobsResponse:
     """Return the finished jobs, then the current one, then the waiting ones."""
-    run, finished, current = jobs.run, list[pb.JobSummary](), list[pb.JobSummary]()
-    for record in jobs.job_list.records:
-        if run is not None and record.job_id == run.job_id:
-            current.append(_summary(with_progress(record, run), run.phase, run.engine.reason or jobs.waits_for))
-        elif not record.waiting:
-            state, reason, *_ = record.end or ("failed", "the server has no snapshot of it")
-            finished.append(_summary(record, state, reason))
-    waiting = [_summary(record, "waiting", jobs.queue.obstacle) for record in jobs.job_list.waiting]
-    return pb.ListJobsResponse(jobs=[*finished, *current, *waiting], keeps_results=jobs.keeps_results)
+    current = "" if jobs.run is None else jobs.run.job_id
+    records = sorted(jobs.job_list.records, key=lambda each: (bool(each.waiting), each.job_id == current))
+    return pb.ListJobsResponse(jobs=[summarise(jobs, each) for each in records], keeps_results=jobs.keeps_results)
 
 
-def _summary(record: JobRecord, state: str, reason: str) -> pb.JobSummary:
+def summarise(jobs: JobManager, record: JobRecord) -> pb.JobSummary:
+    """Return the entry of a job in the list of jobs."""
+    if record.waiting:
+        state, reason = "waiting", jobs.queue.obstacle
+    elif (run := jobs.run) is not None and record.job_id == run.job_id:
+        record, state, reason = with_progress(record, run), run.phase, run.engine.reason or jobs.waits_for
+    else:
+        state, reason, *_ = record.end or ("failed", "the server has no snapshot of it")
     fields = {name: value for name, value in record if name not in ("waiting", "end", "job_json")}
     return pb.JobSummary(state=to_enum(pb.JobState, state), reason=reason, **fields)
 

@@ -21,8 +21,6 @@ from paramserver.wire.transport.shared_memory import Location, SharedVector, map
 class Setup(NamedTuple):
     """Everything that a process needs to know about a job. A restarted process gets it again."""
 
-    #: Unique for each job.
-    number: int
     job_json: str
     access: Access
     #: The serialised `DatasetStats`, and the moments; None before they are known.

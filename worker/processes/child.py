@@ -12,9 +12,9 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.models.loading.error_text import describe_error, withheld
+from paramserver.models.loading.error_text import describe_error, traced, withheld
 from paramserver.models.loading.user_code import only_the_main_thread_starts
-from paramserver.system.linux.malloc import keep_freed_memory, release_free_memory
+from paramserver.system.linux.malloc import keep_freed_memory
 from paramserver.system.signals import exit_now
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import errors
@@ -44,23 +44,14 @@ class Callee:
         """Carry out a call. An error is part of the reply: a replacement would only fail on the same job."""
         with contextlib.ExitStack() as stack:
             try:
-                call: Call | None = self._loader.loads(data)
-                if call is None:
-                    self._setup = self._computation = None
-                    release_free_memory()
-                    return Reply(None, None, [])
-                self._set_up(call.setup)
+                call: Call = self._loader.loads(data)
+                if call.setup is not None:
+                    self._setup, self._is_prepared = call.setup, False
                 assert self._setup is not None
-                stack.enter_context(withheld(self._setup.access.is_restricted))
+                stack.enter_context(withheld(self._setup.access.is_restricted, self._setup.access.shows_errors))
                 return Reply(self._run(call, self._setup), None, user_warnings.take())
             except (Exception, SystemExit) as error:
                 return Reply(None, _portable_error(exit_as_model_error(error)), user_warnings.take())
-
-    def _set_up(self, setup: Setup | None) -> None:
-        if setup is not None:
-            if self._setup is None or setup.number != self._setup.number:
-                self._computation = None
-            self._setup, self._is_prepared = setup, False
 
     def _run(self, call: Call, setup: Setup) -> Any:
         if self._computation is None:
@@ -100,10 +91,11 @@ def _packed_gradient(
 
 def _portable_error(error: Exception) -> Exception:
     """Return an error that the worker can load without the user's code."""
+    if cause := traced(error):
+        log.error("the model has failed", exc_info=cause)
     if isinstance(error, ParamserverError):
         ours: type[Exception] = next(each for each in type(error).__mro__ if each.__module__ == errors.__name__)
         return ours(str(error))
-    log.error("the model has failed", exc_info=error)
     return ParamserverError(describe_error(error))
 
 

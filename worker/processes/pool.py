@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
-import logging
 import os
 import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
@@ -19,6 +18,7 @@ from typing import Any
 from paramserver.models.loading.access import Access
 from paramserver.system.linux.malloc import WITHOUT_GAPS
 from paramserver.system.processes import start_module
+from paramserver.system.supervisor import MAX_RESTARTS, Supervised, Supervisor
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError
 from paramserver.wire.job.schema import HeldOut, Job
@@ -33,15 +33,10 @@ from paramserver.worker.data.row_digests import Digests
 from paramserver.worker.processes.calls import Call, Reply, Setup, dumps
 from paramserver.worker.runner import Runner
 
-log = logging.getLogger(__name__)
-
-#: The worker gives up on a job if this many processes in a row die at one call, as the server does with workers.
-MAX_DEATHS = 10
-
-_setups = itertools.count()
+_POLL_S = 0.02
 
 
-class ComputingProcess:
+class ComputingProcess(Supervised):
     """One child process, which ends with the thread that has started it. `LOCAL_RANK` tells it its number."""
 
     def __init__(self, number: int) -> None:
@@ -51,12 +46,12 @@ class ComputingProcess:
         self.forgotten: set[int] = set()
         #: Held during a call.
         self._lock = threading.Lock()
-        self._start()
+        super().__init__(f"computing process {number}")
 
-    def _start(self) -> None:
+    def _start(self) -> subprocess.Popen[bytes]:
         own, other = socket.socketpair()
         with other:
-            self.process = start_module(
+            process = start_module(
                 "paramserver.worker.processes.child",
                 str(other.fileno()),
                 log_format(),
@@ -69,16 +64,19 @@ class ComputingProcess:
         self._setup: Setup | None = None
         with contextlib.suppress(ConnectionError):
             self._connection.send(sys.path)
+        return process
 
     def call(self, setup: Setup, sampling_key: bytes, what: str, method: str, *arguments: Any) -> Any:
         """Call a method in the process and wait for it. If the process dies, a new one repeats the call.
 
         Raises:
-            ParamserverError: if the call fails, or if it kills `MAX_DEATHS` processes; `what` names the call.
+            ParamserverError: if the call fails, or if it kills one process after another; `what` names the call.
         """
         with self._lock:
             forgotten, self.forgotten = tuple(self.forgotten), set()
-            for _ in range(MAX_DEATHS):
+            # Only deaths at the same call count.
+            supervisor = None
+            while True:
                 call = Call(method, arguments, sampling_key, forgotten, None if setup is self._setup else setup)
                 if (reply := self._ask(call)) is not None:
                     # After an error, the process may not have read the call.
@@ -87,20 +85,9 @@ class ComputingProcess:
                     if reply.error is not None:
                         raise reply.error
                     return reply.value
-                how = self._restart()
-            raise ModelError(
-                f"{MAX_DEATHS} computing processes in a row died at {what}, the last {how}. The model or the data "
-                "probably kills the process, for example because memory runs out or a C library crashes"
-            )
+                self._restart(supervisor := supervisor or Supervisor(), what)
 
-    def end_job(self, number: int) -> None:
-        """Free the memory of the job whose setup has this number, unless the next job has begun."""
-        with self._lock:
-            if self._setup is None or self._setup.number == number:
-                self._setup = None
-                self._ask(None)
-
-    def _ask(self, call: Call | None) -> Reply | None:
+    def _ask(self, call: Call) -> Reply | None:
         """Return the reply; None if the process has died."""
         try:
             self._connection.send_bytes(dumps(call))
@@ -113,14 +100,16 @@ class ComputingProcess:
             return None
         return reply
 
-    def _restart(self) -> str:
-        """Replace a process that has died, and return how it ended."""
+    def _restart(self, supervisor: Supervisor, what: str) -> None:
         self.stop()
-        code = self.process.returncode
-        how = f"was killed by signal {-code}" if code < 0 else f"ended with exit status {code}"
-        log.warning("computing process %d %s; starting it again", self.number, how)
-        self._start()
-        return how
+        dead = self.process
+        while self.process is dead:
+            if not supervisor.keep_running(self):
+                raise ModelError(
+                    f"{self.exit_reason()} at {what}, and has had all its {MAX_RESTARTS} restarts. The model or the "
+                    "data probably kills the process, for example because memory runs out or a C library crashes"
+                )
+            time.sleep(_POLL_S)
 
     def stop(self) -> None:
         """Kill the process."""
@@ -130,7 +119,7 @@ class ComputingProcess:
 
 
 class ProcessRunner(Runner):
-    """Runs the user's code in `processes` child processes. A thread waits for each."""
+    """Runs the code of one job in `processes` child processes. A thread waits for each."""
 
     has_children = True
 
@@ -140,22 +129,10 @@ class ProcessRunner(Runner):
         self.children = [ComputingProcess(number) for number in range(processes)]
         #: The process that was last chosen for each shard.
         self.placed: dict[int, ComputingProcess] = {}
-        self._number = -1
 
     def begin_job(self, job: Job, access: Access) -> GradientComputation:
         """See `Runner.begin_job`."""
-        self.end_job()
-        self._number = next(_setups)
-        return _RemoteComputation(self, job, Setup(self._number, job.to_json(), access, None))
-
-    def end_job(self) -> None:
-        """See `Runner.end_job`."""
-        for child in self.children:
-            if child.shards or child is self.children[0]:
-                self._executor.submit(child.end_job, self._number)
-            child.shards, child.forgotten = set(), set()
-        self.placed.clear()
-        super().end_job()
+        return _RemoteComputation(self, job, Setup(job.to_json(), access, None))
 
     def place(self, shards: Sequence[int]) -> None:
         """Choose a different process for each shard, if possible one that has its data."""

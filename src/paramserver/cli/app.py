@@ -17,7 +17,7 @@ from paramserver.cli.key_command import key_app
 from paramserver.cli.local_commands import demo, run, serve, train, work
 from paramserver.cli.model_commands import evaluate, predict
 from paramserver.cli.plan_command import plan
-from paramserver.cli.server_commands import checkpoint, export, jobs, resume, set_policy, status, stop, watch
+from paramserver.cli.server_commands import checkpoint, export, jobs, logs, resume, set_policy, status, stop, watch
 from paramserver.models.loading.user_code import check_may_start, only_the_main_thread_starts
 from paramserver.system.signals import ENDING, Terminated, handle
 from paramserver.wire.errors import ParamserverError, exit_status
@@ -74,7 +74,7 @@ def _root(
 _FORWARD_ARGUMENTS = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
 
 # In the order of --help: to begin with, separate processes, a shared server, results, and clusters.
-for _command in (demo, train, serve, work, jobs, status, watch, dashboard, stop, resume):
+for _command in (demo, train, serve, work, jobs, status, watch, logs, dashboard, stop, resume):
     app.command(context_settings=_FORWARD_ARGUMENTS if _command in (serve, work) else None)(_command)
 app.command("set")(set_policy)
 for _other in (checkpoint, predict, evaluate, export, plan, run):

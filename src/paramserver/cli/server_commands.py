@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import shlex
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import groupby
 from pathlib import Path
 from typing import Annotated
 
@@ -17,7 +19,9 @@ from paramserver.client.connection.client import ENDED, Client, Update
 from paramserver.client.connection.status import Status
 from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.client.progress.view import View
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, JobLost, NotReady
+from paramserver.wire.security.printable import printable
 from paramserver.wire.transport.address import DEFAULT_SERVER
 
 Server = Annotated[str, typer.Option(metavar="ADDR", help="Address of the server: host:port, unix:PATH or @FILE.")]
@@ -136,6 +140,29 @@ def _updates(client: Client) -> Iterator[Update]:
                 raise
             time.sleep(0.2)
             client.follow("")
+
+
+def logs(
+    job: JobName = "",
+    server: Server = DEFAULT_SERVER,
+    show_all: Annotated[bool, typer.Option("--all", help="Show all processes of a script, with their names.")] = False,
+    timeout: Timeout = TIMEOUT_S,
+) -> None:
+    """Show what the code of a job has printed so far, with its tracebacks."""
+    with client_of(job, server, timeout) as client:
+        reply = client.output(all=show_all)
+        pieces, newest = list(reply.output), reply.newest
+        while reply.output and pieces[-1].number < newest:
+            reply = client.output(reply.job.job_id, pieces[-1].number, show_all)
+            pieces += reply.output
+    if not pieces:
+        print(f"the server has no output of job {reply.job.name}", file=sys.stderr)
+    for (process, stream), group in groupby(pieces, lambda each: (each.process, each.stream)):
+        is_notice = stream == pb.Output.STREAM_NOTICE
+        text = (b"\n" if is_notice else b"").join(each.data for each in group).decode(errors="replace")
+        prefix = "paramserver: " if is_notice else f"[{process}] " if show_all else ""
+        for line in text.splitlines():
+            print(prefix + printable(line.expandtabs()))
 
 
 def export(

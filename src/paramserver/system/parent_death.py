@@ -71,8 +71,9 @@ def _run_command(command: list[str]) -> NoReturn:
     # The thread that watches the parent would not survive `exec`. So this process stays, and ends as the command does.
     import subprocess
 
-    signal.signal(signal.SIGTERM, lambda *_: None)
-    if (status := subprocess.call(command)) < 0:
+    child = subprocess.Popen(command)
+    signal.signal(signal.SIGTERM, lambda *_: child.terminate())
+    if (status := child.wait()) < 0:
         # SIGKILL has no handler to reset.
         with suppress(OSError):
             signal.signal(-status, signal.SIG_DFL)

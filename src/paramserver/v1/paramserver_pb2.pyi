@@ -963,10 +963,12 @@ class Heartbeat(_message.Message):
     def __init__(self, transfers: bool = ..., fallback: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., begins: bool = ..., platform: _Optional[_Union[Platform, _Mapping]] = ...) -> None: ...
 
 class Leave(_message.Message):
-    __slots__ = ("reason",)
+    __slots__ = ("reason", "comes_back")
     REASON_FIELD_NUMBER: _ClassVar[int]
+    COMES_BACK_FIELD_NUMBER: _ClassVar[int]
     reason: str
-    def __init__(self, reason: _Optional[str] = ...) -> None: ...
+    comes_back: bool
+    def __init__(self, reason: _Optional[str] = ..., comes_back: bool = ...) -> None: ...
 
 class Failure(_message.Message):
     __slots__ = ("reason", "kind")

@@ -17,7 +17,7 @@ from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, RequestError, did_you_mean
 from paramserver.wire.security.keys import ensure_signing_key, key_beside, new_key, use_key_for, write_key
 from paramserver.wire.tensors.partitions import ALONE, Place
-from paramserver.worker.session import TRANSPORTS
+from paramserver.worker.options import TRANSPORTS
 
 #: How long a process may take to start.
 START_S = LONGEST_START_S

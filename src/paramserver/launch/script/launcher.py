@@ -29,7 +29,7 @@ from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, ParamserverError, RequestError
 from paramserver.wire.logs import duration
 from paramserver.wire.security.keys import RUN_VARIABLE, derive_key, ensure_signing_key, named_key, new_key
-from paramserver.worker.identity import new_name
+from paramserver.worker.options import new_name
 
 log = logging.getLogger(__name__)
 

@@ -58,6 +58,8 @@ class Access:
     process: str = "worker"
     #: Whether data may be read from every folder and drive.
     reads_any_file: bool = False
+    #: Whether the text of an error in the job's code may leave this machine, even if the access is restricted.
+    shows_errors: bool = False
 
     @classmethod
     def unrestricted(cls, base: Path = Path(), objects: Mapping[str, Any] | None = None) -> Self:

@@ -1,7 +1,7 @@
 """Describes errors without revealing the files of this machine.
 
 A worker sends its errors to everyone who has the key. Inside `withheld`, values from the data and the texts of other
-libraries' errors go only to the log of this process.
+libraries' errors go only to the log of this process. The errors of the job's own code may be exempt.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from contextvars import ContextVar
 from pathlib import Path
 
 from paramserver.models.loading.import_path import is_installed
+from paramserver.wire.errors import ParamserverError
 
 log = logging.getLogger(__name__)
 
@@ -21,18 +22,20 @@ log = logging.getLogger(__name__)
 _SENT_CODE = "<dynamic-code>"
 
 _is_withheld = ContextVar("is_withheld", default=False)
+_shows_code_errors = ContextVar("shows_code_errors", default=False)
 
 
 @contextmanager
-def withheld(is_on: bool = True) -> Iterator[None]:
+def withheld(is_on: bool = True, shows_code_errors: bool = False) -> Iterator[None]:
     """Keep the content of files out of the messages that are made in this block, and in tasks that it starts."""
-    token = _is_withheld.set(is_on)
+    token, code_token = _is_withheld.set(is_on), _shows_code_errors.set(shows_code_errors)
     try:
         yield
     finally:
         # The coroutine of an abandoned task is closed in another context, where there is nothing to reset.
         with suppress(ValueError):
             _is_withheld.reset(token)
+            _shows_code_errors.reset(code_token)
 
 
 def is_withheld() -> bool:
@@ -74,12 +77,19 @@ def line_of(error: BaseException) -> str:
 def describe_error(error: BaseException) -> str:
     """Return type, text and line of an error in user code."""
     name, line = type(error).__name__, line_of(error)
-    if not is_withheld():
+    if not is_withheld() or _shows_code_errors.get():
         return f"{name}: {error}{line}"
     log.warning("the next message is about this error: %s: %s%s", name, error, line)
     if isinstance(error, FileNotFoundError) and error.filename is not None:
         name = f"{name}: {error.filename}"
     return f"{name}{line}, which the worker's log explains"
+
+
+def traced(error: BaseException) -> BaseException | None:
+    """Return the error whose traceback belongs in the log; None if the message of paramserver says it all."""
+    if not isinstance(error, ParamserverError):
+        return error
+    return error.__cause__ if error.__cause__ is not None and line_of(error.__cause__) else None
 
 
 def exit_call(end: SystemExit) -> str:

@@ -27,7 +27,7 @@ from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.transport.address import Server, addresses_of
 from paramserver.worker.arithmetic import describe_platform
 from paramserver.worker.compute import Gradient
-from paramserver.worker.identity import new_name
+from paramserver.worker.options import new_name
 
 log = logging.getLogger(__name__)
 

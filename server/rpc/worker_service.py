@@ -1,0 +1,47 @@
+"""The service for workers that start the processes of jobs: takes their reports, and says what should run."""
+
+from __future__ import annotations
+
+from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.rpc.caller import Context
+from paramserver.server.rpc.status import summarise
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1 import paramserver_pb2_grpc as rpc
+from paramserver.wire.job.states import to_word
+
+#: Seconds between two reports of a worker.
+PAUSE_S = 0.2
+
+#: With many workers, the pause grows by this much for each, so that reports take little of the server's time.
+_PAUSE_EACH_S, _LONGEST_PAUSE_S = 0.02, 2.0
+
+_ENDED = "done", "stopped", "failed"
+
+SERVICE = pb.DESCRIPTOR.services_by_name["WorkerService"].full_name
+
+
+class WorkerService(rpc.WorkerServiceServicer):
+    """Answers reports."""
+
+    def __init__(self, jobs: JobManager) -> None:
+        self._jobs = jobs
+
+    async def Report(self, request: pb.ReportRequest, _context: Context) -> pb.ReportResponse:
+        """Keep the output, pass the report to the running job, and name that job."""
+        jobs, run = self._jobs, self._jobs.run
+        if request.output:
+            # This comes first, so that a client has all output when it sees the end of the job.
+            output = jobs.outputs.of(request.job_id)
+            output.take(request, run.shows if run is not None and run.job_id == request.job_id else output.was_shown)
+        response = pb.ReportResponse(pause_s=min(max(PAUSE_S, _PAUSE_EACH_S * len(jobs.sessions)), _LONGEST_PAUSE_S))
+        if run is not None and run.phase not in _ENDED and (record := jobs.job_list.get(run.job_id)) is not None:
+            response.job_id, response.attempt = run.job_id, record.submitted_at
+            if (request.job_id, request.attempt) != (response.job_id, response.attempt):
+                response.job_json = run.job.to_json()
+            # Without an attempt, the worker only asks about the job or sends its output.
+            idle = pb.ReportRequest(worker=request.worker, host=request.host)
+            run.instruct(request if request.attempt else idle, response)
+        record = jobs.job_list.get(request.job_id)
+        if record is not None and to_word(pb.JobState, (summary := summarise(jobs, record)).state) in _ENDED:
+            response.ended.CopyFrom(pb.JobEnded(job_id=record.job_id, status=summary.state, reason=summary.reason))
+        return response

@@ -1,0 +1,135 @@
+"""`python -m paramserver.worker.job_process`: joins the server, computes for one job file, and ends.
+
+It has the options of `paramserver work`. If no worker has started it, it ends as if it had `--once`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import logging
+import os
+import signal
+import socket
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.user_code import only_the_main_thread_starts
+from paramserver.system.linux.malloc import keep_freed_memory
+from paramserver.system.processes import CAN_PASS_SOCKETS
+from paramserver.system.signals import exit_now
+from paramserver.system.sockets import run
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import ParamserverError, exit_status
+from paramserver.wire.job.schema import Job
+from paramserver.wire.logs import report_error
+from paramserver.wire.transport.address import addresses_of
+from paramserver.worker.compute import GradientComputation
+from paramserver.worker.identity import Identity
+from paramserver.worker.options import new_name, set_up
+from paramserver.worker.processes.pool import ProcessRunner
+from paramserver.worker.project import close_project, open_project, why_missing
+from paramserver.worker.reconnect import work_until_signalled
+from paramserver.worker.runner import Runner
+from paramserver.worker.session import WorkerSession
+from paramserver.worker.supervision.job_files import note_line
+from paramserver.worker.supervision.pipes import START_AGAIN
+from paramserver.worker.supervision.worker import status_after
+
+log = logging.getLogger(__name__)
+
+
+class _OneJob(WorkerSession):
+    """A session that ends with its first job, or before it would begin another one."""
+
+    def __init__(self, arguments: argparse.Namespace, access: Access) -> None:
+        site = (arguments.name or f"{socket.gethostname()}:{access.base.resolve().name}") if arguments.site else ""
+        name = arguments.child_of or (new_name() if arguments.name is None else arguments.name)
+        runner = ProcessRunner(arguments.processes) if arguments.processes > 1 else Runner()
+        identity = Identity(name, arguments.shards, site)
+        super().__init__(identity, access, on_end=self._note_end, transport=arguments.transport, runner=runner)
+        self._arguments, self._has_begun = arguments, False
+        self._is_last = arguments.once or not arguments.child_of
+        #: The job, and the folder of the files that were sent with it; None without such files.
+        self._project: tuple[str, Path] | None = None
+        # The user's code may redirect stdout.
+        self._to_worker = os.fdopen(os.dup(1), "wb", buffering=0) if arguments.child_of else None
+        #: The exit status. A scheduler that has stopped a worker with `--once` should start another one.
+        self.status = 128 + signal.SIGTERM if arguments.once else 0
+
+    def _tell_worker(self, **note: object) -> None:
+        """Send a note to the worker that has started this process, if there is one."""
+        if self._to_worker is not None:
+            self._to_worker.write(note_line(note))
+
+    async def _begin_job(self, job_id: str, job: Job) -> GradientComputation:
+        if self._has_begun or self._arguments.job not in ("", job_id):
+            self._end(START_AGAIN)
+            raise asyncio.CancelledError
+        self._has_begun = True
+        self._tell_worker(job=job_id)
+        if self._arguments.accept_code and job.project:
+            access = self._access
+            folder = await self.runner.in_thread(open_project, self._arguments.server, job_id, job, access.base)
+            self._project = job_id, folder
+            self._access = replace(access, base=folder, folders=(access.base, *access.folders))
+            os.chdir(folder)
+        return await super()._begin_job(job_id, job)
+
+    def close(self) -> None:
+        """Release the files of the job, and tell the worker that the exit status is not that of the user's code."""
+        if self._project is not None:
+            os.chdir(self._project[1].parent)
+            if notice := close_project(self._arguments.server, *self._project, was_main=False, returns=False):
+                print(notice, file=sys.stderr)
+        self._tell_worker(ends=True)
+
+    async def _fail(self, error: Exception) -> None:
+        if self._project is not None and (hint := why_missing(self._project[1], str(error))):
+            error.args = (f"{error}{hint}",)
+        await super()._fail(error)
+
+    def _note_end(self, ended: pb.JobEnded) -> None:
+        if self._is_last:
+            self._end(status_after(ended))
+
+    def _take_end(self, ended: pb.JobEnded) -> None:
+        super()._take_end(ended)
+        # The successor of a process that has failed or was refused would meet the same job, unless that has ended.
+        if not self._is_last and self._has_begun and ended.status != pb.JOB_STATE_REFUSED:
+            self._end(START_AGAIN)
+
+    def _end(self, status: int) -> None:
+        self.status = status
+        if status == START_AGAIN:
+            self.leave = pb.Leave(reason="it starts a new process for the next job", comes_back=not self._arguments.job)
+        if (working := asyncio.current_task()) is not None:
+            working.cancel()
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Work for one job, or until a signal stops the process; return the exit status."""
+    arguments, access = set_up(argv)
+    if access.is_restricted:
+        # A dataset may open files by relative path while it is being read.
+        os.chdir(access.base)
+    keep_freed_memory()
+    if arguments.processes > 1 and not CAN_PASS_SOCKETS:
+        log.warning("--processes has no effect on this system; to use more cores, start several workers")
+        arguments.processes = 1
+    session = _OneJob(arguments, access)
+    try:
+        with only_the_main_thread_starts():
+            run(work_until_signalled(lambda: addresses_of(arguments.server), session, arguments.connect_timeout))
+    except ParamserverError as error:
+        report_error(str(error))
+        session.status = exit_status(error)
+    session.close()
+    return session.status
+
+
+if __name__ == "__main__":
+    exit_now(main())

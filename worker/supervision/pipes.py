@@ -1,0 +1,105 @@
+"""Child processes whose output the worker reads."""
+
+from __future__ import annotations
+
+import os
+import selectors
+import subprocess
+from abc import abstractmethod
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from paramserver.system.processes import end_family
+from paramserver.system.supervisor import Supervised
+from paramserver.v1 import paramserver_pb2 as pb
+
+STDOUT, STDERR, NOTICE = pb.Output.STREAM_STDOUT, pb.Output.STREAM_STDERR, pb.Output.STREAM_NOTICE
+
+#: The exit status with which a process asks to be replaced at once. It is EX_TEMPFAIL of sysexits.h.
+START_AGAIN = 75
+
+#: Enough to empty a pipe with one read. It also limits the length of a line.
+_READ_BYTES = 1 << 20
+
+
+def read_pipes(pipes: selectors.BaseSelector, wait_s: float) -> None:
+    """Pass new output to the processes that have written it; wait up to `wait_s` for some."""
+    for key, _ in sorted(pipes.select(wait_s), key=lambda ready: ready[0].data[1]):
+        member, stream = key.data
+        if data := os.read(key.fd, _READ_BYTES):
+            member.take(stream, data)
+        else:
+            pipes.unregister(key.fileobj)
+
+
+class Piped(Supervised):
+    """A supervised process, and the processes that it starts. Its stderr is passed on in whole lines."""
+
+    def __init__(self, name: str, pipes: selectors.BaseSelector) -> None:
+        self._pipes = pipes
+        super().__init__(name)
+
+    def start_again(self) -> None:
+        """Start a new process. The last one must have been collected."""
+        self._partial = b""
+        #: Why the worker has killed the process; usually empty.
+        self._why_killed = ""
+        self._is_collected = False
+        super().start_again()
+        for stream, pipe in ((STDOUT, self.process.stdout), (STDERR, self.process.stderr)):
+            assert pipe is not None
+            self._pipes.register(pipe, selectors.EVENT_READ, (self, stream))
+
+    @staticmethod
+    def _options(environment: Mapping[str, str], folder: Path | None = None) -> dict[str, Any]:
+        pipe = subprocess.PIPE
+        return {"stdin": subprocess.DEVNULL, "stdout": pipe, "stderr": pipe, "env": environment, "cwd": folder}
+
+    @property
+    def alive(self) -> bool:
+        """Whether the process has not been collected yet."""
+        return not self._is_collected
+
+    def collect(self) -> int | None:
+        """Return the exit status; None while the process runs. After its end, kill its group and read the rest."""
+        if not self._is_collected and self.process.poll() is not None:
+            self._is_collected = True
+            # The workers of a DataLoader would keep the connection to the server open.
+            end_family(self.process, kills=True)
+            read_pipes(self._pipes, 0)
+            self._take_lines([self._partial] if self._partial else [])
+            for key in [key for key in self._pipes.get_map().values() if key.data[0] is self]:
+                self._pipes.unregister(key.fileobj)
+            # Closes the pipes.
+            with self.process:
+                pass
+        return self.process.returncode
+
+    def kill(self, reason: str = "") -> None:
+        """Kill the process and its group, even if it is stopped."""
+        if not self._is_collected:
+            self._why_killed = reason
+            end_family(self.process, kills=True)
+            # A process that hangs again and again must use up its restarts, however long it has lived.
+            self.started_at = float("inf")
+
+    def exit_reason(self) -> str:
+        """Return in one line how the process ended."""
+        return self._why_killed or super().exit_reason()
+
+    def take(self, stream: int, data: bytes) -> None:
+        """Take what the process has written."""
+        if stream == STDOUT:
+            self._take_stdout(data)
+            return
+        lines = (self._partial + data).splitlines(keepends=True)
+        is_whole = lines[-1].endswith((b"\n", b"\r")) or len(lines[-1]) >= _READ_BYTES
+        self._partial = b"" if is_whole else lines.pop()
+        self._take_lines(lines)
+
+    @abstractmethod
+    def _take_stdout(self, data: bytes) -> None: ...
+
+    @abstractmethod
+    def _take_lines(self, lines: list[bytes]) -> None: ...

@@ -1,0 +1,128 @@
+"""The worker's connection to the server. No method waits for an answer, since the pipes must be read meanwhile."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections import deque
+from collections.abc import Callable
+from itertools import takewhile
+from typing import Any
+
+import grpc
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1.paramserver_pb2_grpc import WorkerServiceStub
+from paramserver.wire.errors import ParamserverError, Unreachable, from_rpc_error
+from paramserver.wire.security.keys import use_key_for
+from paramserver.wire.transport.address import addresses_of
+from paramserver.wire.transport.grpc_channels import PINGS, open_channel
+
+#: Output that waits for the server. Beyond this, the oldest is dropped.
+_UNSENT_BYTES = 1 << 21
+
+#: Memory that a piece takes besides its data.
+_PIECE_BYTES = 256
+
+#: Pause after a report that got no answer.
+_RETRY_S = 0.25
+
+#: Long enough for the most output on a slow link. Pings detect a lost server sooner.
+_ANSWER_S = 120.0
+
+
+class Reports:
+    """Sends one report at a time, with the output that the server has not acknowledged."""
+
+    def __init__(self, server: str, worker: str, key: str) -> None:
+        self._server, self._worker, self._key = server, worker, key
+        #: The address of the last connection.
+        self.address = ""
+        self._channel: grpc.Channel | None = None
+        #: The open call, and its request.
+        self._call: Any = None
+        self._request = pb.ReportRequest()
+        self._due = 0.0
+        #: Pieces with the ids of their jobs, the oldest first.
+        self.unsent: deque[tuple[str, pb.Output]] = deque()
+        self._unsent_bytes = 0
+        # A worker that is restarted under the same name must continue with higher numbers.
+        self._number = time.time_ns() // 1000
+        #: When the last answered report was made.
+        self.answered_at = self._sent_at = time.monotonic()
+        #: Why the last report got no answer; None if it got one.
+        self.error: ParamserverError | None = None
+
+    def add(self, job_id: str, process: str, stream: pb.Output.Stream, data: bytes) -> None:
+        """Send output with the next report."""
+        if data:
+            self._number += 1
+            self.unsent.append((job_id, pb.Output(number=self._number, process=process, stream=stream, data=data)))
+            self._unsent_bytes += len(data) + _PIECE_BYTES
+            while self._unsent_bytes > _UNSENT_BYTES:
+                self._drop_oldest()
+
+    def _drop_oldest(self) -> None:
+        self._unsent_bytes -= len(self.unsent.popleft()[1].data) + _PIECE_BYTES
+
+    def hurry(self) -> None:
+        """Send the next report without a pause, unless the server is away."""
+        if self.error is None:
+            self._due = 0.0
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether an answer is expected at any moment."""
+        return self._call is not None and time.monotonic() < self._sent_at + _RETRY_S
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the worker should let its processes wait, instead of dropping output that the server would take."""
+        return self._unsent_bytes > _UNSENT_BYTES // 2 and self.error is None and self._call is not None
+
+    def exchange(self, report: Callable[[], pb.ReportRequest]) -> tuple[pb.ReportRequest, pb.ReportResponse] | None:
+        """Send a report if one is due. Return the last one with its answer, once that has arrived."""
+        now = time.monotonic()
+        try:
+            if self._call is not None and self._call.done():
+                return self._request, self._receive()
+            if self._call is None and (now >= self._due or (self.error is None and self._is_behind)):
+                self._sent_at, self._due = now, float("inf")
+                self._send(report())
+        except (grpc.RpcError, Unreachable) as error:
+            self.error = error if isinstance(error, Unreachable) else from_rpc_error(error, self.address)
+            self._due = now + _RETRY_S
+            # The server may come back with another address or key.
+            self.close()
+        return None
+
+    @property
+    def _is_behind(self) -> bool:
+        return self._unsent_bytes > _UNSENT_BYTES // 8
+
+    def _send(self, request: pb.ReportRequest) -> None:
+        if self._channel is None:
+            self.address = addresses_of(self._server)[0]
+            if self._key:
+                use_key_for(self.address, self._key)
+            self._channel = open_channel(self.address, (*PINGS, ("grpc.use_local_subchannel_pool", 1)))
+        if self.unsent and self.unsent[0][0] != request.job_id:
+            request, self._due = pb.ReportRequest(job_id=self.unsent[0][0]), 0.0
+        request.worker, request.host = self._worker, socket.gethostname()
+        request.output.extend(output for _, output in takewhile(lambda each: each[0] == request.job_id, self.unsent))
+        stub = WorkerServiceStub(self._channel)  # type: ignore[no-untyped-call]
+        self._request, self._call = request, stub.Report.future(request, timeout=_ANSWER_S)
+
+    def _receive(self) -> pb.ReportResponse:
+        response: pb.ReportResponse = self._call.result()
+        self._call, self.error, self.answered_at = None, None, self._sent_at
+        self._due = min(self._due, time.monotonic() + response.pause_s)
+        while self.unsent and self._request.output and self.unsent[0][1].number <= self._request.output[-1].number:
+            self._drop_oldest()
+        return response
+
+    def close(self) -> None:
+        """Close the connection. The next report opens another."""
+        if self._channel is not None:
+            self._channel.close()
+        self._channel = self._call = None

@@ -1,0 +1,219 @@
+"""The worker's loop: reads the output of its processes, reports to the server, and does what the answers say."""
+
+from __future__ import annotations
+
+import json
+import signal
+import time
+from concurrent.futures import Future, wait
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Self
+
+from paramserver.models.loading.access import Access
+from paramserver.system.processes import pipe_selector
+from paramserver.system.supervisor import MAX_RESTARTS
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import JobFailed, NotAllowed, Unreachable
+from paramserver.wire.logs import report_error
+from paramserver.wire.transport.handshake import check_key
+from paramserver.worker.supervision.job_files import JobProcess
+from paramserver.worker.supervision.pipes import read_pipes
+from paramserver.worker.supervision.reports import Reports
+from paramserver.worker.supervision.setting import CommandLine, Setting, in_background
+
+if TYPE_CHECKING:
+    from paramserver.wire.job.schema import Job
+    from paramserver.worker.supervision.script import Script
+
+#: The processes of a script end if the server has not named their job for this long.
+ORPHANED_S = 600.0
+
+#: With `--job`, how long the worker waits for a job that has ended earlier to be submitted again.
+RESUBMIT_S = 10.0
+
+#: How long a worker that ends waits for the server to take the last output.
+_LAST_REPORT_S = 1.0
+
+#: Pauses of the loop: usually, and while an answer is expected.
+_PAUSE_S, _SHORT_PAUSE_S = 0.05, 0.005
+
+
+def status_after(ended: pb.JobEnded) -> int:
+    """Return the exit status of a worker with `--once`, and print the reason for a failure."""
+    if ended.status in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED):
+        return 0
+    report_error(f"job {ended.job_id}: {ended.reason}")
+    return 1
+
+
+class Worker(AbstractContextManager["Worker"]):
+    """Gives each job new processes, restarts those that die, and ends them with their job.
+
+    For job files it keeps one `JobProcess` ready, which connects to the server by itself. For a script it starts the
+    processes that `Script` describes. Call `run`, or use it as a context manager, which runs it in a thread.
+
+    Invariants:
+        - No code of a job runs in this process, and no process runs the code of two jobs.
+        - A report describes a state, so any number of them may be lost or repeated.
+        - No child outlives `run`.
+
+    Args:
+        server: the address, or `@FILE`.
+        access: the code that jobs may run. Scripts start in its base directory.
+        is_automatic: start no more processes than a script can use.
+        job: the id of the only job to run, and that job. What the server says about its command is ignored.
+        restarts: maximum number of restarts of each process.
+        key: the key of the run, instead of the user's.
+    """
+
+    def __init__(
+        self,
+        server: str,
+        name: str,
+        access: Access,
+        processes: int,
+        *,
+        is_automatic: bool = False,
+        job: tuple[str, Job] | None = None,
+        restarts: int = MAX_RESTARTS,
+        key: str = "",
+        command_line: CommandLine = CommandLine(),  # noqa: B008
+    ) -> None:
+        self._options = command_line if job is None else command_line._replace(job_id=job[0])
+        self._reports, self._pipes = Reports(server, name, key), pipe_selector()
+        self._setting = Setting(
+            server, name, access, processes, is_automatic, restarts, key, self._options, self._pipes, self._reports
+        )
+        self._own_job = None if job is None else job[1]
+        self._job_process: JobProcess | None = None
+        self._script: Script | None = None
+        #: The last job and attempt that the server has named, and when it last named the job of the script.
+        self._known, self._named_at = ("", 0.0), time.monotonic()
+        self._is_stopped = False
+        #: The exit status; None until the worker has a reason to end.
+        self._status: int | None = None
+        self._running: Future[int] = Future()
+
+    def __enter__(self) -> Self:
+        self._running = in_background(self.run)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+        wait([self._running])
+
+    def check(self) -> None:
+        """Raise the error with which the worker's thread has ended, if there is one."""
+        if self._running.done() and (status := self._running.result()):
+            raise JobFailed(f"the job process of worker {self._setting.name} ended with exit status {status}")
+
+    def stop(self) -> None:
+        """Make `run` end the processes and return. A signal handler or another thread may call this."""
+        self._is_stopped = True
+
+    def run(self) -> int:
+        """Work until `stop` is called or the options say so; return the exit status.
+
+        Raises:
+            ParamserverError: if the server does not answer or refuses the key, or the job process dies too often.
+        """
+        if not self._options.job_id:
+            self._job_process = JobProcess(self._setting)
+        try:
+            while not self._is_stopped and self._status is None:
+                self._turn(is_ending=False)
+                if self._job_process is None and self._reports.error is not None:
+                    self._check_connection()
+        finally:
+            self._end()
+        # A scheduler that has stopped a worker with `--once` should start another one.
+        return self._status if self._status is not None else 128 + signal.SIGTERM if self._options.once else 0
+
+    def _turn(self, is_ending: bool) -> None:
+        if self._reports.is_full and self._reports.is_waiting:
+            time.sleep(_SHORT_PAUSE_S)
+        else:
+            read_pipes(self._pipes, _SHORT_PAUSE_S if self._reports.is_waiting or is_ending else _PAUSE_S)
+        if self._is_stopped and not is_ending:
+            # A scheduler signals all processes at once, and their exit statuses are no failures.
+            return
+        status = None if self._job_process is None else self._job_process.tend(is_ending)
+        self._status = status if self._status is None else self._status
+        if self._script is not None and time.monotonic() > self._named_at + ORPHANED_S:
+            self._script.end()
+        if self._script is not None and not self._script.tend():
+            self._script, self._known = None, ("", 0.0)
+            self._reports.hurry()
+        if (answered := self._reports.exchange(self._report)) is not None and not is_ending:
+            self._follow(*answered)
+
+    def _report(self) -> pb.ReportRequest:
+        if self._job_process is not None and self._job_process.job_id and self._script is None:
+            return pb.ReportRequest(job_id=self._job_process.job_id, attempt=self._job_process.attempt)
+        if self._script is not None:
+            return self._script.report()
+        return pb.ReportRequest(job_id=self._options.job_id or self._known[0], attempt=self._known[1])
+
+    def _follow(self, request: pb.ReportRequest, response: pb.ReportResponse) -> None:
+        script, options, now = self._script, self._options, time.monotonic()
+        if self._job_process is not None:
+            self._job_process.follow(request, response)
+        is_over = response.HasField("ended")
+        if is_over and options.once and self._is_last_job(request.job_id, now):
+            self._status = status_after(response.ended)
+        elif script is not None:
+            if response.job_id == script.job_id and not is_over:
+                self._named_at = now
+                script.follow(response)
+            elif (is_over and request.job_id == script.job_id) or response.job_id:
+                script.end()
+        elif response.job_json and options.job_id in ("", response.job_id):
+            self._begin(response)
+
+    def _is_last_job(self, job_id: str, now: float) -> bool:
+        """Return whether a worker with `--once` ends with this job. A job process that can, decides that itself."""
+        if self._script is not None:
+            return job_id == self._script.job_id
+        if (process := self._job_process) is not None and process.job_id == job_id:
+            return process.is_overdue
+        return job_id == self._options.job_id and (bool(self._known[0]) or now > self._named_at + RESUBMIT_S)
+
+    def _begin(self, response: pb.ReportResponse) -> None:
+        is_script = self._own_job.is_script if self._own_job else bool(json.loads(response.job_json).get("script"))
+        if is_script and self._job_process is not None and self._job_process.job_id:
+            # The process of the last job has to end first.
+            return
+        self._known, self._named_at = (response.job_id, response.attempt), time.monotonic()
+        if not is_script:
+            self._job_process = self._job_process or JobProcess(self._setting)
+            return
+        # These modules load numpy, which would delay the start of every worker.
+        from paramserver.wire.job.schema import Job
+        from paramserver.worker.supervision.script import Script
+
+        job = self._own_job or Job.from_json(response.job_json)
+        self._script = Script(self._setting, *self._known, job, is_trusted=self._own_job is not None)
+        self._script.follow(response)
+
+    def _check_connection(self) -> None:
+        """Raise the error of a report unless waiting may help. Usually the job process does this."""
+        reports, patience_s = self._reports, self._options.patience_s
+        if isinstance(reports.error, NotAllowed):
+            raise reports.error
+        if reports.address and self._script is None:
+            check_key(reports.address)
+        if time.monotonic() - reports.answered_at > patience_s:
+            raise Unreachable(f"{reports.error}; this worker has waited for {patience_s:g} s")
+
+    def _end(self) -> None:
+        for each in (self._script, self._job_process):
+            if each is not None:
+                each.end()
+        while self._script is not None or (self._job_process is not None and self._job_process.alive):
+            self._turn(is_ending=True)
+        deadline = time.monotonic() + _LAST_REPORT_S
+        while self._reports.unsent and self._reports.error is None and time.monotonic() < deadline:
+            self._reports.hurry()
+            self._turn(is_ending=True)
+        self._reports.close()
+        self._pipes.close()
