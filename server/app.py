@@ -19,7 +19,7 @@ from grpc_reflection.v1alpha import reflection
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.follower.follower import Follower
 from paramserver.server.rpc import control_service as control
-from paramserver.server.rpc import key_service
+from paramserver.server.rpc import file_service, key_service
 from paramserver.server.rpc import partition_service as partition
 from paramserver.server.rpc import training_service as training
 from paramserver.server.rpc.control_service import ControlService
@@ -212,10 +212,12 @@ def add_services(
     """Register the services of a job manager or follower on a gRPC server; return their names."""
     keys = keys or KeyList()
     server.add_generic_rpc_handlers((TrainingService(jobs, data_port).handler(),))
+    files = FollowerControl(jobs) if isinstance(jobs, Follower) else file_service.FileService(jobs)
+    rpc.add_FileServiceServicer_to_server(files, server)  # type: ignore[no-untyped-call]
     if not isinstance(jobs, Follower):
         rpc.add_ControlServiceServicer_to_server(ControlService(jobs), server)  # type: ignore[no-untyped-call]
         rpc.add_KeyServiceServicer_to_server(KeyService(keys), server)  # type: ignore[no-untyped-call]
-        return [training.SERVICE, control.SERVICE, key_service.SERVICE]
+        return [training.SERVICE, control.SERVICE, key_service.SERVICE, file_service.SERVICE]
     rpc.add_ControlServiceServicer_to_server(FollowerControl(jobs), server)  # type: ignore[no-untyped-call]
     rpc.add_KeyServiceServicer_to_server(FollowerControl(jobs), server)  # type: ignore[no-untyped-call]
     rpc.add_PartitionServiceServicer_to_server(PartitionService(jobs, data_port, keys), server)  # type: ignore[no-untyped-call]

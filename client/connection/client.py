@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import socket
 import threading
@@ -21,6 +22,8 @@ from paramserver.client.connection.retry import ABSENT_S, RetryPolicy, meter_fro
 from paramserver.client.connection.status import JobSummary, Status
 from paramserver.client.defaults import complete
 from paramserver.client.evaluate import evaluate, in_data_units, open_test, scores_of_sites
+from paramserver.client.project import with_project
+from paramserver.models.files.archive import joined, pieces
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.server.controller.timeline import Death, Span
@@ -30,8 +33,17 @@ from paramserver.server.storage.snapshot_transfer import chunks
 from paramserver.system.linux.progress import limit_unsent
 from paramserver.system.processes import user_name
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub
-from paramserver.wire.errors import Busy, JobLost, NotAllowed, NotReady, ProtocolError, RequestError, Unreachable
+from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub, FileServiceStub
+from paramserver.wire.errors import (
+    Busy,
+    JobLost,
+    NotAllowed,
+    NotReady,
+    NotSaved,
+    ProtocolError,
+    RequestError,
+    Unreachable,
+)
 from paramserver.wire.job.names import is_same_user
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import own_certificate
@@ -39,6 +51,8 @@ from paramserver.wire.security.printable import make_printable, printable
 from paramserver.wire.tensors.embeddings import tables_from_proto
 from paramserver.wire.tensors.layout import Array, Layout, read_values
 from paramserver.wire.transport.address import Server, addresses_of, check_name, port_of
+
+log = logging.getLogger(__name__)
 
 #: Pause between attempts to read the address of a server.
 _POLL_S = 0.1
@@ -200,6 +214,8 @@ class Client(AbstractContextManager["Client"]):
 
     #: Seconds to wait for a server that is known to exist; 10 minutes unless you set it.
     absent_s = ABSENT_S
+    #: Whether `submit` and `resume` send the code and the small data of a job file. Turn it off if workers have a copy.
+    sends_files = True
 
     def __init__(self, address: Server, timeout_s: float = 10.0, check: Callable[[], None] | None = None) -> None:
         check_may_start("Client()")
@@ -237,6 +253,7 @@ class Client(AbstractContextManager["Client"]):
         self._certificate = own_certificate(self.address)
         self._channel = open_channel(self.address)
         self._control: Any = ControlServiceStub(self._channel)  # type: ignore[no-untyped-call]
+        self._files: Any = FileServiceStub(self._channel)  # type: ignore[no-untyped-call]
 
     def _locate(self) -> str:
         """Return the server's address. If the server has moved or the user has a new key, connect again."""
@@ -268,7 +285,7 @@ class Client(AbstractContextManager["Client"]):
             Busy: if too many jobs are waiting.
         """
         job_id = job_id or new_job_id()
-        job = complete(job, Access.unrestricted(job.folder))
+        job = complete(self._send_files(job, job_id, self._retry()), Access.unrestricted(job.folder))
         request = pb.SubmitRequest(job_id=job_id, job_json=job.to_json(), name=name, user=user_and_host())
         # Set before the call: after an interrupted call, `stop` must not end another client's job.
         before, self._job_id = self._job_id, request.job_id
@@ -303,7 +320,7 @@ class Client(AbstractContextManager["Client"]):
         """
         snapshots, text = [], ""
         if job is not None:
-            job = complete(job, Access.unrestricted(job.folder))
+            job = complete(self._send_files(job, job_id, self._retry(self.absent_s)), Access.unrestricted(job.folder))
             snapshots, text = [] if state is None else newest_snapshots(state), job.to_json()
             snapshots = repartition(snapshots, job.server.partitions) if snapshots else []
         first = pb.ResumeRequest(
@@ -330,6 +347,26 @@ class Client(AbstractContextManager["Client"]):
         except (RequestError, Busy):
             self._job_id = before
             raise
+
+    def _send_files(self, job: Job, job_id: str, retry: RetryPolicy) -> Job:
+        """Send the files that travel with a job, and return the job that refers to them."""
+        if not job.archive and not job.is_script:
+            job = with_project(job) if self.sends_files else job.with_archive("", b"")
+        if job.archive:
+            try:
+                limit_unsent(port_of(self.address))
+                retry.call(lambda _: self._files.WriteProject(pieces(job_id, job.archive)))
+            except NotSaved as error:
+                if job.is_script:
+                    raise
+                # The job may be done already, or the workers may have their own copy.
+                log.warning("%s", error)
+        return job
+
+    def returned_files(self, job: str) -> bytes:
+        """Return a ZIP archive of the files that a script has written; empty if there are none."""
+        retry, request = self._retry(self.absent_s), pb.ReadFilesRequest(job_id=job, returned=True)
+        return retry.call(lambda left_s: joined(replies(self._files.ReadFiles(request), left_s, self.address)))
 
     def read_snapshot(self, job_id: str) -> Any:
         """Return a gRPC call that streams a snapshot of a job, for `SnapshotCopier`. It is not retried."""

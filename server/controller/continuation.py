@@ -37,7 +37,7 @@ def continued_snapshot(snapshot: Snapshot, job: Job) -> Snapshot:
     """
     state, parameters = snapshot.engine, snapshot.parameters
     train = None if snapshot.train is None else _policy_for(job, snapshot.train, snapshot.job)
-    if (job, train) != (snapshot.job, snapshot.train):
+    if (job, job.project, train) != (snapshot.job, snapshot.job.project, snapshot.train):
         _check_length(snapshot, job)
         snapshot = replace(snapshot, job=job, train=train)
     if state is None:
@@ -73,7 +73,7 @@ def check_same_problem(saved: Job, job: Job) -> None:
 
 def _problem(job: Job) -> dict[str, object]:
     """Return the values that a job must keep when it continues, by key."""
-    sections = job.model_dump(exclude={"versions": True, "train": {"epochs", "steps"}})
+    sections = job.model_dump(exclude={"versions": True, "project": True, "train": {"epochs", "steps"}})
     settings = {f"{name}.{key}": value for name, section in sections.items() for key, value in (section or {}).items()}
     files = ["task.start", "data.source", "data.test", "data.validation", *custom_methods(job)]
     files += ["task.use"] if is_custom(job.task.use) else []

@@ -257,6 +257,11 @@ class JobManager(WorkerHost):
         )
 
     @property
+    def directory(self) -> StateDirectory | None:
+        """The state directory, if the server has one."""
+        return self._directory
+
+    @property
     def keeps_results(self) -> bool:
         """Whether results outlast the start of the next job."""
         return self._directory is not None

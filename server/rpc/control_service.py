@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import shlex
 from collections.abc import AsyncIterator, Awaitable
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -25,6 +25,8 @@ from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import Busy, NotReady, RequestError
 from paramserver.wire.job.names import is_same_user
 from paramserver.wire.job.schema import Job
+
+T = TypeVar("T")
 
 #: Seconds between two messages to a client that watches a job.
 WATCH_EVERY_S = 0.2
@@ -87,14 +89,14 @@ class ControlService(rpc.ControlServiceServicer):
         """Continue a job, from the server's own state or from the client's snapshot."""
         async with AbortOnError(context):
             messages, meter = aiter(requests), meter_of(context)
-            first = await _next(messages, meter) or pb.ResumeRequest()
+            first = await next_message(messages, meter) or pb.ResumeRequest()
             request, who = first.job, _caller(context, first.job.user)
             job_id = self._owned(context, self._id_of(request.job_id))
             if request.job_id and not request.job_json:
                 return pb.ResumeResponse(resumed=await asyncio.shield(self._resume_as_saved(job_id, who)))
             job = _job_of(request)
             steps, sent = first.finished_steps if first.HasField("finished_steps") else -1, []
-            if (second := await _next(messages, meter)) is not None:
+            if (second := await next_message(messages, meter)) is not None:
                 async with self._uploading:
                     sent = await self._receive(second, messages, meter)
                     steps = sent[0].finished_steps
@@ -124,7 +126,7 @@ class ControlService(rpc.ControlServiceServicer):
     ) -> list[JobSnapshot]:
         receiver = SnapshotReceiver(self._jobs.place.partitions)
         receiver.take(first.chunk)
-        while (message := await _next(others, meter)) is not None:
+        while (message := await next_message(others, meter)) is not None:
             receiver.take(message.chunk)
         return await asyncio.get_running_loop().run_in_executor(None, receiver.snapshots)
 
@@ -286,7 +288,8 @@ def _job_of(request: pb.SubmitRequest) -> Job:
     return Job.from_json(request.job_json)
 
 
-async def _next(messages: AsyncIterator[pb.ResumeRequest], meter: Meter) -> pb.ResumeRequest | None:
+async def next_message(messages: AsyncIterator[T], meter: Meter) -> T | None:
+    """Return the next message of an upload; None at its end. Raise `RequestError` if the client stays silent."""
     try:
         async with silence_limit(UPLOAD_SILENCE_S, meter):
             return await anext(messages, None)

@@ -168,8 +168,8 @@ class FollowerControl(rpc.ControlServiceServicer):
         yield
 
     Submit = Resume = Stop = SetPolicy = Snapshot = Timeline = ListJobs = _refuse
-    Watch = Pull = ReadSnapshot = _refuse_stream
-    AddKey = ListKeys = RevokeKey = _refuse
+    Watch = Pull = ReadSnapshot = ReadFiles = _refuse_stream
+    AddKey = ListKeys = RevokeKey = WriteProject = WriteResults = _refuse
 
 
 async def _read(context: Context, commands: asyncio.Queue[pb.FollowRequest | None]) -> None:

@@ -6,6 +6,7 @@
     snapshot.partial                     an unfinished snapshot, which is ignored
     finished/                            the last snapshot of earlier jobs
     jobs.json, waiting-*.snapshot        the list of jobs, see `job_records`
+    files/                               the files that travel with jobs, see `file_service`
     *.log                                gradients after the snapshots, see `wal_format`
 
 All files of a job share a tag, which is chosen when the job is submitted. It is read from the file names and never
@@ -88,7 +89,7 @@ class StateDirectory:
 
     def __init__(self, path: Path, kept_jobs: int = KEPT_JOBS) -> None:
         self.path = path
-        self._kept_jobs = kept_jobs
+        self.kept_jobs = kept_jobs
         with self._as_state_error():
             _make(path)
             self._lock = disk.open_folder(path)
@@ -214,7 +215,7 @@ class StateDirectory:
                 # already exists if an earlier attempt to begin a job has failed.
                 with suppress(FileExistsError):
                     (folder / newest.name).hardlink_to(newest)
-                for old in sorted(folder.iterdir())[: -self._kept_jobs]:
+                for old in sorted(folder.iterdir())[: -self.kept_jobs]:
                     old.unlink()
             except OSError as error:
                 log.warning("the last parameters of job %s are not kept: %s", self._job_id, error.strerror)

@@ -43,11 +43,11 @@ def create(path: Path, mode: int = 0o666) -> BinaryIO:
 
 
 @contextmanager
-def atomically(path: Path, mode: int = 0o666, replace: bool = True) -> Iterator[BinaryIO]:
+def atomically(path: Path, mode: int = 0o666, replace: bool = True, sync: bool = True) -> Iterator[BinaryIO]:
     """Yield a new file to write to. It is renamed to `path` once it is safely on disk.
 
     Libraries that need a path can write to `file.name` once the file is closed. Without `replace`, an existing file
-    stays as it is.
+    stays as it is. Without `sync`, a power failure may lose the content.
     """
     # Other users cannot guess the name, so they cannot block it with a file of their own.
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
@@ -56,7 +56,8 @@ def atomically(path: Path, mode: int = 0o666, replace: bool = True) -> Iterator[
         with file:
             allowed = os.fstat(file.fileno()).st_mode & 0o777
             yield file
-        _sync_with_mode(temporary, allowed)
+        if sync:
+            _sync_with_mode(temporary, allowed)
         if replace:
             disk.replace(temporary, path)
         else:

@@ -114,7 +114,7 @@ def read_tensors(path: Path) -> dict[str, Array]:
 
 def publishable(saved: SavedModel) -> SavedModel:
     """Return a private model without the checksums of its data or the notes about the data. Both could reveal a row."""
-    sections = saved.job.model_dump(exclude={"versions"})
+    sections = saved.job.model_dump(exclude={"versions", "project"})
     # The names of temporary files have checksums too.
     sections["data"] |= {key: f"hidden {key}" for key in ("source", "validation", "test") if sections["data"][key]}
     job, stats = Job.from_dict(sections), pb.DatasetStats()

@@ -1042,6 +1042,34 @@ class SubmitResponse(_message.Message):
     job_id: str
     def __init__(self, job_id: _Optional[str] = ...) -> None: ...
 
+class WriteFilesRequest(_message.Message):
+    __slots__ = ("job_id", "last", "payload")
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    LAST_FIELD_NUMBER: _ClassVar[int]
+    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    last: bool
+    payload: bytes
+    def __init__(self, job_id: _Optional[str] = ..., last: bool = ..., payload: _Optional[bytes] = ...) -> None: ...
+
+class WriteFilesResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ReadFilesRequest(_message.Message):
+    __slots__ = ("job_id", "returned")
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    RETURNED_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    returned: bool
+    def __init__(self, job_id: _Optional[str] = ..., returned: bool = ...) -> None: ...
+
+class ReadFilesResponse(_message.Message):
+    __slots__ = ("payload",)
+    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    payload: bytes
+    def __init__(self, payload: _Optional[bytes] = ...) -> None: ...
+
 class ListJobsRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...

@@ -976,6 +976,177 @@ class ScriptService(object):
             _registered_method=True)
 
 
+class FileServiceStub(object):
+    """The files that travel with a job whose `project` is set, and those that it returns. Both are ZIP archives of plain
+    files with relative names, up to 100 MB and 10,000 files when unpacked. The server does not look into them.
+    DATA_LOSS: the server cannot save the archive.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.WriteProject = channel.stream_unary(
+                '/paramserver.v1.FileService/WriteProject',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.WriteFilesRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.WriteFilesResponse.FromString,
+                _registered_method=True)
+        self.WriteResults = channel.stream_unary(
+                '/paramserver.v1.FileService/WriteResults',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.WriteFilesRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.WriteFilesResponse.FromString,
+                _registered_method=True)
+        self.ReadFiles = channel.unary_stream(
+                '/paramserver.v1.FileService/ReadFiles',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.ReadFilesRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ReadFilesResponse.FromString,
+                _registered_method=True)
+
+
+class FileServiceServicer(object):
+    """The files that travel with a job whose `project` is set, and those that it returns. Both are ZIP archives of plain
+    files with relative names, up to 100 MB and 10,000 files when unpacked. The server does not look into them.
+    DATA_LOSS: the server cannot save the archive.
+    """
+
+    def WriteProject(self, request_iterator, context):
+        """A client sends the files before it submits or resumes the job, and the answer says that they are on disk. A job that
+        is waiting or running keeps the files that it has.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def WriteResults(self, request_iterator, context):
+        """A worker sends the files that the running job has written. They replace those of an earlier attempt.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadFiles(self, request, context):
+        """Streams an archive; nothing if there is none. Unless the job is running, only its owner may read it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_FileServiceServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'WriteProject': grpc.stream_unary_rpc_method_handler(
+                    servicer.WriteProject,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.WriteFilesRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.WriteFilesResponse.SerializeToString,
+            ),
+            'WriteResults': grpc.stream_unary_rpc_method_handler(
+                    servicer.WriteResults,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.WriteFilesRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.WriteFilesResponse.SerializeToString,
+            ),
+            'ReadFiles': grpc.unary_stream_rpc_method_handler(
+                    servicer.ReadFiles,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ReadFilesRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.ReadFilesResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'paramserver.v1.FileService', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('paramserver.v1.FileService', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class FileService(object):
+    """The files that travel with a job whose `project` is set, and those that it returns. Both are ZIP archives of plain
+    files with relative names, up to 100 MB and 10,000 files when unpacked. The server does not look into them.
+    DATA_LOSS: the server cannot save the archive.
+    """
+
+    @staticmethod
+    def WriteProject(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_unary(
+            request_iterator,
+            target,
+            '/paramserver.v1.FileService/WriteProject',
+            paramserver_dot_v1_dot_paramserver__pb2.WriteFilesRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.WriteFilesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WriteResults(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_unary(
+            request_iterator,
+            target,
+            '/paramserver.v1.FileService/WriteResults',
+            paramserver_dot_v1_dot_paramserver__pb2.WriteFilesRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.WriteFilesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadFiles(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/paramserver.v1.FileService/ReadFiles',
+            paramserver_dot_v1_dot_paramserver__pb2.ReadFilesRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.ReadFilesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
 class KeyServiceStub(object):
     """For admins: the named keys of a server. docs/security.md says which role may make which call. If several servers
     share θ, only the coordinator has this service.

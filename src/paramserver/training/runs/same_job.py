@@ -135,7 +135,7 @@ def _flat(job: Job) -> dict[str, Any]:
         for key, value in table.items():
             yield from items(f"{prefix}{key}.", value) if isinstance(value, dict) else [(prefix + key, value)]
 
-    return dict(items("", job.model_copy(update={"versions": {}}).non_defaults()))
+    return dict(items("", job.model_copy(update={"versions": {}, "project": ""}).non_defaults()))
 
 
 def _default(key: str) -> Any:

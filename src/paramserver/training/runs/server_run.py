@@ -13,6 +13,7 @@ from paramserver.client.connection.status import Status
 from paramserver.client.progress.advice import idle_workers, missing_sites
 from paramserver.client.progress.terminal import Progress, WithNotes
 from paramserver.client.progress.view import View
+from paramserver.client.project import with_project
 from paramserver.models.loading.access import Access
 from paramserver.system.signals import Terminated
 from paramserver.training.directory.run_directory import RunDirectory
@@ -52,6 +53,8 @@ class ServerRun(TrainingRun):
     def __init__(self, job: Job, directory: RunDirectory | Unrecorded, access: Access, name: str) -> None:
         super().__init__(job, directory, access)
         self._name = name
+        #: The job with its files as they are now. They are sent again if the server loses the job.
+        self._sent = with_project(job.in_folder(access.base))
         #: The server has continued the job, and the next update says from which step.
         self._has_continued = False
         self._is_submitted = directory.was_submitted
@@ -74,6 +77,8 @@ class ServerRun(TrainingRun):
 
     def _connect(self, client: Client) -> None:
         self._client = client
+        # They are packed already.
+        client.sends_files = False
         if self.directory.is_on_server:
             client.follow(self.directory.job_id)
         elif not self._is_submitted:
@@ -123,7 +128,7 @@ class ServerRun(TrainingRun):
     def _submit(self, _client: Client | InProcessClient) -> None:
         """Submit the job, or make the server continue it."""
         if not self._is_continued():
-            self._client.submit(self._job, self.directory.job_id, name=self._name)
+            self._client.submit(self._sent, self.directory.job_id, name=self._name)
         self._is_submitted = True
         self.directory.note_submission()
         if not self._is_recorded:
@@ -134,7 +139,7 @@ class ServerRun(TrainingRun):
         directory, client = self.directory, self._client
         if directory.path is None or (directory.is_new and not self._is_submitted):
             return False
-        if client.resume(self._job, directory.job_id, directory.state, name=self._name):
+        if client.resume(self._sent, directory.job_id, directory.state, name=self._name):
             if self._job.privacy is not None:
                 # The server sends no newer copies. Continuing from this one later would repeat steps with new noise.
                 directory.delete_state()

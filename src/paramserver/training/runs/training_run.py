@@ -194,6 +194,7 @@ class TrainingRun:
         with self._naming_full_disk():
             cluster = LocalCluster(workers, logs, self._access.base, state, restarts, transport, servers)
             with cluster, Client(cluster.address, START_S, cluster.check) as client:
+                client.sends_files = False
                 if on_start is not None:
                     on_start(cluster)
                 with dashboard_of(cluster.address) if dashboard else nullcontext():

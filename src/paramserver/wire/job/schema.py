@@ -457,8 +457,27 @@ class Job(Section):
     script: ScriptSection | None = None
     #: SHA-256 of the files that the job names, and of those that its code imports, by name. The client fills it in.
     versions: dict[str, str] = Field(default_factory=dict)
+    #: SHA-256 of the archive of the files that travel with the job; empty if none do. The client fills it in.
+    project: str = Field(default="", max_length=64)
+    #: That archive, on the client that has packed it.
+    _archive: bytes = PrivateAttr(default=b"")
     #: See `folder`. It is not part of the job, and is never sent.
     _folder: Path | None = PrivateAttr(default=None)
+
+    def __eq__(self, other: object) -> bool:
+        """Compare all keys but `project`: the files that decide the result are in `versions`."""
+        return type(other) is type(self) and dict(self, project="") == dict(other, project="")
+
+    @property
+    def archive(self) -> bytes:
+        """The files that travel with the job; empty unless this process has packed them."""
+        return self._archive
+
+    def with_archive(self, digest: str, archive: bytes) -> Self:
+        """Return a copy of the job with which these files travel."""
+        job = self.model_copy(update={"project": digest})
+        job._archive = archive
+        return job
 
     @property
     def is_script(self) -> bool:

@@ -1,0 +1,206 @@
+"""Chooses the files that travel with a job, and fetches those that the job has written."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+import subprocess
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from fnmatch import fnmatch
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from paramserver.models.files.archive import can_return, can_travel, pack, unpack
+from paramserver.models.loading.imported_files import sources_of
+from paramserver.wire.errors import ProtocolError, RequestError
+from paramserver.wire.job.file_names import MOST_BYTES, MOST_FILES
+from paramserver.wire.job.methods import custom_methods
+from paramserver.wire.job.schema import Job
+from paramserver.wire.security.keys import key_file, old_key_file
+
+if TYPE_CHECKING:
+    from paramserver.client.connection.client import Client
+
+log = logging.getLogger(__name__)
+
+#: A larger file stays where it is.
+LARGE_BYTES = 10**7
+
+#: Names of files that usually hold a key.
+_KEYS = ("key", "*[._-]key", "*.pem", "id_rsa*", "id_ecdsa*", "id_ed25519*")
+#: A folder with one of these sets of entries is an environment of Python, the state of a server, or a run directory.
+_MARKS = (("pyvenv.cfg",), ("conda-meta",), ("server.json", "port"), ("job.json", "lock"))
+
+
+def with_project(job: Job) -> Job:
+    """Return the job with an archive of its folder as it is now, see docs/job-file.md#files-that-travel.
+
+    A job file without code of the user takes only the files that it names. So does a job in the home directory, and a
+    job file in a folder that is too large. A job with sites or privacy takes only its code.
+
+    Raises:
+        RequestError: if the folder of a script is too large, or a file cannot be read.
+    """
+    folder = job.folder.resolve()
+    try:
+        code = _code_of(job, folder)
+        files, stayed = _chosen(job, folder, code)
+        if not files:
+            return job.with_archive("", b"")
+        data = pack(folder, files, stayed)
+    except OSError as error:
+        raise RequestError(f"the files of the job cannot be sent: {error}") from None
+    large = [name for name, why in stayed.items() if why.startswith("it is larger")]
+    note = f"; workers need their own copy of {', '.join(large[:3])}{', …' * (len(large) > 3)}" if large else ""
+    level = logging.WARNING if large and job.is_script else logging.INFO
+    log.log(level, "the job takes %d of the files in %s along (%.1f MB)%s", len(files), folder, len(data) / 1e6, note)
+    return job.with_archive(hashlib.sha256(data).hexdigest(), data)
+
+
+def _code_of(job: Job, folder: Path) -> set[str]:
+    """Return the files in the folder that the job names as code, and those that they import."""
+    if job.script is not None:
+        origins = [job.task.use, job.script.module]
+    else:
+        origins = [name.rpartition(":")[0] for name in (job.task.use, *custom_methods(job).values(), *_data_of(job))]
+    code = set()
+    for file in {each.file for origin in origins if origin for each in sources_of(origin, folder).values()}:
+        if can_travel(name := _name_in(folder, file)):
+            code.add(name)
+        else:
+            log.warning("%s is hidden or outside %s, so workers need their own copy of it", file, folder)
+    return code
+
+
+def _data_of(job: Job) -> list[str]:
+    names = [job.data.file_of(key) for key in ("source", "label", "validation", "test")]
+    return [name for name in (*names, job.task.start) if name and isinstance(name, str)]
+
+
+def _name_in(folder: Path, path: Path) -> str:
+    path = Path(os.path.abspath(path))
+    return path.relative_to(folder).as_posix() if path.is_relative_to(folder) else ""
+
+
+def _chosen(job: Job, folder: Path, code: set[str]) -> tuple[set[str], dict[str, str]]:
+    """Return the files that travel, and the reason for each file or folder that stays."""
+    named = [*filter(can_travel, (_name_in(folder, folder / name) for name in _data_of(job)))]
+    if job.data.sites or job.privacy is not None:
+        return code, dict.fromkeys(named, "a job with sites or privacy never sends data")
+    is_home = Path(os.path.expanduser("~")).resolve().is_relative_to(folder)
+    if is_home and job.is_script:
+        log.warning("%s is not the folder of one project, so only the script and what it imports are sent", folder)
+    # The first selection that is within the limit counts.
+    for only in (None, named) if code and not is_home else (named,):
+        found = dict(islice(_walk(folder, "", _ignored_by_git(folder, only), [], only), 2 * MOST_FILES))
+        sizes = {name: (folder / name).stat().st_size for name in code | {n for n, why in found.items() if not why}}
+        if len(found) < 2 * MOST_FILES and len(sizes) <= MOST_FILES and sum(sizes.values()) <= MOST_BYTES:
+            return {*sizes}, {name: why for name, why in found.items() if why and name not in code}
+        if job.is_script:
+            raise RequestError(_too_large(folder, sizes))
+        if only is None:
+            log.warning("%s. This job takes only the files that it names or imports", _too_large(folder, sizes))
+    return code, dict.fromkeys(named, f"the data has more than {MOST_FILES} files or {MOST_BYTES // 10**6} MB")
+
+
+def _too_large(folder: Path, sizes: dict[str, int]) -> str:
+    total, count = Counter[str](), Counter[str]()
+    for name, size in sizes.items():
+        top = "".join(name.partition("/")[:2])
+        total[top] += size
+        count[top] += 1
+    most = count if len(sizes) > MOST_FILES else total
+    largest = ", ".join(
+        f"{top} ({total[top] / 1e6:.1f} MB{f' in {count[top]} files' * (count[top] > 1)})"
+        for top, _ in most.most_common(3)
+    )
+    return (
+        f"{folder} is too large to send: the limit is {MOST_BYTES // 10**6} MB and {MOST_FILES} files, and the largest "
+        f"parts are {largest}. List what should stay here in {folder / '.gitignore'}, which needs no Git"
+    )
+
+
+def _ignored_by_git(folder: Path, only: list[str] | None) -> set[str] | None:
+    """Return the files and folders that Git ignores; None without Git, or if the folder is not part of a repository."""
+    command = ["git", "ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory", "--"]
+    command += sorted({name.partition("/")[0] for name in only or ()})
+    with suppress(OSError, subprocess.SubprocessError):
+        if only is None or any((folder / name).exists() for name in only):
+            output = subprocess.run(command, cwd=folder, capture_output=True, check=True, timeout=5).stdout
+            names = {name.rstrip("/") for name in os.fsdecode(output).split("\0")}
+            return None if "." in names else names
+    return None
+
+
+def _walk(
+    folder: Path, prefix: str, ignored: set[str] | None, rules: list[tuple[str, str]], only: list[str] | None
+) -> Iterator[tuple[str, str]]:
+    """Yield the names below `prefix`, each with the reason why it stays; empty for a file that travels.
+
+    `rules` are the lines of the .gitignore files above, each with its prefix. They count if `ignored` is None.
+    """
+    with suppress(OSError):
+        lines = (folder / prefix / ".gitignore").read_text("utf-8-sig", errors="replace").splitlines()
+        rules = rules + [(prefix, line.strip()) for line in lines]
+    parts = {name.removeprefix(prefix).partition("/")[0] for name in only or () if name.startswith(prefix)}
+    is_whole = only is None or any(prefix.startswith(f"{name}/") for name in only)
+    for part in sorted(os.listdir(folder / prefix) if is_whole else parts):
+        name, path = prefix + part, folder / prefix / part
+        if not can_travel(name) or part == "__pycache__" or not os.path.exists(path):
+            continue
+        is_ignored = _matches(rules, name, path.is_dir()) if ignored is None else name in ignored
+        why = ".gitignore lists it" if is_ignored else _why_stays(path, folder)
+        if why or not path.is_dir():
+            yield name, why
+        else:
+            yield from _walk(folder, f"{name}/", ignored, rules, only)
+
+
+def _matches(rules: list[tuple[str, str]], name: str, is_folder: bool) -> bool:
+    """Return whether lines of .gitignore files exclude a name. Unlike in Git, `*` also matches a slash."""
+    for prefix, line in reversed(rules):
+        pattern = line.removeprefix("!").rstrip("/")
+        subject = name.removeprefix(prefix) if "/" in pattern else name.rpartition("/")[2]
+        forms = (pattern.lstrip("/"), pattern.lstrip("/").replace("**/", ""))
+        if (is_folder or not line.endswith("/")) and any(fnmatch(subject, form) for form in forms):
+            return not line.startswith("!")
+    return False
+
+
+def _why_stays(path: Path, folder: Path) -> str:
+    if path.is_symlink() and (path.is_dir() or not path.resolve().is_relative_to(folder)):
+        return "it is a link"
+    if not os.access(path, os.R_OK) or not (path.is_dir() or path.is_file()):
+        return "it cannot be read"
+    if path.is_dir():
+        is_own = path.name == "runs" or any(all((path / name).exists() for name in mark) for mark in _MARKS)
+        return "it holds runs or installed packages" if is_own else ""
+    if any(fnmatch(path.name, key) for key in _KEYS) or path.resolve() in (
+        key_file().resolve(),
+        old_key_file().resolve(),
+    ):
+        return "it may be a key"
+    return f"it is larger than {LARGE_BYTES // 10**6} MB" if path.stat().st_size > LARGE_BYTES else ""
+
+
+def fetch_results(client: Client, job_id: str, folder: Path) -> list[Path]:
+    """Write the files that a job has returned below a folder, and return their paths.
+
+    Raises:
+        ProtocolError: if a worker has returned code, or a name that leaves the folder. Nothing is written then.
+        RequestError: if a file cannot be written.
+    """
+    if not (data := client.returned_files(job_id)):
+        return []
+    archive = unpack(data)
+    if code := [name for name in archive.files if not can_return(name)]:
+        raise ProtocolError(f"the files of job {job_id} are refused, because {code[0]} could be run as code")
+    try:
+        return archive.write(folder)
+    except (OSError, RequestError) as error:
+        again = f"paramserver export {job_id} --server {client.address} --out FOLDER"
+        raise RequestError(f"the job's files cannot be written: {error}. Fetch them with: {again}") from None

@@ -1,0 +1,233 @@
+"""The folder in which a worker runs a job whose files were sent, and the return of the files that the job writes.
+
+CACHE/paramserver/projects/<hash of the job id>-<number>/
+    lock        held while a worker uses the folder; a second worker on this machine takes the next number
+    given.json  the size and the time of each file that the job did not write, and the files that are missing
+    files/      the project, links to what only the worker's base has, and what the job writes
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import shutil
+import socket
+import tempfile
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import count, islice
+from pathlib import Path
+from typing import Any, BinaryIO, TypeVar
+
+import grpc
+
+from paramserver.models.files.archive import Archive, can_return, joined, pack, pieces, unpack
+from paramserver.system import disk
+from paramserver.system.new_files import write_text
+from paramserver.system.owners import is_own_folder
+from paramserver.system.processes import user_name
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1.paramserver_pb2_grpc import FileServiceStub
+from paramserver.wire.errors import ParamserverError, RequestError, Unreachable, from_rpc_error
+from paramserver.wire.job.file_names import MOST_BYTES, MOST_FILES
+from paramserver.wire.job.schema import Job
+from paramserver.wire.transport.address import Server, addresses_of
+from paramserver.wire.transport.grpc_channels import PINGS, open_channel
+
+T = TypeVar("T")
+
+#: Number of earlier jobs whose written files stay on this machine.
+KEPT_FOLDERS = 20
+
+#: A folder of the base with more entries is linked as a whole. Otherwise each file is, so that new files stay apart.
+_FEW_ENTRIES = 200
+
+#: The locks of the folders that this process has opened.
+_locks: dict[Path, BinaryIO] = {}
+
+
+def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
+    """Fetch the files of the running job, and return their folder. Files that this job has written earlier are kept.
+
+    The folder has links into `base`, so the `Access` of a job file needs `base` among its `folders`.
+
+    Raises:
+        Unreachable: if the server does not answer. The call can be repeated.
+        ParamserverError: if the server lacks the files, or they cannot be written.
+    """
+
+    def read(returned: bool) -> bytes:
+        request = pb.ReadFilesRequest(job_id=job_id, returned=returned)
+        return _call(server, lambda service: joined(service.ReadFiles(request)))
+
+    if not (data := read(returned=False)):
+        raise RequestError(f"the server does not have the files of job {job_id}: submit the job again")
+    project, returned = unpack(data), read(returned=True) if job.is_script else b""
+    try:
+        folder = _claim(job_id)
+        written = _written(folder)
+        for name in _files(folder).keys() - {name for name in written if not (folder / name).is_symlink()}:
+            (folder / name).unlink()
+        # A finished script runs its last lines again, which may read what it wrote the first time.
+        if returned:
+            _write_missing(unpack(returned), folder)
+        written = _files(folder)
+        _write_missing(project, folder)
+        _link(base.resolve(), folder)
+        given = {name: version for name, version in _files(folder).items() if name not in written}
+        missing = {name: why for name, why in project.stayed.items() if not os.path.exists(folder / name)}
+        write_text(folder.with_name("given.json"), json.dumps({"files": given, "missing": missing}))
+    except OSError as error:
+        raise RequestError(f"this worker cannot write the job's files: {error}. Set XDG_CACHE_HOME") from None
+    return folder
+
+
+def why_missing(folder: Path, error: str) -> str:
+    """Return a line to append to an error that mentions a file that was not sent; otherwise an empty string."""
+    last = error.strip().rpartition("\n")[2]
+    for name, why in _given(folder).get("missing", {}).items():
+        if name in last:
+            return (
+                f"\n{name} was not sent with the job, because {why}. Copy it to the same place below the --base of the "
+                f"worker on {socket.gethostname()}"
+            )
+    return ""
+
+
+def close_project(server: Server, job_id: str, folder: Path, was_main: bool, returns: bool) -> str:
+    """Release the folder of `open_project`. It is deleted, unless files that the job has written stay in it.
+
+    Args:
+        was_main: whether the main process ran here.
+        returns: send the written files to the server, the smallest first, up to the limit. The job must be running.
+
+    Returns:
+        A notice for the job's owner that says which files stay; empty if none do.
+
+    Raises:
+        Unreachable: if the server does not answer. The call can be repeated.
+    """
+    written, sent, why = _written(folder), [], ""
+    if returns:
+        room = MOST_BYTES
+        for name in sorted(filter(can_return, written), key=written.__getitem__)[:MOST_FILES]:
+            if (room := room - written[name][0]) >= 0:
+                sent.append(name)
+        why = f": code, hidden files and more than {MOST_BYTES // 10**6} MB are not returned"
+        try:
+            if sent:
+                _call(server, lambda service: service.WriteResults(pieces(job_id, pack(folder, sent))))
+        except Unreachable:
+            raise
+        except (ParamserverError, OSError) as error:
+            sent, why = [], f": {error}"
+    if not (left := sorted(written.keys() - sent)):
+        shutil.rmtree(folder, ignore_errors=True)
+    if (lock := _locks.pop(folder, None)) is not None:
+        lock.close()
+    if not left:
+        return ""
+    names = ", ".join(left[:3]) + (f" and {len(left) - 3} more" if left[3:] else "")
+    return f"the {'main process' if was_main else 'job'} has left {names} on {socket.gethostname()} in {folder}{why}"
+
+
+def _call(server: Server, method: Callable[[Any], T]) -> T:
+    address = addresses_of(server)[0]
+    try:
+        with open_channel(address, PINGS) as channel:
+            return method(FileServiceStub(channel))  # type: ignore[no-untyped-call]
+    except grpc.RpcError as error:
+        raise from_rpc_error(error, address) from None
+
+
+def _root() -> Path:
+    """Return this user's folder of projects: in the cache, or among the temporary files if that cannot be written."""
+    root = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "paramserver", "projects")
+    with suppress(OSError):
+        root.mkdir(parents=True, exist_ok=True)
+        root.chmod(0o700)
+        return root.resolve()
+    root = Path(tempfile.gettempdir()).resolve() / f"projects-of-paramserver-{user_name()}"
+    root.mkdir(mode=0o700, exist_ok=True)
+    if root.is_symlink() or not is_own_folder(root.lstat()):
+        raise PermissionError(f"{root} belongs to another user")
+    return root
+
+
+def _claim(job_id: str) -> Path:
+    """Lock the first free folder of a job, and delete the oldest ones of other jobs."""
+    root, prefix = _root(), hashlib.sha256(job_id.encode()).hexdigest()[:12]
+    with (root / ".lock").open("ab") as changing:
+        disk.lock(changing.fileno(), wait=True)
+        for number in count():
+            (folder := root / f"{prefix}-{number}" / "files").parent.mkdir(exist_ok=True)
+            if (lock := _lock(folder.parent)) is not None:
+                break
+        _locks[folder] = lock
+        folder.mkdir(exist_ok=True)
+        os.utime(folder.parent)
+        places = sorted(root.glob("*-*"), key=os.path.getmtime)
+        used = [place for place in places if (place / "files").exists()]
+        for place in {*places} - {*used[-KEPT_FOLDERS - 1 :]}:
+            if (unused := _lock(place)) is not None:
+                unused.close()
+                shutil.rmtree(place, ignore_errors=True)
+    return folder
+
+
+def _lock(place: Path) -> BinaryIO | None:
+    file = (place / "lock").open("ab")
+    with suppress(BlockingIOError):
+        disk.lock(file.fileno())
+        return file
+    file.close()
+    return None
+
+
+def _write_missing(archive: Archive, folder: Path) -> None:
+    files = {name: file for name, file in archive.files.items() if not (folder / name).exists()}
+    archive._replace(files=files).write(folder)
+
+
+def _link(source: Path, folder: Path) -> None:
+    """Make the data in a folder of the base appear in the project, unless the project has files of these names."""
+    for path in source.glob("[!.]*"):
+        # Without the right to make links, as on Windows, the job finds only what was sent.
+        with suppress(OSError):
+            own = folder / path.name
+            is_code = path.suffix == ".py" or (not own.exists() and (path / "__init__.py").exists())
+            if is_code or path.name in ("runs", "__pycache__") or folder.is_relative_to(path.resolve()):
+                continue
+            is_folder = path.is_dir() and not path.is_symlink()
+            if own.is_dir() or (is_folder and len([*islice(path.rglob("*"), _FEW_ENTRIES)]) < _FEW_ENTRIES):
+                own.mkdir(exist_ok=True)
+                _link(path, own)
+            else:
+                own.symlink_to(path, path.is_dir())
+
+
+def _files(folder: Path) -> dict[str, list[int]]:
+    """Return the size and the time of each file. A link to a folder, or to nothing, has zeros."""
+    found = {}
+    for parent, folders, files in os.walk(folder):
+        for path in (Path(parent, name) for name in (*folders, *files)):
+            with suppress(OSError):
+                if path.is_file() or path.is_symlink():
+                    version = [path.stat().st_size, path.stat().st_mtime_ns] if path.is_file() else [0, 0]
+                    found[path.relative_to(folder).as_posix()] = version
+    return found
+
+
+def _given(folder: Path) -> dict[str, Any]:
+    with suppress(OSError, ValueError):
+        return dict(json.loads(folder.with_name("given.json").read_bytes()))
+    return {}
+
+
+def _written(folder: Path) -> dict[str, list[int]]:
+    """Return the files that the job has made or changed."""
+    if (given := _given(folder).get("files")) is None:
+        return {}
+    files = _files(folder).items()
+    return {name: now for name, now in files if any(now) and now != given.get(name) and "__pycache__/" not in name}
