@@ -12,7 +12,7 @@ from contextlib import suppress
 from fnmatch import fnmatch
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from paramserver.models.files.archive import can_return, can_travel, pack, unpack
 from paramserver.models.loading.imported_files import sources_of
@@ -21,9 +21,6 @@ from paramserver.wire.job.file_names import MOST_BYTES, MOST_FILES
 from paramserver.wire.job.methods import custom_methods
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import key_file, old_key_file
-
-if TYPE_CHECKING:
-    from paramserver.client.connection.client import Client
 
 log = logging.getLogger(__name__)
 
@@ -36,8 +33,16 @@ _KEYS = ("key", "*[._-]key", "*.pem", "id_rsa*", "id_ecdsa*", "id_ed25519*")
 _MARKS = (("pyvenv.cfg",), ("conda-meta",), ("server.json", "port"), ("job.json", "lock"))
 
 
+class Client(Protocol):
+    """What `fetch_results` needs of `paramserver.Client`, which imports this module."""
+
+    address: str
+
+    def returned_files(self, job: str) -> bytes: ...
+
+
 def with_project(job: Job) -> Job:
-    """Return the job with an archive of its folder as it is now, see docs/job-file.md#files-that-travel.
+    """Return the job with an archive of its folder as it is now, see docs/project-files.md.
 
     A job file without code of the user takes only the files that it names. So does a job in the home directory, and a
     job file in a folder that is too large. A job with sites or privacy takes only its code.
@@ -144,11 +149,11 @@ def _walk(
     `rules` are the lines of the .gitignore files above, each with its prefix. They count if `ignored` is None.
     """
     with suppress(OSError):
-        lines = (folder / prefix / ".gitignore").read_text("utf-8-sig", errors="replace").splitlines()
+        lines = (folder / prefix / ".gitignore").read_text(encoding="utf-8-sig", errors="replace").splitlines()
         rules = rules + [(prefix, line.strip()) for line in lines]
     parts = {name.removeprefix(prefix).partition("/")[0] for name in only or () if name.startswith(prefix)}
     is_whole = only is None or any(prefix.startswith(f"{name}/") for name in only)
-    for part in sorted(os.listdir(folder / prefix) if is_whole else parts):
+    for part in sorted((each.name for each in (folder / prefix).iterdir()) if is_whole else parts):
         name, path = prefix + part, folder / prefix / part
         if not can_travel(name) or part == "__pycache__" or not os.path.exists(path):
             continue

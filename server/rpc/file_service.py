@@ -26,7 +26,7 @@ from paramserver.system.new_files import PRIVATE, atomically
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
-from paramserver.wire.errors import NotAllowed, NotSaved, RequestError, StateError
+from paramserver.wire.errors import NotAllowed, NotReady, NotSaved, RequestError, StateError
 from paramserver.wire.job.file_names import MOST_BYTES
 
 #: Files of no job are kept this long, because their job is about to be submitted.
@@ -72,7 +72,7 @@ class FileService(rpc.FileServiceServicer):
         async with AbortOnError(context):
             record = self._jobs.job_list.get(job_id := self._jobs.job_list.id_of(request.job_id))
             if record is None:
-                return
+                raise NotReady(f"the server does not know job {job_id}: `paramserver jobs` lists all jobs")
             if not self._is_running(job_id):
                 check_owner(context, record.name, record.key)
             name = self._name(job_id, context, "returned" if request.returned else "project")

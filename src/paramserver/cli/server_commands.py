@@ -17,7 +17,8 @@ from paramserver.client.connection.client import ENDED, Client, Update
 from paramserver.client.connection.status import Status
 from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.client.progress.view import View
-from paramserver.wire.errors import JobFailed, JobLost, NotReady
+from paramserver.client.project import fetch_results
+from paramserver.wire.errors import JobFailed, JobLost, NotReady, RequestError
 from paramserver.wire.transport.address import DEFAULT_SERVER
 
 Server = Annotated[str, typer.Option(metavar="ADDR", help="Address of the server: host:port, unix:PATH or @FILE.")]
@@ -140,16 +141,17 @@ def _updates(client: Client) -> Iterator[Update]:
 
 def export(
     out: Annotated[
-        Path, typer.Option(metavar="PATH", help="The output file, with the extension .npz or .safetensors.")
+        Path,
+        typer.Option(metavar="PATH", help="A file with the extension .npz or .safetensors; for a script, a folder."),
     ],
     job: OwnJob = "",
     server: Server = DEFAULT_SERVER,
     timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
 ) -> None:
-    """Write a job's parameters to a file.
+    """Write a job's parameters to a file, or the files that a script has written to a folder.
 
-    These are the latest ones or, with data.validation, those with the best validation score.
+    The parameters are the latest ones or, with data.validation, those with the best validation score.
     The parameters of a built-in linear model apply to the data as it is. If another model was trained on standardised
     data, the means and deviations are written to NAME.scaling.npz.
     """
@@ -157,6 +159,17 @@ def export(
     from paramserver.tabular.training_data import scaling_for_export
     from paramserver.wire.tensors.layout import theta_sha256
 
+    if out.is_dir() or not out.suffix:
+        with Client(server, timeout) as client:
+            if not (files := fetch_results(client, job or client.status().job_id, out)):
+                raise RequestError(
+                    "the job has returned no files. To export parameters, name a .npz or .safetensors file"
+                )
+        if as_json:
+            print_json({"files": [*map(str, files)]})
+        else:
+            print(*files, sep="\n")
+        return
     check_format(out)
     with Client(server, timeout) as client:
         status, theta, version = client.result(job)

@@ -1,0 +1,124 @@
+"""Which files travel with a job, and which returned files the client accepts."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from paramserver.client import project
+from paramserver.client.project import fetch_results, with_project
+from paramserver.models.files.archive import unpack
+from paramserver.wire.errors import ProtocolError, RequestError
+from paramserver.wire.job.schema import Job
+from tests.models.files.test_archive import archive_of
+
+FILES = {
+    "model.py": "import lib.layers\nclass Net: ...",
+    "lib/layers.py": "",
+    "rows.csv": "a,y",
+    "settings/net.yaml": "",
+}
+CODE = {"model.py", "lib/layers.py"}
+
+
+def write(folder: Path, files: dict[str, str]) -> None:
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text, encoding="utf-8")
+
+
+def job_in(folder: Path, use: str = "model.py:Net", **sections: Any) -> Job:
+    return Job.from_dict({"task": {"use": use}, "data": {"source": "rows.csv"}} | sections).in_folder(folder)
+
+
+def sent(job: Job) -> set[str]:
+    return {*unpack(archive).files} if (archive := with_project(job).archive) else set()
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    write(tmp_path / "project", FILES)
+    return tmp_path / "project"
+
+
+def test_secrets_environments_runs_and_large_files_stay(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = (
+        ".env .git/config env/pyvenv.cfg runs/a/x lib/__pycache__/x.pyc key lab.key mine state/server.json state/port"
+    )
+    write(folder, dict.fromkeys(names.split(), "") | {"big.bin": "x" * (10**7 + 1), "../secret": ""})
+    (folder / "link").symlink_to(folder / "../secret")
+    monkeypatch.setenv("PARAMSERVER_KEY_FILE", str(folder / "mine"))
+    archive = unpack(with_project(job_in(folder)).archive)
+    assert archive.files.keys() == FILES.keys()
+    assert archive.stayed["big.bin"] == "it is larger than 10 MB"
+
+
+@pytest.mark.parametrize("has_git", [False, True])
+def test_ignored_files_stay_unless_the_job_imports_them(folder: Path, has_git: bool) -> None:
+    if has_git and not shutil.which("git"):
+        pytest.skip("Git is not installed")
+    rules = {".gitignore": "# notes\n*.csv\n!keep.csv\n/out/\nlib\n**/tmp\n", "settings/.gitignore": "local.*"}
+    ignored = dict.fromkeys(["a/b.csv", "out/x", "lib/other.py", "tmp/x", "a/tmp", "settings/local.yaml"], "")
+    kept = dict.fromkeys(["a/keep.csv", "a/out/x", "local.yaml"], "")
+    write(folder, rules | ignored | kept)
+    if has_git:
+        subprocess.run(["git", "init", "--quiet"], cwd=folder, check=True)
+        write(folder, {".git/info/exclude": "private", "private": ""})
+    assert sent(job_in(folder)) == {*kept, *CODE, "settings/net.yaml"}
+    assert sent(job_in(folder, "linear_regression")) == set()
+
+
+def test_a_built_in_model_takes_only_its_data(folder: Path) -> None:
+    assert sent(job_in(folder, "linear_regression")) == {"rows.csv"}
+    assert sent(job_in(folder, "linear_regression", data={"source": "./settings"})) == {"settings/net.yaml"}
+    assert not with_project(job_in(folder, "linear_regression", data={"source": "builtin:linear"})).project
+
+
+@pytest.mark.parametrize(
+    "sections",
+    [{"data": {"source": "rows.csv", "sites": 2}}, {"privacy": {"noise": 1.0, "clip": 1.0}}],
+    ids=["sites", "privacy"],
+)
+def test_private_rows_are_never_sent(folder: Path, sections: dict[str, Any]) -> None:
+    assert sent(job_in(folder, **sections)) == CODE
+
+
+def test_the_home_directory_is_not_sent(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(folder))
+    assert sent(job_in(folder)) == {*CODE, "rows.csv"}
+
+
+def test_a_folder_that_is_too_large_refuses_a_script_but_not_a_job_file(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(project, "MOST_BYTES", 10**6)
+    write(folder, {f"images/{number}": "x" * 400_000 for number in range(3)})
+    assert sent(job_in(folder)) == {*CODE, "rows.csv"}
+    with pytest.raises(RequestError, match=r"limit is 1 MB .* parts are images/ \(1.2 MB in 3 files\).*\.gitignore"):
+        with_project(job_in(folder, "model.py", script={}))
+
+
+def test_the_user_is_told_of_code_outside_the_folder(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
+    write(folder, {"../shared.py": ""})
+    with_project(job_in(folder, "../shared.py:Net"))
+    assert "shared.py is hidden or outside" in caplog.text
+
+
+def test_other_files_do_not_make_another_job(folder: Path) -> None:
+    before = with_project(job_in(folder))
+    write(folder, {"notes.txt": ""})
+    after = with_project(job_in(folder))
+    assert (after == before, after.project == before.project) == (True, False)
+
+
+@pytest.mark.parametrize("name", ["model.py", "lib/NumPy.PY", "job.toml", "Makefile"])
+def test_a_worker_cannot_return_code(folder: Path, name: str) -> None:
+    client: Any = SimpleNamespace(returned_files=lambda _: archive_of("best.pt", name))
+    with pytest.raises(ProtocolError, match="could be run as code"):
+        fetch_results(client, "job", folder)
+    assert not (folder / "best.pt").exists()

@@ -1,0 +1,171 @@
+"""Files travel from a client through a real server to a worker's folder, and back."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from paramserver import Client
+from paramserver.client.project import fetch_results, with_project
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1.paramserver_pb2_grpc import KeyServiceStub
+from paramserver.wire.errors import NotAllowed, RequestError
+from paramserver.wire.job.schema import Job
+from paramserver.worker import project
+from paramserver.worker.project import close_project, open_project, why_missing
+from tests.client.test_project import FILES, job_in, write
+from tests.processes.cluster import DEADLINE_S, Cluster, until
+
+
+@pytest.fixture
+def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Job]:
+    """A job in its own folder. It runs until it is stopped, because no worker computes it."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    write(tmp_path / "project", FILES)
+    yield job_in(tmp_path / "project").with_all_set().in_folder(tmp_path / "project")
+    while project._locks:
+        project._locks.popitem()[1].close()
+
+
+def content(folder: Path) -> dict[str, str]:
+    files = (path for path in folder.rglob("*") if path.is_file())
+    return {path.relative_to(folder).as_posix(): path.read_text(encoding="utf-8") for path in files}
+
+
+def test_a_waiting_job_keeps_its_files_through_edits_and_a_restart(cluster: Cluster, job: Job) -> None:
+    control = cluster.server("127.0.0.1:0", "--state", "state")
+    with Client(control.address, DEADLINE_S) as client:
+        client.submit(job, "first")
+        client.submit(job, "second")
+        write(job.folder, {"settings/net.yaml": "edited"})
+        client.submit(job, "second")
+        control.process.kill()
+        control.process.wait()
+        cluster.server(control.address, "--state", "state")
+        client.follow("first")
+        client.stop()
+        until(lambda: client.status().job_id == "second", "the second job")
+        assert content(open_project(control.address, "second", job, cluster.folder / "none")) == FILES
+        # A job that had ended gets the files as they are now.
+        client.follow("second")
+        client.stop()
+        assert client.resume(job, "second")
+        assert Job.from_json(client.status().job_json).project == with_project(job).project
+        assert content(open_project(control.address, "second", job, cluster.folder / "none"))["settings/net.yaml"]
+
+
+def test_data_that_stayed_is_found_in_the_base_or_explained(cluster: Cluster, job: Job) -> None:
+    address, base = cluster.server().address, cluster.folder / "base"
+    write(job.folder, {".gitignore": "*.npy", "settings/x.npy": "", "y.npy": ""})
+    many = {f"images/{number}": "" for number in range(300)}
+    write(base, {"settings/x.npy": "here", "out/old": "", "rows.csv": "other", "stale.py": "", **many})
+    with Client(address) as client:
+        client.submit(job, "job")
+    folder, before = open_project(address, "job", job, base), content(base)
+    assert content(folder) == FILES | {"settings/x.npy": "here", "out/old": ""}
+    assert len(os.listdir(folder / "images")) == 300
+    assert "y.npy was not sent with the job, because .gitignore lists it" in why_missing(folder, "no file 'y.npy'")
+    assert not why_missing(folder, "settings/x.npy is damaged")
+    write(folder, {"out/new": ""})
+    assert "has left out/new on " in close_project(address, "job", folder, was_main=True, returns=False)
+    assert content(base) == before
+
+
+def test_written_files_outlast_an_interruption_and_return_up_to_the_limit(
+    cluster: Cluster, job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    address, base = cluster.server().address, cluster.folder / "none"
+    with Client(address) as client:
+        client.submit(job, "job", name="mine")
+        folder = open_project(address, "job", job, base)
+        other = open_project(address, "job", job, base)
+        assert close_project(address, "job", other, was_main=False, returns=False) == ""
+        assert (folder.exists(), other.exists()) == (True, False)
+        write(folder, {"out/best.pt": "best", "lib/__pycache__/layers.pyc": ""})
+        assert f"in {folder}" in close_project(address, "job", folder, was_main=True, returns=False)
+
+        assert open_project(address, "job", job, base) == folder
+        write(folder, {"rows.csv": "changed", "huge.pt": "x" * 100, "model.py": "changed"})
+        monkeypatch.setattr(project, "MOST_BYTES", 100)
+        assert "has left huge.pt, model.py on " in close_project(address, "job", folder, was_main=True, returns=True)
+        client.stop()
+        assert len(fetch_results(client, "job", job.folder)) == 2
+    assert content(job.folder) == FILES | {"out/best.pt": "best", "rows.csv": "changed"}
+    assert cluster.run("cli", "export", "mine", "--server", address, "--out", "later")[0] == 0
+    assert content(cluster.folder / "later") == {"out/best.pt": "best", "rows.csv": "changed"}
+
+
+def test_a_worker_keeps_few_folders_and_needs_no_home(
+    cluster: Cluster, job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", "/proc/none")
+    monkeypatch.setattr(tempfile, "tempdir", str(cluster.folder))
+    monkeypatch.setattr(project, "KEPT_FOLDERS", 1)
+    address, folders = cluster.server().address, []
+    with Client(address) as client:
+        for name in "abcd":
+            folders.append(open_project(address, client.submit(job, name), job, cluster.folder / "none"))
+            write(folders[-1], {"best.pt": ""})
+            if name != "a":
+                close_project(address, name, folders[-1], was_main=True, returns=False)
+    assert [folder.exists() for folder in folders] == [True, False, True, True]
+    assert folders[0].parents[1].stat().st_mode & 0o077 == 0
+
+
+def test_only_the_owner_writes_files_and_workers_read_only_those_of_the_running_job(
+    cluster: Cluster, job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    control = cluster.server("127.0.0.1:0", "--state", "state")
+    address, base, service = control.address, cluster.folder / "none", KeyServiceStub(control.channel)  # type: ignore[no-untyped-call]
+    roles = {"alice": "member", "bob": "member", "lent": "worker"}
+    keys = {name: service.AddKey(pb.AddKeyRequest(name=name, role=role)).key for name, role in roles.items()}
+
+    def client_of(name: str) -> Client:
+        monkeypatch.setenv("PARAMSERVER_KEY", keys[name])
+        return Client(address)
+
+    with client_of("alice") as client:
+        client.submit(job, "running")
+        client.submit(job, "waiting")
+    with client_of("bob") as client:
+        with pytest.raises(NotAllowed, match="belongs to the key alice"):
+            client._send_files(job, "waiting", client._retry())
+        client._send_files(job, "future", client._retry())
+    with client_of("alice") as client:
+        client.sends_files = False
+        client.submit(job, "future")
+        with pytest.raises(RequestError, match="does not have the files"):
+            open_project(address, "future", job, base)
+    with client_of("lent"):
+        write(folder := open_project(address, "running", job, base), {"best.pt": ""})
+        with pytest.raises(NotAllowed, match="belongs to the key alice"):
+            open_project(address, "waiting", job, base)
+        assert "cannot return files" in close_project(address, "waiting", folder, was_main=True, returns=True)
+
+
+def test_the_server_removes_the_files_of_old_jobs(cluster: Cluster, job: Job) -> None:
+    address = cluster.server("127.0.0.1:0", "--state", "state", "--keep-jobs", "1").address
+    with Client(address) as client:
+        for name in "abc":
+            client.submit(job, name)
+            client.stop()
+        for file in (cluster.folder / "state/files").iterdir():
+            os.utime(file, (0, 0))
+        client.submit(job, "d")
+    with pytest.raises(RequestError, match="does not have the files"):
+        open_project(address, "a", job, cluster.folder / "none")
+    assert all(content(open_project(address, name, job, cluster.folder / "none")) == FILES for name in "bcd")
+
+
+def test_a_job_file_is_submitted_although_its_files_cannot_be_saved(
+    cluster: Cluster, job: Job, caplog: pytest.LogCaptureFixture
+) -> None:
+    address = cluster.server("127.0.0.1:0", "--state", "state").address
+    (cluster.folder / "state/files").touch()
+    with Client(address) as client:
+        assert client.status(client.submit(job)).state == "statistics"
+    assert "the server cannot save the files of the job" in caplog.text
