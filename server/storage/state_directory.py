@@ -6,6 +6,7 @@
     snapshot.partial                     an unfinished snapshot, which is ignored
     finished/                            the last snapshot of earlier jobs
     jobs.json, waiting-*.snapshot        the list of jobs, see `job_records`
+    files/                               the files that travel with jobs, see `file_service`
     *.log                                gradients after the snapshots, see `wal_format`
 
 All files of a job share a tag, which is chosen when the job is submitted. It is read from the file names and never
