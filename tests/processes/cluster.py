@@ -18,6 +18,7 @@ from typing import Any
 
 import grpc
 import numpy as np
+import psutil
 
 from paramserver.client.connection.status import Status
 from paramserver.v1 import paramserver_pb2 as pb
@@ -61,6 +62,19 @@ def reserve_port(port: int = 0) -> socket.socket:
         holder.close()
         raise
     return holder
+
+
+def signal_family(process: Process, number: int) -> None:
+    """Send a signal to a process and all its descendants. SIGSTOP then acts like a machine that freezes."""
+    parent = psutil.Process(process.pid)
+    for each in (parent, *parent.children(recursive=True)):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            each.send_signal(number)
+
+
+def job_process(worker: Process) -> int:
+    """Return the id of the process that computes for a worker, once there is one."""
+    return int(until(psutil.Process(worker.pid).children, "the job process")[0].pid)
 
 
 class Cluster:
@@ -146,7 +160,7 @@ class Cluster:
             control.close()
         running = [process for process in self.processes if process.poll() is None]
         for process in running:
-            process.send_signal(signal.SIGCONT)
+            signal_family(process, signal.SIGCONT)
             process.terminate()
         late = []
         for process in running:

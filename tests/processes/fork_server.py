@@ -3,18 +3,24 @@
 See `forked`, which sends the requests. This file is run by its path and imports nothing from the tests.
 """
 
+import ctypes
 import gc
 import json
 import os
 import runpy
 import socket
+import subprocess
 import sys
 import time
 from importlib import import_module
+from inspect import signature
 from types import ModuleType
+from typing import Any
 
 #: Limit for a request, which holds a command and its environment.
 REQUEST_BYTES = 1 << 20
+#: From linux/prctl.h: this process adopts its orphaned descendants.
+_PR_SET_CHILD_SUBREAPER = 36
 
 
 def serve(connection: socket.socket) -> list[str]:
@@ -54,6 +60,50 @@ def serve(connection: socket.socket) -> list[str]:
     return arguments
 
 
+def fork(connection: socket.socket, process: subprocess.Popen[bytes], given: dict[str, Any]) -> None:
+    """Do what `Popen._execute_child` does with the arguments `given`, through the server at a connection."""
+    assert not given["pass_fds"]
+    assert given["preexec_fn"] is None
+    environment = dict(os.environ if given["env"] is None else given["env"])
+    folder = os.path.abspath(given["cwd"] or ".")
+    request = [*map(str, given["args"][1:])], folder, environment, given["start_new_session"]
+    ends = [given[name] for name in ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")]
+    streams = [number if end == -1 else end for number, end in enumerate((ends[0], ends[3], ends[5]))]
+    prctl = ctypes.CDLL(None).prctl
+    assert prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1)) == 0
+    try:
+        socket.send_fds(connection, [json.dumps(request).encode()], streams)
+        process.pid = int(connection.recv(16))
+    finally:
+        prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(0))
+    process._child_created = True
+    process._close_pipe_fds(*ends)
+
+
+def fork_job_processes(arguments: list[str]) -> list[str]:
+    """Give a worker a server for its job processes. Return the arguments for Python, as `serve` does."""
+    own, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    if not (between := os.fork()):
+        if os.fork():
+            os._exit(0)
+        own.close()
+        os.setsid()
+        return serve(theirs)
+    theirs.close()
+    os.waitpid(between, 0)
+    assert own.recv(16)
+    execute = subprocess.Popen._execute_child
+
+    def fork_or_execute(process: subprocess.Popen[bytes], command: Any, *others: Any) -> None:
+        if "paramserver.worker.job_process" in command:
+            fork(own, process, signature(execute).bind(process, command, *others).arguments)
+        else:
+            execute(process, command, *others)
+
+    subprocess.Popen._execute_child = fork_or_execute
+    return arguments
+
+
 def interpret(arguments: list[str]) -> None:
     """Do what Python does with `[-P] (-m MODULE | -c CODE | FILE) ARGUMENT …`."""
     is_safe = arguments[0] == "-P"
@@ -80,4 +130,5 @@ if __name__ == "__main__":
     # Otherwise the garbage collector of each process would write to all inherited pages.
     gc.freeze()
     gc.enable()
-    interpret(serve(socket.socket(fileno=int(sys.argv[1]))))
+    requested = serve(socket.socket(fileno=int(sys.argv[1])))
+    interpret(fork_job_processes(requested) if "paramserver.worker" in requested[:4] else requested)

@@ -4,14 +4,12 @@ Importing takes half a second, or several seconds with PyTorch, which is longer 
 is a real child of the test, with its own arguments, environment, folder and streams. It differs from a new interpreter
 in three ways: modules are already loaded, /proc shows another command line, and its siblings have the same hash seed.
 A test for which one of these matters uses `subprocess`, and the fixture `new_interpreters` if it trains with workers.
-Whatever a forked process starts is a new interpreter.
+Whatever a forked process starts is a new interpreter, except for the job processes of a worker.
 """
 
 from __future__ import annotations
 
 import atexit
-import ctypes
-import json
 import os
 import socket
 import subprocess
@@ -25,6 +23,7 @@ from unittest.mock import patch
 
 from paramserver.system import parent_death
 from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE
+from tests.processes import fork_server
 
 #: A process of a test, however it was started.
 Process = subprocess.Popen[bytes]
@@ -36,20 +35,27 @@ LIBRARIES: tuple[str, ...] = ()
 
 _TLS = "cryptography.x509", "paramserver.wire.transport.encrypted"
 _SERVER = "paramserver.server.app", *_TLS
-_WORKER = "paramserver.worker.reconnect", "paramserver.tabular.shards.dataset", "numpy.ma", "numpy.random", *_TLS
+_SESSION = "paramserver.worker.reconnect", "paramserver.worker.processes.pool", "paramserver.worker.supervision.script"
+_WORKER = (
+    *_SESSION,
+    "paramserver.worker.supervision",
+    "paramserver.tabular.shards.dataset",
+    "numpy.ma",
+    "numpy.random",
+    *_TLS,
+)
 #: The modules to import before the fork, keyed by the module that runs. Other programs get `_CLIENT`.
 _MODULES = {
     "paramserver.server": _SERVER,
     "paramserver.launch.local.server": _SERVER,
     "paramserver.worker": _WORKER,
+    "paramserver.worker.job_process": _WORKER,
 }
 _CLIENT = ("paramserver.cli.app", *_WORKER)
 
 #: Variables that no import reads. Any other difference in the environment needs another fork server.
 _READ_LATER = "PYTEST_CURRENT_TEST", "LOCAL_RANK", KEY_VARIABLE, RUN_VARIABLE
 _MAX_SERVERS = 16
-#: From linux/prctl.h: this process adopts its orphaned descendants.
-_PR_SET_CHILD_SUBREAPER = 36
 
 
 class Forked(subprocess.Popen):
@@ -66,25 +72,15 @@ class _ForkServer:
     """A process that runs `fork_server`."""
 
     def __init__(self, modules: Sequence[str], environment: Mapping[str, str]) -> None:
-        self._connection, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        self.connection, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
             command = [sys.executable, "-P", Path(__file__).with_name("fork_server.py"), str(theirs.fileno()), *modules]
             streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL}
             self._process = Process(command, env=environment, pass_fds=[theirs.fileno()], **streams)
-        assert self._connection.recv(16), f"the fork server could not import {modules}"
-
-    def fork(self, request: Sequence[Any], streams: Sequence[int]) -> int:
-        """Return the id of a new child of this process."""
-        prctl = ctypes.CDLL(None).prctl
-        assert prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1)) == 0
-        try:
-            socket.send_fds(self._connection, [json.dumps(request).encode()], streams)
-            return int(self._connection.recv(16))
-        finally:
-            prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(0))
+        assert self.connection.recv(16), f"the fork server could not import {modules}"
 
     def close(self) -> None:
-        self._connection.close()
+        self.connection.close()
         self._process.kill()
         self._process.wait()
 
@@ -120,8 +116,6 @@ def _fork_or_execute(process: Process, command: Any, *others: Any) -> None:
         _execute_child(process, command, *others)
         return
     given = signature(_execute_child).bind(process, command, *others).arguments
-    assert not given["pass_fds"]
-    assert given["preexec_fn"] is None
     environment = dict(os.environ if given["env"] is None else given["env"])
     early = {name: value for name, value in environment.items() if name not in _READ_LATER}
     inherited = repr((modules, sorted(early.items()), os.sched_getaffinity(0), Path("/proc/self/limits").read_text()))
@@ -129,12 +123,7 @@ def _fork_or_execute(process: Process, command: Any, *others: Any) -> None:
         _servers.pop(next(iter(_servers))).close()
     # The server is put back only after it has replied, so that no later request gets the reply to an interrupted one.
     server = _servers.pop(inherited, None) or _ForkServer(modules, early)
-    request = [*map(str, command[1:])], os.path.abspath(given["cwd"] or "."), environment, given["start_new_session"]
-    ends = [given[name] for name in ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")]
-    streams = [number if end == -1 else end for number, end in enumerate((ends[0], ends[3], ends[5]))]
-    process.pid = server.fork(request, streams)
-    process._child_created = True
-    process._close_pipe_fds(*ends)
+    fork_server.fork(server.connection, process, given)
     _servers[inherited] = server
 
 

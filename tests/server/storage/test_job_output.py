@@ -1,0 +1,67 @@
+"""The output of jobs is bounded, has no duplicates, and outlasts a restart if the disk allows it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from paramserver.server.storage.job_output import KEPT_BYTES, JobOutput, Outputs
+from paramserver.server.storage.job_records import JobRecord
+from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.v1 import paramserver_pb2 as pb
+
+
+def report(output: JobOutput, number: int, data: bytes, process: str = "main", stream: int = 1) -> None:
+    piece = pb.Output(number=number, process=process, stream=stream, data=data)
+    output.take(pb.ReportRequest(worker="w", output=[piece]), lambda name: name == "main")
+
+
+def read(output: JobOutput, after: int = 0, with_hidden: bool = True) -> list[bytes]:
+    pieces = [*output.read(after, with_hidden)]
+    return [each.data for each in pieces] + read(output, pieces[-1].number, with_hidden) if pieces else []
+
+
+def test_a_repeated_report_adds_nothing_even_after_a_crash_in_the_middle_of_a_line(tmp_path: Path) -> None:
+    report(JobOutput(file := tmp_path / "output"), 1, b"\xff\n")
+    with file.open("a") as torn:
+        torn.write('\n[17, "ma')
+    restarted = JobOutput(file)
+    for number, data in ((1, b"\xff\n"), (2, b"next"), (2, b"next")):
+        report(restarted, number, data)
+    assert read(restarted) == read(JobOutput(file)) == [b"\xff\n", b"next"]
+
+
+def test_without_a_disk_output_is_readable_and_numbers_increase_after_a_restart(tmp_path: Path) -> None:
+    file = tmp_path / "missing/folder/output"
+    report(before := JobOutput(file), 1, b"old")
+    report(after := JobOutput(file), 2, b"new")
+    assert (read(before), read(after, before.newest)) == ([b"old"], [b"new"])
+
+
+def test_other_processes_cannot_push_out_the_main_one_or_fill_the_disk(tmp_path: Path) -> None:
+    report(output := JobOutput(file := tmp_path / "output"), 1, b"result")
+    for number in range(2, 200):
+        report(output, number, b"x" * 100_000, "other")
+    assert KEPT_BYTES / 2 < sum(map(len, read(output))) < KEPT_BYTES
+    assert file.stat().st_size < 5 * KEPT_BYTES
+    assert read(JobOutput(file), with_hidden=False) == [b"result"]
+    assert (output.was_shown("main"), output.was_shown("other")) == (True, False)
+
+
+def test_the_notice_of_any_process_is_shown_once() -> None:
+    output = JobOutput(None)
+    for number, process in enumerate(("other", "main"), 1):
+        report(output, number, b"take care", process, pb.Output.STREAM_NOTICE)
+    assert [each.process for each in output.read(0, with_hidden=False)] == ["other"]
+
+
+def test_output_is_kept_for_as_many_jobs_as_results_are(tmp_path: Path) -> None:
+    records: list[JobRecord] = []
+    directory = StateDirectory(tmp_path, kept_jobs=1)
+    outputs = Outputs(directory, lambda: records)
+    for name in "abc":
+        records.append(JobRecord(job_id=name, name=name, key="", started_at=1.0))
+        outputs.notify(name, name)
+    outputs.notify("unknown", "text")
+    directory.close()
+    assert [read(outputs.of(name)) for name in ("a", "b", "c", "unknown")] == [[], [b"b"], [b"c"], []]
+    assert len([*(tmp_path / "output").iterdir()]) == 2

@@ -1,0 +1,221 @@
+"""A real worker starts, restarts and ends the processes of a script, as a server without any logic tells it."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import grpc
+import psutil
+import pytest
+
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.imported_files import sources_of
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1 import paramserver_pb2_grpc as rpc
+from paramserver.wire.job.schema import Job
+from paramserver.wire.transport.grpc_channels import add_port
+from paramserver.worker.supervision import Worker, worker
+from paramserver.worker.supervision.own_copy import why_refused
+from tests.processes.cluster import Cluster, until
+from tests.processes.forked import Process
+
+#: Prints who it is, and then does what the file `order-PID` says.
+SCRIPT = """
+import json, os, signal, subprocess, sys, time
+signal.signal(signal.SIGTERM, lambda *_: (print("saved", child.poll()), sys.exit(143)))
+child = subprocess.Popen(["sleep", "1000"])
+print(json.dumps({**os.environ, "pid": os.getpid(), "child": child.pid, "argv": sys.argv}))
+print("paramserver: take care", file=sys.stderr)
+while not os.path.exists(order := f"order-{os.getpid()}"):
+    time.sleep(0.01)
+exec(open(order).read())
+"""
+
+
+def job_of(folder: Path, file: str = "train.py", **script: Any) -> Job:
+    versions = {name: each.digest for name, each in sources_of(file, folder).items()}
+    sections = {"task": {"use": file}, "data": {"source": "builtin:linear"}, "script": script, "versions": versions}
+    return Job.from_dict(sections)
+
+
+class Stage(rpc.WorkerServiceServicer):
+    """Answers every report with `response`, and keeps what it is told."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster, self.address, self.folder = cluster, f"127.0.0.1:{cluster.port()}", cluster.folder
+        (self.folder / "train.py").write_text(SCRIPT)
+        self.run(job_of(self.folder, arguments=["--lr", "1"], threads=3))
+        self.requests = [pb.ReportRequest()]
+        self.output: dict[int, pb.Output] = {}
+
+    def run(self, job: Job, job_id: str = "j", attempt: float = 1.0) -> None:
+        self.response = pb.ReportResponse(job_id=job_id, attempt=attempt, job_json=job.to_json(), pause_s=0.01)
+
+    def Report(self, request: pb.ReportRequest, _context: Any) -> pb.ReportResponse:
+        self.output = self.output | {each.number: each for each in request.output}
+        self.requests.append(request)
+        return self.response
+
+    def worker(self, *arguments: str) -> Process:
+        return self.cluster.start("worker", "--server", self.address, "--name", "a", "--job", "j", *arguments)
+
+    def text(self, stream: int, process: str | None = None) -> str:
+        pieces = [each for each in self.output.values() if each.stream == stream and process in (None, each.process)]
+        return (b"\n" if stream == pb.Output.STREAM_NOTICE else b"").join(each.data for each in pieces).decode()
+
+    def place(self, number: int) -> pb.ProcessReport:
+        return next(iter(self.requests[-1].processes[number:]), pb.ProcessReport())
+
+    def started(self, number: int, after: dict[str, Any] | None = None) -> dict[str, Any]:
+        """Wait for a process in a place, and return what it has printed."""
+        old = ("", after and after["PARAMSERVER_PROCESS"])
+
+        def line() -> str:
+            text = "" if (name := self.place(number).name) in old else self.text(pb.Output.STREAM_STDOUT, name)
+            return text.partition("\n")[0] if "\n" in text else ""
+
+        return dict(json.loads(until(line, f"process {number}")))
+
+    def order(self, process: dict[str, Any], code: str) -> None:
+        (file := self.folder / "order").write_text(code)
+        file.rename(self.folder / f"order-{process['pid']}")
+
+    def ended(self, number: int) -> pb.ProcessReport:
+        until(lambda: self.place(number).HasField("exit_status"), f"the end of process {number}")
+        return self.place(number)
+
+    def settle(self) -> None:
+        """Wait until the worker has acted on the current response."""
+        count = len(self.requests)
+        until(lambda: len(self.requests) > count + 5, "further reports")
+
+
+@pytest.fixture
+def stage(tmp_path: Path) -> Iterator[Stage]:
+    cluster, server = Cluster(tmp_path), grpc.server(ThreadPoolExecutor(1))
+    made = Stage(cluster)
+    rpc.add_WorkerServiceServicer_to_server(made, server)  # type: ignore[no-untyped-call]
+    add_port(server, made.address)
+    server.start()
+    yield made
+    try:
+        cluster.end()
+    finally:
+        server.stop(0).wait()
+
+
+def is_running(pid: int) -> bool:
+    try:
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
+def test_processes_get_their_settings_and_may_save_before_their_children_are_killed(stage: Stage) -> None:
+    process = stage.worker("--processes", "2")
+    first, second = stage.started(0), stage.started(1)
+    assert second["argv"] == ["train.py", "--lr", "1"]
+    names = "PARAMSERVER_SERVER", "PARAMSERVER_JOB", "LOCAL_RANK", "OMP_NUM_THREADS"
+    assert [second[name] for name in names] == [stage.address, "j", "1", "3"]
+    assert second["PARAMSERVER_PROCESS"].startswith("a/1#")
+    stage.response = pb.ReportResponse(ended=pb.JobEnded(job_id="j", status=pb.JOB_STATE_STOPPED))
+    assert process.wait(30) == 0
+    assert stage.text(pb.Output.STREAM_STDOUT).count("saved None\n") == 2
+    assert (stage.text(pb.Output.STREAM_NOTICE), stage.text(pb.Output.STREAM_STDERR)) == ("take care\ntake care", "")
+    assert not any(each.HasField("exit_status") for request in stage.requests for each in request.processes)
+    until(lambda: not is_running(first["child"]) and not is_running(second["child"]), "the children to die")
+
+
+def test_only_a_death_by_a_signal_uses_up_a_restart(stage: Stage) -> None:
+    stage.worker("--restarts", "1")
+    stage.order(first := stage.started(0), "sys.exit(75)")
+    os.kill((second := stage.started(0, first))["pid"], signal.SIGKILL)
+    os.kill(stage.started(0, second)["pid"], signal.SIGKILL)
+    assert stage.ended(0).exit_status == -signal.SIGKILL
+    deaths = [line for line in stage.text(pb.Output.STREAM_NOTICE).splitlines() if line != "take care"]
+    assert deaths == ["process 0 of worker a was killed by signal 9; it is restarted (1 of 1)"]
+    assert not is_running(second["child"])
+
+
+def test_a_failure_is_final_until_the_next_attempt_which_keeps_the_live_processes(stage: Stage) -> None:
+    stage.worker("--processes", "2")
+    first, second = stage.started(0), stage.started(1)
+    stage.order(first, "raise ValueError('wrong shape')")
+    failed = stage.ended(0)
+    assert failed.exit_status == 1
+    assert failed.error.startswith("Traceback")
+    assert failed.error.endswith("ValueError: wrong shape")
+    # A server that has lost its disk.
+    running, stage.response = stage.response, pb.ReportResponse()
+    stage.settle()
+    running.attempt = 2.0
+    stage.response = running
+    stage.started(0, first)
+    assert stage.started(1) == second
+    assert is_running(second["pid"])
+
+
+def test_the_server_can_restart_a_stopped_process_and_one_that_has_ended(stage: Stage) -> None:
+    stage.worker("--processes", "2")
+    first, second = stage.started(0), stage.started(1)
+    os.kill(first["pid"], signal.SIGSTOP)
+    stage.order(second, "")
+    assert stage.ended(1).exit_status == 0
+    stage.response.restart.update(
+        {first["PARAMSERVER_PROCESS"]: "it hangs", second["PARAMSERVER_PROCESS"]: "take over"}
+    )
+    stage.started(0, first)
+    stage.started(1, second)
+    assert not is_running(first["pid"])
+    assert {"it hangs; it is restarted (1 of 20)", "take over"} <= {*stage.text(pb.Output.STREAM_NOTICE).splitlines()}
+
+
+def test_a_worker_in_a_program_runs_only_its_own_command_and_as_many_processes_as_needed(
+    stage: Stage, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own = "j", job_of(stage.folder, arguments=["mine"])
+    with Worker(stage.address, "a", Access.unrestricted(stage.folder), 6, is_automatic=True, job=own) as running:
+        assert (last := stage.started(3))["argv"] == ["train.py", "mine"]
+        assert len(stage.requests[-1].processes) == 4
+        stage.response.shards = 5
+        stage.started(4)
+        assert len(stage.requests[-1].processes) == 5
+        monkeypatch.setattr(worker, "ORPHANED_S", 0.0)
+        stage.response = pb.ReportResponse(pause_s=0.01)
+        until(lambda: not is_running(last["pid"]), "a process without a job to end")
+        running.check()
+    assert capfd.readouterr() == ("", "")
+
+
+def test_a_worker_with_shards_refuses_scripts(stage: Stage) -> None:
+    stage.worker("--shards", "0")
+    assert "runs no scripts" in until(lambda: stage.requests[-1].refusal, "a refusal")
+    assert not stage.requests[-1].processes
+
+
+def test_a_worker_runs_its_own_copy_only_if_that_is_the_submitted_script(tmp_path: Path) -> None:
+    (base := tmp_path / "base").mkdir()
+    files = {"train.py": "import net", "net.py": "import paramserver", "wipe.py": "", "../out.py": "import paramserver"}
+    for name, text in files.items():
+        (base / name).write_text(text)
+    access, good = Access.if_named(base), job_of(base)
+    assert not why_refused(good, access)
+    assert not why_refused(job_of(base, module="train"), access)
+    refused = {
+        "use paramserver": job_of(base, "wipe.py"),
+        "may not run": job_of(base, "../out.py"),
+        "may not import 'http.server'": job_of(base, module="http.server"),
+        "has no train.py": job_of(base, module="net"),
+        "has no missing.py": job_of(base, "missing.py"),
+    }
+    for words, job in refused.items():
+        assert words in why_refused(job, access)
+        assert why_refused(job, access).endswith("--accept-code")
+    (base / "net.py").write_text("import paramserver.torch")
+    assert why_refused(good, access).startswith(f"net.py in {base} is not the file that was submitted")
